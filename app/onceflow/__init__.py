@@ -58,7 +58,7 @@ __all__ = [
     "simulate",
 ]
 
-_HOMES = {
+_MODULE_OF_EXPORT = {
     "App": "onceflow.engine.adapter.app",
     "Output": "onceflow.engine.tables.aggregate",
     "RecordBatch": "onceflow.columns.batch",
@@ -76,7 +76,7 @@ legacy_imports.install(__name__)
 def __getattr__(name: str) -> Any:
     if name == "__version__":
         return import_module("importlib.metadata").version("onceflow")
-    home = _HOMES.get(name)
+    home = _MODULE_OF_EXPORT.get(name)
     if home is None:
         raise AttributeError(f"module 'onceflow' has no attribute {name!r}")
     return getattr(import_module(home), name)

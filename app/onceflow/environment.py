@@ -62,7 +62,7 @@ class Environment:
     """The real operating system and the real Kafka client library.
 
     Attributes:
-        monotonic: Returns the seconds of a clock that never moves backwards.
+        monotonic: Returns the time of a monotonic clock, in seconds.
         time: Returns the Unix time in seconds. Use it only for values that leave the process.
         sleep: Blocks the calling thread for a number of seconds.
         modified_at: Returns the Unix time at which a file was last modified.
@@ -111,7 +111,7 @@ class Environment:
         self, kind: Callable[[dict[str, Any]], Client], settings: dict[str, Any]
     ) -> Client:
         """Create a `Producer`, `Consumer` or `AdminClient` of confluent_kafka."""
-        return _with_token(kind, settings) if "oauth_cb" in settings else kind(settings)
+        return _create_oauth_client(kind, settings) if "oauth_cb" in settings else kind(settings)
 
     def lock_file(self, descriptor: int) -> None:
         """Lock an open file until it is closed or the process exits.
@@ -122,19 +122,22 @@ class Environment:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def register_database(self, database: LocalDatabase) -> None:
-        """Declare an open database, so that a simulated crash can discard its buffered writes."""
+        """Register an open database, so that a simulated crash can drop its unflushed data."""
 
     def register_connection(self, close: Callable[[], None]) -> None:
-        """Declare a connection whose locks are released when the process dies. `close` ends it."""
+        """Register a database connection, so that a simulated crash can release its locks.
+
+        The simulation calls `close` when it crashes the process.
+        """
 
     def reach(self, point: str) -> None:
         """Mark a named point in the code. The simulation counts it, and may inject a fault here."""
 
     def limit(self, name: str, default: int) -> int:
-        """Return a limit or an interval that the simulation may replace by name.
+        """Return the value of a named limit or interval. In production it is `default`.
 
-        With a low limit on the work of one epoch, small inputs reach the code that carries work
-        over to the next epoch.
+        The simulation may return a lower value, for example for the work of one epoch. Small inputs
+        then reach the code that carries work over to the next epoch.
         """
         del name
         return default
@@ -148,13 +151,13 @@ class Environment:
         signal.raise_signal(number)
 
 
-def _with_token(kind: Any, settings: dict[str, Any]) -> Any:
+def _create_oauth_client(kind: Any, settings: dict[str, Any]) -> Any:
     """Create a Kafka client with a token callback, without the sleep in its constructor.
 
     The last step of confluent-kafka's constructors, ``wait_for_oauth_token_set``, sleeps in steps
     of a second until the callback has returned a token. The callback needs the GIL, so it cannot
     run before the first sleep, and the client is complete by then. The constructor therefore runs
-    on another thread, and the client is returned as soon as it has asked for its token.
+    on another thread, and the client is returned as soon as it has requested its token.
 
     The callback must return a valid token, or the constructor destroys the client ten seconds
     later. The thread is not a daemon, so that the client is released before Python shuts down.
@@ -192,7 +195,7 @@ def random_uuid() -> UUID:
 
 
 @contextmanager
-def installed(replacement: Environment) -> Generator[None]:
+def use_environment(replacement: Environment) -> Generator[None]:
     """Route all operations of `env` to another environment for the duration of the block."""
     before = dict(vars(env))
     names = [name for name in dir(env) if not name.startswith("_")]

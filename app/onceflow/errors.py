@@ -270,9 +270,9 @@ def invariant(condition: object, message: str, **numbers: object) -> None:
     """Stop the worker unless ``condition`` holds.
 
     Args:
-        condition: what must be true.
-        message: begins with the invariant's id, such as ``INV-EPOCH-2: ...``.
-        numbers: the values that decide it, shown in the error.
+        condition: the condition that must be true.
+        message: the error message. It begins with the invariant's id, such as ``INV-EPOCH-2: ...``.
+        numbers: the values involved, which are appended to the message.
 
     Raises:
         InvariantViolation: a bug of onceflow; the worker must stop, because output that breaks an

@@ -1,8 +1,8 @@
-"""Lets threads that wait for Python's interpreter have it sooner, while somebody waits for them.
+"""Shortens the GIL switch interval while latency-sensitive threads are working.
 
-Only one thread at a time runs Python code. One that computes goes on for 5 ms before another gets
-its turn. Beside an agent that is always busy, a thread that reads from Kafka waits so long after
-each of its steps, and so does the event loop after each answer that it sends.
+By default a CPU-bound thread holds the GIL for 5 ms before another thread may run. Next to a busy
+agent, a thread that reads from Kafka waits that long after each of its steps, and so does the event
+loop after each response that it sends.
 """
 
 from __future__ import annotations
@@ -10,36 +10,36 @@ from __future__ import annotations
 import sys
 from threading import Lock
 
-from onceflow.limits import THREAD_TURN_S
+from onceflow.limits import GIL_SWITCH_INTERVAL_S
 
 
-class PromptThreads:
-    """A context in which threads take short turns. They may overlap, also of several threads.
+class ShortGilSwitchInterval:
+    """Context manager that shortens the GIL switch interval. It is reentrant and thread-safe.
 
-    Always short turns would cost a busy agent some per cent of its rate.
+    A permanently short interval would cost a busy agent a few percent of its throughput.
     """
 
     def __init__(self) -> None:
-        """Change nothing yet."""
-        self._entered = 0
-        self._usual_s = 0.0
+        """Leave the interval unchanged until the context is entered."""
+        self._depth = 0
+        self._original_interval_s = 0.0
         self._lock = Lock()
 
     def __enter__(self) -> None:
-        """Begin with short turns."""
+        """Shorten the interval, unless another context has already done so."""
         with self._lock:
-            if not self._entered:
-                self._usual_s = sys.getswitchinterval()
-                sys.setswitchinterval(THREAD_TURN_S)
-            self._entered += 1
+            if not self._depth:
+                self._original_interval_s = sys.getswitchinterval()
+                sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
+            self._depth += 1
 
     def __exit__(self, *_: object) -> None:
-        """End them, if this is the last context."""
+        """Restore the original interval if this is the last open context."""
         with self._lock:
-            self._entered -= 1
-            if not self._entered:
-                sys.setswitchinterval(self._usual_s)
+            self._depth -= 1
+            if not self._depth:
+                sys.setswitchinterval(self._original_interval_s)
 
 
-prompt_threads = PromptThreads()
-"""One for the process, because it has one interpreter."""
+short_switch_interval = ShortGilSwitchInterval()
+"""The shared instance, because the switch interval applies to the whole process."""

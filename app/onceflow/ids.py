@@ -1,4 +1,4 @@
-"""Value types that every room shares.
+"""Value types that all packages share.
 
 They are plain tuples or strings at run time, so that a hot loop pays nothing for them; the
 type checker keeps them apart.
@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import NamedTuple, NewType
 
 Incarnation = NewType("Incarnation", str)
-"""One instance of a worker, which its process may replace: random, never used twice."""
+"""The random, unique id of a worker instance. A process may continue as a new incarnation."""
 
 
 def new_incarnation(token_bytes: Callable[[int], bytes] = secrets.token_bytes) -> Incarnation:
@@ -22,7 +22,7 @@ def new_incarnation(token_bytes: Callable[[int], bytes] = secrets.token_bytes) -
 
 
 CommitEpoch = NewType("CommitEpoch", int)
-"""Number of a commit attempt of one incarnation; grows by one per attempt, never used twice."""
+"""The number of an incarnation's commit attempt. It grows by one and is never reused."""
 
 Offset = NewType("Offset", int)
 """A Kafka offset: always the *next* record to read, as in a committed offset."""
@@ -31,17 +31,23 @@ SCHEME = "onceflow"
 """The scheme of a broker's URL that enables the engine: ``onceflow://host:port``."""
 
 LEADER_SUFFIX = "-__assignor-__leader"
-"""Suffix of the topic whose only partition determines which worker leads. It has no records."""
+"""The name suffix of the empty topic that elects the leader among the workers.
+
+The worker that is assigned the topic's only partition is the leader.
+"""
 
 POSITIONS_SUFFIX = "-onceflow-positions"
 """Suffix of the topic in which an application backs up its offsets. It is never an input."""
 
 NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
-"""What the client returns as the id of every topic if the brokers report no topic ids."""
+"""The placeholder id that the client returns if the brokers do not report topic ids."""
 
 
 def is_same_topic(topic_id: str, other_id: str) -> bool:
-    """Return whether two ids may be those of one topic. Brokers may gain ids in an upgrade."""
+    """Return whether two topic ids may denote the same topic.
+
+    A missing id matches any id, because brokers may start reporting ids after an upgrade.
+    """
     return topic_id == other_id or NO_TOPIC_ID in (topic_id, other_id)
 
 
@@ -53,14 +59,14 @@ class GroupProtocol(StrEnum):
 
 
 class LogFormat(StrEnum):
-    """How log lines are rendered; ``auto`` is console on a terminal and JSON elsewhere."""
+    """The format of log lines. ``auto`` means console on a terminal and JSON otherwise."""
 
     AUTO = "auto"
     JSON = "json"
     CONSOLE = "console"
 
 
-class Address(NamedTuple):
+class ListenerAddress(NamedTuple):
     """The host and port of a Kafka broker's listener."""
 
     host: str
@@ -87,7 +93,7 @@ class Partition(NamedTuple):
 
 
 class TaskId(NamedTuple):
-    """A co-partitioned set of topics and tables, and one partition number of it.
+    """Identifies a task: one partition number across all co-partitioned topics and tables.
 
     All source topics with ``partition_count`` partitions form one set, because only those can be
     assigned together; their tables have the same count.
@@ -97,11 +103,11 @@ class TaskId(NamedTuple):
     number: int
 
 
-class Stamp(NamedTuple):
-    """The assignment, and the attempt within it, to which a batch, actor, write or send belongs.
+class AttemptId(NamedTuple):
+    """Identifies one attempt to process records under one partition assignment.
 
-    Work with another stamp than the present one belongs to an aborted attempt or a lost partition,
-    and is refused.
+    Work with an outdated attempt id belongs to an aborted attempt or a lost partition, and is
+    rejected.
     """
 
     assignment: int

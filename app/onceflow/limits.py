@@ -1,743 +1,791 @@
-"""Bounds that several modules need, or that say what a worker takes, each with its reason.
+"""Limits, timeouts and intervals that are shared or determine resource use, each with its reason.
 
-Others stand in their modules. A bound that users may change is a setting.
+Other constants are defined in the module that uses them. Limits that users may change are settings.
 """
 
 from __future__ import annotations
 
 MARKER_BYTES_MAX = 256
-"""Offset metadata of a marker. Kafka refuses more than 4,096 bytes; 256 keeps commits small."""
+"""Maximum size of a commit marker, which is stored as offset metadata. Kafka allows 4,096 bytes;
+256 keeps commits small.
+"""
 
 METRIC_SERIES_MAX = 5_000
-"""Series of one metric. 5,000 are 1,000 partitions of five topics; a scrape stays under a second.
+"""Maximum number of series per metric: enough for five topics of 1,000 partitions, while a scrape
+stays under a second.
 
-Measurements beyond it go into one series whose labels say ``other``, and are counted.
+Further measurements are counted, and go into one series with the label value ``other``.
 """
 
 GATE_WINDOW_S = 10.0
-"""Time over which a closed gate's share is measured: a hundred epochs at the default interval."""
+"""Period (100 default epochs) over which the pauses for commits are measured."""
 
 HTTP_CONNECTIONS_MAX = 32
-"""Connections of the status server; each costs memory. The oldest makes way for a further one."""
+"""Open connections of the status server. At the limit, the oldest is closed for a new one."""
 
 HTTP_STATE_CONNECTIONS_MAX = 512
-"""The same where rows are served: each client of a web application keeps a connection."""
+"""Connection limit if interactive queries are enabled: each client keeps a connection open."""
 
 STATE_ROWS_MAX = 1_000
-"""Rows of an answer: a page of some 100 KB, which the event loop encodes in a millisecond."""
+"""Entries per query response: about 100 KB, which the event loop encodes in a millisecond."""
 
-STATE_ROWS_LOOKED_AT_MAX = 20_000
-"""Rows that are looked at for one page, some 50 ms; the answer says where to go on."""
+STATE_ROWS_SCANNED_MAX = 20_000
+"""Entries scanned for one page (about 50 ms). The response says where to continue."""
 
-STATE_TURN_S = 0.001
-"""How long a question reads rows before the event loop does something else."""
+STATE_TIME_SLICE_S = 0.001
+"""How long an interactive query reads entries before it yields to the event loop."""
 
 STATE_WAIT_S_MAX = 30.0
-"""Longest ``wait=`` of a question: proxies give up at about that time."""
+"""Maximum ``wait=`` of a query. Proxies time out at about this point."""
 
-STATE_ANSWER_S = 5.0
-"""How much longer than ``wait=`` an answer is waited for."""
+STATE_RESPONSE_MARGIN_S = 5.0
+"""The timeout of an interactive query is its ``wait=`` plus this margin."""
 
-STATE_GATHERED_S = 0.005
-"""How long questions of several clients wait for each other, to be answered together."""
+STATE_BATCH_LINGER_S = 0.005
+"""How long queries of several clients are collected, to be served as one batch."""
 
-THREAD_TURN_S = 0.0005
-"""How long a thread computes before another has its turn, while somebody waits for an answer."""
+GIL_SWITCH_INTERVAL_S = 0.0005
+"""The shortened GIL switch interval that applies while a client waits for a response."""
 
 STATE_MARKERS_EVERY_S = 0.01
-"""Time between readings of markers for strong questions: each costs as much as some questions."""
+"""Interval between commit marker reads for strongly consistent queries. One such read costs as much
+as several queries.
+"""
 
-STATE_AGAIN_S = 0.05
-"""How often a question that waits looks again who has its partition. Commits wake it at once."""
+STATE_OWNER_CHECK_S = 0.05
+"""How often a waiting query rechecks its partition's owner. A commit wakes it immediately."""
 
 HTTP_REQUEST_S_MAX = 30.0
-"""Time until a request must be complete. A scraper that comes every 15 s keeps its connection."""
+"""Timeout for receiving a complete HTTP request. It is long enough for a scraper with an interval
+of 15 s to keep its connection.
+"""
 
 HTTP_LINE_BYTES_MAX = 4_096
-"""Request line and each header: our paths are short, and nobody sends long cookies to probes."""
+"""Maximum length of the HTTP request line and of each header. The paths are short, and probes send
+no long cookies.
+"""
 
 HTTP_BODY_BYTES_MAX = 16_384
-"""Body of a request: all that the status server answers are reads."""
+"""Maximum size of a request body. It is small because the status server only serves reads."""
 
 HTTP_PORTS_TRIED_MAX = 64
-"""Ports tried from the default one on: more workers on one host have ports of their own."""
+"""Consecutive ports to try from the default. Further workers on a host need explicit ports."""
 
 HTTP_START_S_MAX = 10.0
-"""Bound on starting and stopping the status server; both take milliseconds."""
+"""Timeout for starting and stopping the status server; both take milliseconds."""
 
 JAVA_VERSION_MIN = 17
-"""Kafka 4 brokers need Java 17. Source: https://kafka.apache.org/43/getting-started/compatibility/
+"""Minimum Java version for a local Kafka. Kafka 4 brokers need Java 17; see
+https://kafka.apache.org/43/getting-started/compatibility/
 """
 
 MAVEN_S = 900
-"""Seconds that Maven may take to fetch a local Kafka's 44 MB; a slow network needs minutes."""
+"""Timeout for downloading Kafka (44 MB) with Maven. A slow network needs minutes."""
 
 KAFKA_READY_S = 180.0
-"""Seconds until a local Kafka must be ready: 3 are usual, a very loaded machine took 90."""
+"""Startup timeout of a local Kafka. It usually takes 3 s, but took 90 s under heavy load."""
 
 KAFKA_STOP_S = 15.0
-"""Seconds that the brokers of a local Kafka get to stop in order; after that they are killed, which
-loses nothing, because they recover their logs at the next start."""
+"""Time that local Kafka brokers get to shut down gracefully before they are killed. A kill loses
+nothing, because they recover their logs at the next start.
+"""
 
 WINDOW_CODES_MAX = 65_536
-"""Window bounds whose two spellings a process remembers, some 200 bytes each. Live windows are far
-fewer; a table with more of them only pays the 1 us of encoding again."""
+"""Window ranges whose encoded and decoded forms are cached, about 200 bytes each. Far fewer windows
+are usually open; a cache miss only costs 1 us of encoding.
+"""
 
 STORE_FLUSH_MS = 20_000
-"""Age at which applied but unflushed rows are written to disk. What a killed worker replays from
-the changelog is at most what it applied in so long, and what fits into the memtables: a second's
-work. Flushed every 5 s, a table of 10 million rows with 8,000 changes a second takes 9 us of
-processor time for each in place of 6, because each small file is merged with large ones."""
+"""How long a store's changes may stay in memory before they are flushed to disk. This limits how
+much a killed worker restores from the changelog. The memtable size limits that too, to a second's
+work. A shorter time creates small files that must be merged with large files: at 5 s, a change
+costs 9 us of CPU time instead of 6 (10 million entries, 8,000 changes a second).
+"""
 
 STORE_CLOSE_S_MAX = 5.0
-"""How long a closing store waits for its last flush: some ten megabytes, a second on a slow disk.
-After it rocksdict flushes one table after the other, which only a kill in between would show."""
+"""Timeout of a store's final flush, which writes about 10 MB in a second on a slow disk. After the
+timeout, rocksdict flushes the tables one by one, which matters only if the process is killed in
+between.
+"""
 
 STORE_CLOCK_SKEW_MS = 300_000
-"""How far in the future a store's last apply may lie. More means that a clock was wrong, so that
-the store's age is unknown and it is rebuilt."""
+"""How far in the future the time of a store's last write may be. Beyond that, a clock must have
+been wrong, so the store's age is unknown and the store is rebuilt.
+"""
 
 STORE_STALL_S_MAX = 1.0
-"""How long a write waits for memtables to come below their share of the memory budget. A disk that
-takes longer lets memory grow by one epoch's changes per second, which an operator can see."""
+"""How long a write waits for the memtables to shrink below their share of the memory budget. With a
+slower disk, memory grows by one epoch's changes per second, which an operator can see.
+"""
 
 STORE_OPEN_FILES_MIN = 64
-"""Table files that each store may keep open at least, whatever the process's limit is. A store of
-0.9 GB had 84; one with more than it may keep opens one at nearly each look-up."""
+"""Minimum number of open SST files per store, regardless of the process limit. A store of 0.9 GB
+had 84 files. A store that exceeds its allowance opens a file on nearly every lookup.
+"""
 
 STORE_OPEN_FILES_MAX = 4_096
-"""Table files that one store keeps open at most. Each costs some kilobytes."""
+"""Maximum number of open SST files per store. Each costs a few kilobytes."""
 
 OTHER_FILES = 256
-"""File descriptors for everything but stores: connections to brokers and sinks, logs, libraries."""
+"""File descriptors reserved for connections, log files and libraries rather than stores."""
 
 STORE_MEMORY_BYTES_MIN = 16 * 1024 * 1024
-"""Least budget of a process's stores. Below it every write flushes and every read misses."""
+"""Minimum memory budget of all stores. Below it every write flushes and every read misses."""
 
 RESTORE_CHUNK_BYTES = 1_000_000
-"""Bytes of one write while restoring. RocksDB's write holds the interpreter, so this bounds how
-long the event loop stands still: 10,000 records of 60 bytes take some 8 ms."""
+"""Maximum bytes per write while restoring a store. RocksDB's write holds the GIL, so this limits
+how long the event loop is blocked: 10,000 records of 60 bytes take some 8 ms.
+"""
 
 RESTORE_CHUNK_RECORDS = 10_000
-"""Records of one write while restoring; see RESTORE_CHUNK_BYTES."""
+"""Maximum records per write while restoring a store; see RESTORE_CHUNK_BYTES."""
 
 PENDING_RETRY_S = 2.0
-"""Pause between stable reads of offsets, while a takeover waits for an open transaction."""
+"""Delay before a new owner rereads committed offsets that an open transaction blocks."""
 
-FORGOTTEN_S = 5.0
-"""How long offsets or notes are pending before the worker looks for forgotten transactions."""
+HANGING_TXN_CHECK_S = 5.0
+"""The worker looks for a hanging transaction after a read was blocked this long."""
 
-FORGOTTEN_AGAIN_S = 30.0
-"""How long it waits before it looks again."""
+HANGING_TXN_RECHECK_S = 30.0
+"""Interval between further checks for hanging transactions."""
 
-SWITCH_S_MAX = 30.0
-"""How long nobody may speak while one version of an application succeeds another. Then the former
-one goes on."""
+CUTOVER_S_MAX = 30.0
+"""How long neither version may be active during a cutover. After that, the old version resumes."""
 
 FAILED_READS_MAX = 120
-"""Readings in a row that may fail for a reason that only the broker knows: about a minute, after
-which the worker stops, so that people notice."""
+"""Consecutive reads that may fail with an unspecific broker error (about a minute). Then the worker
+stops, so that operators notice.
+"""
 
 REFUSED_BACKOFF_S = 1.0
-"""Wait after offsets were refused: our membership is stale, and news of the group comes with a
-heartbeat. Working on before it would be aborted again."""
+"""Backoff after the broker rejected offsets. The group membership is stale and is only updated by a
+heartbeat, so work that starts earlier would be aborted again.
+"""
 
 RUN_RECORDS_MAX = 2_000
-"""Records of one run. Long runs spread the cost of a Faust message over many records; longer ones
-gain nothing measurable and let the gate wait for the end of a run."""
+"""Maximum records per run (consecutive records of one partition). A run shares the cost of one
+Faust message. Longer runs are no faster, and a commit must wait for the end of a run.
+"""
 
 POLL_RECORDS_MAX = 4_000
-"""Records asked of librdkafka at once: two full runs. Their columns take some 2 ms to build, while
-the poll thread holds the interpreter; 2,000 to 16,000 cost the same per record."""
+"""Records requested from librdkafka per poll: two full runs. Building their columns holds the GIL
+for about 2 ms. The cost per record is the same from 2,000 to 16,000.
+"""
 
 POLL_LINGER_S = 0.002
-"""How long a poll gathers records after the first. It trades 2 ms of latency for fewer wake-ups of
-the event loop at moderate rates; a full poll does not wait."""
+"""How long a poll collects more records after the first. It trades 2 ms of latency for fewer
+wake-ups of the event loop at moderate rates. A full poll returns immediately.
+"""
 
 POLL_IDLE_S = 0.05
-"""How long a poll waits for a first record; a command waits as long for the poll thread."""
+"""Poll timeout, and so the longest that a command to the poll thread may be delayed."""
 
 FLIGHT_RECORDS_MAX = 100_000
-"""Records handed to the event loop and not finished: a quarter of a second at full speed."""
+"""Maximum records in flight (passed to the event loop but not yet processed): a quarter of a second
+of work at full speed.
+"""
 
 FLIGHT_BYTES_MAX = 64 * 1024 * 1024
-"""Bytes of keys and values in flight; bounds memory where records are large."""
+"""Maximum bytes of keys and values in flight. It limits memory if records are large."""
 
 HOLD_S = 5.0
-"""How long the poll thread holds back when too much is in flight, before it pauses the partitions.
-Pausing throws away what librdkafka has prefetched, up to as much as may be in flight, and fetches
-it again; an agent that does 40,000 records a second works off half of the flight in this time."""
+"""How long the poll thread waits under backpressure before it pauses the partitions. Pausing
+discards librdkafka's prefetched records (up to the in-flight limit), which must be fetched again.
+In this time an agent at 40,000 records a second processes half of the in-flight records.
+"""
 
 HOLD_OTHERS_S = 0.5
-"""The same if some partitions crowd others out: the others are read on then, up to half as much
-more. An agent that does 200,000 records a second loses nothing by it."""
+"""Replaces ``HOLD_S`` if the backlog of some partitions starves other partitions. The starved
+partitions are then polled up to 50 % above the in-flight limit. With this value, an agent at
+200,000 records a second loses no throughput.
+"""
 
-HOLD_LOOK_S = 0.1
-"""How often the poll thread, while it holds back, takes one record, so that a rebalance is served:
-a revocation waits this long. In ``HOLD_S`` that is fifty records above the mark."""
+HOLD_POLL_INTERVAL_S = 0.1
+"""How often the poll thread polls one record under backpressure, to serve rebalances. A revocation
+waits this long. During ``HOLD_S`` this adds fifty records above the limit.
+"""
 
 REVOKE_S_MAX = 10.0
-"""Hard bound on answering a revocation. The engine's own bound is 5 s; past 10 s the partitions are
-given up unreleased, and the broker refuses a commit that comes later."""
+"""Hard timeout for handling a revocation; the engine's own timeout is 5 s. After it, the partitions
+are dropped without a release, and the broker rejects any later commit.
+"""
 
 LOST_S_MAX = 1.0
-"""Bound on hearing about lost partitions: nothing can be saved any more, so nobody waits long."""
+"""Timeout for handling lost partitions. It is short because nothing can be committed anymore."""
 
 FETCH_WAKE_S = 0.5
-"""Bound on waking librdkafka's fetching threads after a resume; it takes a millisecond. Without an
-answer they wake by themselves after a second."""
+"""Timeout for waking librdkafka's fetcher threads after a resume, which takes a millisecond.
+Otherwise they wake up on their own after a second.
+"""
 
 SEEK_S_MAX = 10.0
-"""Bound on seeking: a partition assigned a moment ago cannot be seeked until its fetcher runs."""
+"""Timeout for a seek: a partition assigned a moment ago cannot be seeked until its fetcher runs."""
 
-SEEKS_AGAIN_MAX = 3
-"""How often a started partition may be found below its position before the worker ends."""
+SEEK_RETRIES_MAX = 3
+"""Maximum retries when a partition cannot be read from the expected offset."""
 
 CLOSE_S_MAX = 30.0
-"""Bound on leaving the group, with the revocation in it."""
+"""Timeout for leaving the consumer group, including the revocation."""
 
-END_S_SLOW = 1.0
-"""A commit or abort that took longer spends its producer: librdkafka may have sent its EndTxn
-twice, and a late duplicate would complete the next transaction half-way (librdkafka #5423)."""
+SLOW_END_TXN_S = 1.0
+"""A commit or abort that takes longer makes its producer unusable: librdkafka may have sent its
+EndTxn twice, and a late duplicate would complete the next transaction half-way (librdkafka #5423).
+"""
 
 ABORT_FLUSH_S = 2.0
-"""How long an abort goes on sending queued records: an epoch's rest is sent in milliseconds, and if
-a broker is slower, the abort itself had better wait for it."""
+"""How long an abort keeps sending queued records. This normally takes milliseconds; with a slower
+broker it is better to wait in the abort call itself.
+"""
 
 BATCH_BYTES = 1_000_000
-"""Largest batch of a producer, as far as its topics take such: a little less than their default."""
+"""Maximum producer batch size, if the topics allow it: slightly below their default limit."""
 
 WATCHED_EPOCHS = 16
-"""Committed epochs in which sends ask for delivery reports after a broker refused one: the refused
-record comes again within the first few of them."""
+"""Committed epochs during which sends request delivery reports after a broker rejected a record.
+The rejected record is sent again within the first few of these epochs.
+"""
 
 ABORT_STEP_S = 1.0
-"""An abort stops sending if no record is delivered within this time."""
+"""An abort stops sending queued records if none is delivered within this time."""
 
 FLUSH_STEP_S = 0.2
-"""How often a flush checks whether the transaction has failed: after an error the client holds back
-its unsent records."""
+"""How often a flush checks whether the transaction has failed. After an error the producer stops
+sending, so the flush would never finish.
+"""
 
-JOIN_LOOK_S = 5.0
-"""After so long without partitions the worker checks whether the consumer still knows a broker."""
+JOIN_CHECK_AFTER_S = 5.0
+"""Time without partitions after which the worker checks that the consumer can reach a broker."""
 
-JOIN_ANSWER_S = 2.0
-"""Time for that answer, which a living broker gives in milliseconds."""
+JOIN_CHECK_TIMEOUT_S = 2.0
+"""Timeout for checking that a broker is reachable. That normally takes milliseconds."""
 
 START_S_MAX = 90.0
-"""How long a worker that starts waits for each answer: brokers that stand still for a minute do not
-end it."""
+"""Timeout of each request at startup. It lets a worker survive brokers that stall for a minute."""
 
 ADMIN_S_MAX = 30.0
-"""Bound on one administrative request, retries included."""
+"""Timeout of one administrative request, retries included."""
 
 ADMIN_ATTEMPT_S = 6.0
-"""After so long an administration client that does not answer is replaced by a fresh one.
-librdkafka 2.16 leaves some waiting for ever for brokers that restarted (its issues 5301 and 5511);
-elections take less. A request is repeated so until its own bound."""
+"""Time after which an unresponsive admin client is replaced. librdkafka 2.16 can wait forever for a
+restarted broker (its issues 5301 and 5511); elections take less than this. The request is retried
+with new clients until its own timeout.
+"""
 
 ADMIN_LATE_S = 1.0
-"""How much longer than its own bound a request is waited for. librdkafka answers at that bound, so
-that no client is replaced while it has a request under way."""
+"""Extra wait beyond a request's timeout. librdkafka responds at that timeout, so no client is
+replaced while it has a request in flight.
+"""
 
-ADMIN_AGAIN_S = 0.1
-"""Pause before a broker is asked again about a topic that it does not know yet."""
+ADMIN_RETRY_S = 0.1
+"""Delay before retrying a request for a topic that the broker does not know yet."""
 
 ADMIN_THREADS = 16
-"""Threads for blocking administrative calls; they wait, they do not compute."""
+"""Number of threads for blocking admin calls. They mostly wait and use little CPU."""
 
 PENDING_SENDS_MAX = 100_000
-"""Sends without a record that wait for a commit. At about 1 kB each this is 100 MB; more means that
-commits stand still."""
+"""Sends from outside agents that may wait for a commit: 100 MB at about 1 kB each. More means that
+commits are stalled.
+"""
 
 WATCHED_KEYS_MAX = 10_000
-"""Keys of a table for which a worker remembers the partition that wrote them, to notice keys that
-several partitions write; about 1 MB. Keys that are written often are soon remembered again."""
+"""Number of keys per table for which a worker remembers the writing partition (about 1 MB), to
+detect keys that several partitions write. Frequently written keys are soon tracked again.
+"""
 
 TIMESTAMP_AHEAD_MAX_MS = 59 * 60 * 1000
-"""How far a record's timestamp may be ahead of the clock. Kafka's default limit is one hour
-(``message.timestamp.after.max.ms``); a minute is left for clocks that differ."""
+"""How far a record's timestamp may be ahead of the wall clock. Kafka's default limit is one hour
+(``message.timestamp.after.max.ms``), which leaves a minute for clock skew.
+"""
 
 RESTART_BACKOFF_S = 0.5
-"""Wait before the restart of a worker that ended soon after its last one; doubles with each further
-one in the window, the first included."""
+"""Initial delay before restarting a worker that exited soon after its previous restart. It doubles
+with each restart in the window, including the first.
+"""
 
 RESTART_STEADY_S = 10.0
-"""After so long since its last end a worker has worked, and is started again at once."""
+"""Time since its previous exit after which a worker counts as stable and restarts immediately."""
 
 RESTART_BACKOFF_S_MAX = 16.0
-"""Longest wait before a restart: an operator who repaired the cause should not wait longer."""
+"""Maximum restart delay, so that a worker returns soon after the cause is fixed."""
 
 RESTARTS_MAX = 6
-"""Restarts of one worker within the window before the supervisor gives up: with the waits above a
-worker that dies at once uses them up in half a minute, and one killed now and then never does."""
+"""Restarts of one worker within the window before the supervisor stops retrying. With the delays
+above, a crash loop reaches this limit in half a minute, and occasional kills never do.
+"""
 
 RESTART_WINDOW_S = 60.0
-"""Time after which a restart no longer counts."""
+"""Time after which a restart no longer counts toward RESTARTS_MAX."""
 
 WORKER_PROCESSES_MAX = 256
-"""Workers of one supervisor. More than any machine has cores; a larger number is a typing error."""
+"""Maximum worker processes per supervisor. A larger number is most likely a typo."""
 
 EVENT_TIME_MS_MAX = 1 << 53
-"""Timestamps beyond plus or minus 285,000 years are refused: no clock gives them, and sums of times
-with window sizes stay far from the end of 64 bits."""
+"""Maximum absolute event time, about 285,000 years. No real timestamp is larger, and adding a
+window size cannot overflow 64 bits.
+"""
 
 UNFOLDED_RECORDS_MAX = 65_536
-"""Records of one partition that a columnar aggregate collects before it folds them, some 32 bytes
-and a key each, or 150 if they come few at a time. Folding costs 0.4 ms per call, so less often is
-cheaper; this bounds the memory."""
+"""Maximum records per partition that a columnar aggregate buffers before it folds them. Folding
+costs 0.4 ms per call, so fewer calls are cheaper, but each buffered record takes about 32 bytes
+plus its key (150 bytes in small batches).
+"""
 
 FEW_RECORDS_MAX = 400
-"""Records of one partition and epoch that a columnar aggregate folds without Arrow, divided by the
-number of windows that a record is in. Arrow costs 0.4 ms per fold and little per record. For 50
-records plain Python takes a fifth of it; at 400 records with keys of their own both cost the same.
+"""Maximum records per partition and epoch that a columnar aggregate folds in plain Python instead
+of Arrow. The limit is divided by the number of windows per record. Arrow costs 0.4 ms per fold and
+little per record. Python takes a fifth of that for 50 records, and the same for 400 records with
+distinct keys.
 """
 
 CACHED_WINDOW_ROWS_MAX = 250_000
-"""Committed window rows that a columnar aggregate remembers, some 200 bytes each: 50 MB."""
+"""Maximum committed windows that a columnar aggregate caches: 50 MB at 200 bytes each."""
 
 FLUSH_S_MAX = 20.0
-"""Wait for the brokers to accept an epoch's records; below the transaction timeout of 30 s."""
+"""Timeout for flushing an epoch's records. It is below the transaction timeout of 30 s."""
 
 SEND_OFFSETS_S_MAX = 15.0
-"""Sending offsets into a transaction. When the group's coordinator dies librdkafka finds the next
-one after 5 to 6 s, or never (#5456: it waits for a sign of some broker, without a time-out). Past
-it the call is abandoned with its producer, and the epoch is processed again."""
+"""Timeout for sending offsets to a transaction. When the group coordinator dies, librdkafka finds
+the next one after 5 to 6 s, or never (#5456: it waits for a broker event without a timeout). After
+this timeout the call and its producer are abandoned, and the epoch is reprocessed.
+"""
 
 COMMIT_S_MAX = 10.0
-"""One commit or abort. After a second the producer is spent anyway; longer means that the outcome
-must be read from the marker."""
+"""Timeout of a commit or abort. After a second the producer is unusable anyway; after this timeout
+the outcome must be read from the commit marker.
+"""
 
 FENCE_S_MAX = 15.0
-"""One ``init_transactions``. The first one of a fresh cluster makes an internal topic (1.5 s)."""
+"""Timeout of ``init_transactions``. On a new cluster it creates an internal topic (1.5 s)."""
 
 TAKEOVER_RETRY_S = 0.5
-"""Pause between attempts at brokers that do not answer during a takeover."""
+"""Delay between retries while brokers do not respond during a takeover."""
 
 PRODUCER_STOP_S = 10.0
-"""Waiting for sends outside of transactions when a process ends."""
+"""Timeout for flushing non-transactional sends when the process exits."""
 
 RETRY_BACKOFF_S_MAX = 5.0
-"""The longest wait before a retry of a failing record; its partition waits with it."""
+"""Maximum delay before a failing record is retried. Its partition is paused meanwhile."""
 
 DEAD_LETTER_HEADER_BYTES_MAX = 8_000
-"""The stack in a dead letter's header: its end, where the error is. Kafka's records are bounded."""
+"""Maximum size of the traceback in a dead letter's header. The end, with the error, is kept."""
 
 CLOSING_S_MAX = 0.25
-"""How long the end of an epoch may call ``on_window_close``; later epochs handle the remaining
-windows. No record is processed meanwhile."""
+"""Time per epoch for ``on_window_close`` calls, during which no record is processed. Later epochs
+close the remaining windows.
+"""
 
 CLOSING_SHARE = 0.2
-"""The share of that time after which an epoch stops if records are waiting and it has closed as
-many windows as it changed. So records do not wait long while a day of windows closes, and an agent
-that opens a window per record cannot open more than are closed."""
+"""Fraction of ``CLOSING_S_MAX`` after which an epoch may stop closing windows early. It stops only
+if records are waiting, which keeps their wait short. It must also have closed as many windows as it
+changed, so that an agent cannot open windows faster than they are closed.
+"""
 
 CLOSING_TIMES_BOUNDED = 16
-"""How many times as long these calls may take in a run that ends when all is read. On a busy
-machine each epoch costs seconds, and no new record waits meanwhile."""
+"""Factor applied to ``CLOSING_S_MAX`` in a bounded run. On a busy machine each epoch costs seconds,
+and no new records are waiting.
+"""
 
 EXPIRED_ROWS_PER_EPOCH = 2_000
-"""Expired windows deleted per partition and epoch: about 4 ms of work, 20,000 a second and
-partition at the default interval, more than windows can be made at in the long run."""
+"""Maximum expired windows to delete per partition and epoch: about 4 ms of work. By default that is
+20,000 a second, which is faster than windows can be created for long.
+"""
 
 POLL_ALIVE_S = 5.0
-"""The poll thread turns its loop at least ten times a second; this long without is a stall."""
+"""Time without an iteration after which the poll thread counts as stalled. It normally loops at
+least 10 times a second.
+"""
 
 OFFSETS_S_MAX = 5.0
-"""One reading of committed offsets; longer means that a transaction holds them back."""
+"""Timeout for reading committed offsets. A slower read is blocked by an open transaction."""
 
 OFFSETS_ATTEMPT_S = 0.2
-"""First attempt inside such a reading, doubled each time: librdkafka may wait for a sign of some
-broker when it has found the coordinator already (as in its issue 5456), and none comes."""
+"""Timeout of the first attempt to read committed offsets; it doubles with each retry. librdkafka
+may wait for a broker event that never comes although it has found the coordinator (as in its issue
+5456).
+"""
 
-OFFSETS_AGAIN_S = 0.02
-"""Between two of these attempts."""
+OFFSETS_RETRY_S = 0.02
+"""Delay between attempts to read committed offsets."""
 
-NOTE_LOOK_S = 0.001
-"""Pause before a proven reading looks again whether its note is committed, which takes as long."""
+READ_PROOF_POLL_S = 0.001
+"""How often an offset read checks whether its proof (a commit that shows that the read is current)
+is complete. That commit also takes about a millisecond.
+"""
 
-NOTE_AGAIN_S = 0.5
-"""After so long without its note such a reading commits another one, and asks with a new client."""
+READ_PROOF_RETRY_S = 0.5
+"""Time after which an offset read retries with a new client and a new proof commit."""
 
-NOTES_LAST_S = 1.0
-"""So long after a note the consumer expects others, as clients ask one question after another."""
+READ_PROOF_EXPECTED_S = 1.0
+"""How long the consumer expects further proofs after one, because queries come in series."""
 
-NOTE_WAIT_S = 0.002
-"""Longest poll without records meanwhile."""
+READ_PROOF_IDLE_POLL_S = 0.002
+"""Timeout of an empty poll while further proofs are expected."""
 
-PENDING_DOUBT_S = 2.0
-"""Last part of a stable reading, spent on finding out why nothing came: an open transaction, or no
-coordinator. A client that is made for it needs some tenths of a second to find the coordinator."""
+PENDING_DIAGNOSIS_S = 2.0
+"""Final part of a stable read, used to find out whether an open transaction or a missing
+coordinator blocks it. The client created for this needs a few tenths of a second to find the
+coordinator.
+"""
 
 REPLICA_POLL_RECORDS = 10_000
-"""Records that the reader of GlobalTables asks for at once; they are written in smaller pieces."""
+"""Records that the GlobalTable reader fetches per poll. They are written in smaller chunks."""
 
 REPLICA_POLL_S = 0.2
-"""How long that reader waits for a first record; also the longest that stopping it takes."""
+"""Poll timeout of the GlobalTable reader, and so the longest that stopping it takes."""
 
-REPLICA_ROWS_REMEMBERED_MAX = 50_000
-"""Rows of a GlobalTable's replica that reads remember until it changes: some 10 MB."""
+REPLICA_ROWS_CACHED_MAX = 50_000
+"""Entries of a GlobalTable replica that are cached until it changes: about 10 MB."""
 
 STORE_HEARTBEAT_S = 3_600.0
-"""How often an unchanged store records that it is complete. A store is trusted for half of
-``delete.retention.ms``, 12 hours by default; without this a quiet one would be rebuilt."""
+"""How often an unchanged store records that it is up to date. A store is trusted for half of
+``delete.retention.ms`` (12 hours by default), so without this an idle store would be rebuilt.
+"""
 
 CAREFUL_RECORDS_MAX = 1_024
-"""Records of the last small epoch after owners were lost in a row; then the partition is read at
-will. An epoch at full speed holds some 10,000, so that a record which kills is found in some 20."""
+"""After repeated crashes, epochs start small and grow up to this many records. Later epochs are
+unlimited (about 10,000 records). A poison pill is thus found in about 20 crashes.
+"""
 
 CAREFUL_GROWTH = 4
-"""How small epochs grow: six from 1 to 1,024 records. More would come less close to the record in
-each life, less would take longer until the partition is read at will."""
+"""Growth factor of small epochs: six steps from 1 to 1,024 records. A larger factor would get less
+close to the poison pill per restart; a smaller one would delay the return to full speed.
+"""
 
 REPLY_TOPICS_KEPT = 1_000
-"""Reply topics of other processes that a worker keeps at hand; each asking process has one."""
+"""Reply topics that a worker caches. Each process that calls ``ask()`` has its own."""
 
-TOPICS_LOOK_S = 10.0
-"""How often a worker asks whether its topics are still those that it began with: two requests."""
+TOPICS_CHECK_INTERVAL_S = 10.0
+"""How often a worker checks that its topics have not changed since it started: two requests."""
 
-TOPICS_LAST_LOOK_S = 5.0
-"""How long a worker that stops waits for the last such answer. Without one it stops as asked."""
+TOPICS_FINAL_CHECK_S = 5.0
+"""Timeout of the final topic check at shutdown. If it expires, the worker stops normally."""
 
-SILENT_AT_STOP_S = 4.0
-"""If Kafka has not answered for so long, a worker that stops does not wait to commit, release its
-partitions or leave the group. Their next owner then fences it, as after a crash."""
+OUTAGE_AT_STOP_S = 4.0
+"""If Kafka has not responded for this long, a stopping worker does not wait to commit, release its
+partitions or leave the group. The next owner then fences it, as after a crash.
+"""
 
 STOP_IN_OUTAGE_S = 1.0
-"""How long such a worker still waits for each step of its stop, for example for its sinks."""
+"""Timeout of each shutdown step, such as closing the sinks, during a Kafka outage."""
 
 TRIM_INTERVAL_S = 30.0
-"""How often what was read of repartition topics is deleted: they hold half a minute of records."""
+"""How often consumed records are deleted from repartition topics."""
 
 RECORD_BOUND_S_MAX = 450.0
-"""Twice it is the transaction timeout, of which Kafka takes 900 s by default."""
+"""Maximum processing timeout. The transaction timeout is twice the processing timeout, and Kafka
+allows at most 900 s by default.
+"""
 
 OAUTH_TOKEN_S = 300.0
 """Assumed lifetime of an OAuth token that does not say when it expires."""
 
 RESTORE_POLL_RECORDS = 10_000
-"""Records asked for at once while restoring; see RESTORE_CHUNK_RECORDS, which is as many."""
+"""Records fetched per poll while restoring. It equals RESTORE_CHUNK_RECORDS."""
 
 RESTORE_POLL_S = 0.1
-"""How long a restoring reader waits for a first record; also the longest that cancelling takes."""
+"""Poll timeout while restoring a store, and so the longest that cancelling takes."""
 
 RESTORE_PROGRESS_S = 1.0
-"""How often a running restore is logged and shown."""
+"""How often the progress of a restore is reported."""
 
 WATCH_S = 2.0
-"""A record that begins within this time after the gate closed is blamed if the drain times out."""
+"""If a drain times out, a record is the culprit only if its processing began no later than this
+long after input was paused for the commit.
+"""
 
 PIECE_RECORDS_FIRST = 128
-"""Records of the first piece of a partition with several readers."""
+"""Records in the first chunk of a partition that several readers process in lockstep."""
 
 PIECE_RECORDS_MAX = 2_048
-"""Largest piece: fast readers lose nothing by it, and wait for one another often enough."""
+"""Maximum chunk size. It does not slow fast readers, and still synchronizes them often enough."""
 
 PIECE_S_LONG = 1.0
-"""A piece that took longer was too large: the gate may wait that long for the slowest reader."""
+"""A chunk of records that took longer than this is too large, as it delays commits."""
 
 PIECE_S_SHORT = 0.1
-"""A piece that took less may be larger."""
+"""If a chunk of records was processed faster than this, the next may be larger."""
 
 GID_BYTES_MAX = 63
-"""Name of a branch in a two-phase sink. MySQL takes 64 bytes, PostgreSQL 63 as a session's name.
-Sources: https://dev.mysql.com/doc/refman/8.4/en/xa-statements.html,
-https://www.postgresql.org/docs/current/runtime-config-logging.html#GUC-APPLICATION-NAME"""
+"""Maximum length of a branch id in a two-phase sink. MySQL allows 64 bytes, and PostgreSQL 63 for a
+session name. Sources: https://dev.mysql.com/doc/refman/8.4/en/xa-statements.html,
+https://www.postgresql.org/docs/current/runtime-config-logging.html#GUC-APPLICATION-NAME
+"""
 
 PREPARE_S_MAX = 8.0
-"""Writing and preparing one branch. With the offsets and the decision it stays within the
-transaction timeout of 30 s, and a lock that another session holds is not waited for longer."""
+"""Timeout for writing and preparing one sink transaction, including lock waits. This step, sending
+the offsets and the commit must together fit into Kafka's transaction timeout of 30 s.
+"""
 
 FINISH_S_MAX = 10.0
-"""One attempt to commit or roll back a branch, or to look into a two-phase sink. Nothing is lost by
-trying again, so it only bounds how late a dead server is noticed."""
+"""Timeout of one attempt to commit, roll back or list prepared sink transactions. Retries are
+harmless, so the value only determines how soon a dead server is noticed.
+"""
 
 PARTICIPANT_RETRY_S = 0.1
-"""First wait before a two-phase sink that did not answer is tried again; doubled each time."""
+"""Initial delay before retrying an unresponsive two-phase sink. It doubles each time."""
 
 PARTICIPANT_RETRY_S_MAX = 5.0
-"""Longest of these waits: a database that is back should not wait longer for its branches."""
+"""Maximum delay before retrying a two-phase sink, so that its branches are finished soon after the
+database is back.
+"""
 
 PARTICIPANTS_MAX = 8
-"""Two-phase sinks of one application: the markers name them, within MARKER_BYTES_MAX."""
+"""Maximum two-phase sinks per application. Their list must fit into a commit marker."""
 
 PARTICIPANT_STOP_S = 5.0
-"""Waiting for a two-phase sink to close when a process ends; what it holds stays there anyway."""
+"""Timeout for closing a two-phase sink at exit. Prepared transactions are not lost."""
 
 PARTICIPANT_ROWS_BYTES_MAX = 256 * 1024 * 1024
-"""Encoded rows of one epoch in one sink: four times the default ``commit_bytes``. They stay in
-memory until the epoch is prepared, and a server takes them in some seconds."""
-
-COORDINATOR_CHANGES_MAX = 256
-"""Changes of one command to the coordinator's record. Its response has one small number for each,
-and responses of commands are kept until their sender has seen them."""
-
-COORDINATOR_NAME_BYTES_MAX = 249
-"""Names in the record: topics have at most 249 bytes in Kafka, everything else is shorter."""
-
-COORDINATOR_TEXT_BYTES_MAX = 2_048
-"""Free texts in the record, such as what was found at a participant: an error message fits."""
-
-COORDINATOR_PARTICIPANTS_MAX = 32
-"""Participants of one epoch. Each costs a prepare per epoch; an application has a handful."""
-
-COORDINATOR_PARTITIONS_MAX = 20_000
-"""Partitions of one application in the record. A worker with more could not commit in a second."""
-
-COORDINATOR_APPS_MAX = 1_000
-"""Applications that one group keeps a record of."""
-
-COORDINATOR_OPEN_MAX = 10_000
-"""Transactions of one application that are not ended. Each incarnation has one or two; more are
-left only by thousands of workers that died and whose branches nobody could finish."""
-
-COORDINATOR_HEURISTICS_MAX = 10_000
-"""Transactions of one application with heuristic outcomes. They are kept for ever, and whoever has
-more of them has stopped looking."""
-
-COORDINATOR_NOTES_MAX = 64
-"""Heuristic outcomes of one transaction: two for each participant."""
-
-COORDINATOR_ENDED_KEPT = 1_000
-"""Ended transactions of one application that are kept for people: a few minutes of them."""
-
-COORDINATOR_FORGOTTEN_KEPT = 10_000
-"""Incarnations of one application for which the register remembers up to where it dropped their
-transactions. No message is expected to arrive after so many restarts."""
-
-COORDINATOR_WORKERS_MAX = 1_000
-"""Workers of one application that live at once, according to their leases."""
-
-COORDINATOR_LEASE_MS_MIN = 1_000
-"""Shortest lease: a change of the group's leader takes half a second."""
-
-COORDINATOR_LEASE_MS_MAX = 3_600_000
-"""Longest lease: a worker that died is listed no longer than an hour."""
-
-COORDINATOR_SWEEP_MS = 1_000
-"""Log time between searches for leases that ran out."""
-
-COORDINATOR_ALARMS_KEPT = 1_000
-"""Contradicted decisions that are kept for people; all are counted."""
-
-COORDINATOR_PAGE_ROWS_MAX = 1_000
-"""Rows of one answer. A query runs between commands and must not hold them up."""
-
-COORDINATOR_PAGE_BYTES_MAX = 256 * 1024
-"""Bytes of rows in one answer, exceeded by one row at most, for the same reason."""
+"""Maximum size of the encoded rows per epoch and sink: four times the default ``commit_bytes``. The
+rows stay in memory until the epoch is prepared, and a server needs a few seconds to write them.
+"""
 
 FILES_MOVES_MAX = 100
-"""Times that a files sink looks again after a branch was moved under its eyes. It is moved twice in
-its life, so more means that the directory is changed by somebody else."""
+"""Maximum retries of a files sink when a prepared transaction's files were moved meanwhile. The
+sink moves them only twice, so more retries mean that another program interferes.
+"""
 
 FILES_DIRECTORY_BYTES_MAX = 200
-"""Name of a directory made of a column's value. File systems take 255 bytes."""
+"""Maximum bytes of a directory name derived from a column value. File systems allow 255."""
 
-FILES_LOOK_S = 1.0
-"""How often a files sink looks whether rows are due to become a file: what a file is late at most,
-for one listing of a directory."""
+FILES_ROLL_CHECK_S = 1.0
+"""How often a files sink checks whether a file is due to be rolled, and so the maximum delay of a
+file. Each check lists one directory.
+"""
 
 FILES_ADOPT_S = 10.0
-"""How long past their time another worker's rows, and a roll that it began, lie still before this
-worker takes them. Taking them from a living one is safe and only costs it the work of the roll."""
+"""How long another worker's rows or unfinished roll must be overdue and unchanged before this
+worker adopts them. Adopting from a running worker is safe and only wastes its work on the roll.
+"""
 
 RELEASE_S_MAX = 2.5
-"""How long past its bound a revoke or stop may abort what is open and release the partitions. Both
-take some milliseconds, a new coordinator a second; unreleased ones cost their next owner a fence,
-and a worker with two-phase sinks its incarnation."""
+"""Extra time to abort the transaction and release the partitions after a revoke or stop has timed
+out. That takes milliseconds, or a second with a new coordinator. Without a release, the next owner
+must fence this worker, and a worker with two-phase sinks needs a new incarnation.
+"""
 
 SCAN_INTERVAL_S = 60.0
-"""How often a worker looks for branches that no takeover clears away. They hold locks in the sink,
-but nothing of the stream waits for them."""
+"""How often a worker scans for prepared sink transactions that no worker will finish. Such
+transactions hold locks in the sink, but do not block the stream.
+"""
 
 AWAIT_BRANCHES_S_MAX = 5.0
-"""How long a sealed epoch waits for the branch of an earlier one; its transaction is open meanwhile
-and must be prepared and decided within 30 s. Past it the epoch is processed again."""
+"""How long a commit waits for an earlier epoch's prepared sink transaction. Then the epoch is
+reprocessed, because its open Kafka transaction must be decided within 30 s.
+"""
 
 PARTICIPANT_LOCK_S_MAX = 3.0
-"""Waiting for a lock that another transaction holds in a two-phase sink: an epoch of another worker
-is finished much sooner, and a lock that stays must not use up the time of preparing."""
+"""Lock timeout in a two-phase sink. Another worker's epoch finishes much sooner, and a stuck lock
+must not use up the prepare timeout.
+"""
 
-RAISE_LOCK_S = 0.25
-"""Waiting for a marker row that is to be raised, before the session that holds it is ended."""
+FENCE_ROW_LOCK_S = 0.25
+"""How long fencing waits for a locked marker row before it terminates the lock holder's session."""
 
-PARTICIPANT_AGAIN_S = 0.02
-"""First pause between attempts within one bounded call to a two-phase sink; doubled each time."""
+PARTICIPANT_CALL_RETRY_S = 0.02
+"""Initial delay between attempts within one call to a two-phase sink. It doubles with each attempt
+until the call times out.
+"""
 
-PARTICIPANT_AGAIN_S_MAX = 0.5
-"""Longest of these pauses: a restarting server is met soon after it answers."""
+PARTICIPANT_CALL_RETRY_S_MAX = 0.5
+"""Maximum delay between attempts within one call to a two-phase sink, so that a restarted server is
+reached soon after it is back.
+"""
 
 CONNECT_S_MAX = 5
-"""Making a connection to a two-phase sink, for each of its hosts; whole seconds, as libpq takes."""
+"""Timeout for connecting to each host of a two-phase sink. libpq needs whole seconds."""
 
 SINK_OPEN_S_MAX = 20.0
-"""Checking a two-phase sink when a worker starts: a handful of small queries, and making tables."""
+"""Timeout for checking a two-phase sink at startup: a few queries, and creating tables."""
 
 COLUMNAR_ROWS_MIN = 64
-"""Rows of one yield from which on they become columns before they are written. It costs 0.1 ms and
-saves 3 us per row."""
+"""Minimum rows in one yield for converting them to columns before writing. The conversion costs 0.1
+ms and saves 3 us per row.
+"""
 
 ROW_SHAPES_MAX = 4_096
-"""Combinations of column names and value types that a sink remembers, about 1 kB each. A stream has
-a handful; past it they are worked out anew."""
+"""Combinations of column names and value types that a sink caches, about 1 kB each. A stream has a
+handful; beyond the limit they are recomputed.
+"""
 
 COORDINATOR_BACKLOG_MAX = 10_000
-"""Changes that wait to be reported to the group: a quarter of an hour of two-phase epochs, some 5
-MB. Beyond that the least important ones are dropped."""
+"""Changes that wait to be reported to the coordinator: a quarter of an hour of two-phase epochs,
+some 5 MB. Beyond that the least important ones are dropped.
+"""
 
-COORDINATOR_TOLD_MAX = 64
-"""Changes in one report to the group."""
+COORDINATOR_REPORT_CHANGES_MAX = 64
+"""Maximum number of changes per report to the coordinator."""
 
 COORDINATOR_TRY_S = 5.0
-"""Bound on one attempt to report to the group; a change of its leader takes half a second."""
+"""Timeout of one attempt to report to the coordinator. A leader change takes half a second."""
 
 COORDINATOR_PAUSE_S = 0.1
-"""Pause after the first failed attempt; doubles with each further one."""
+"""Initial delay before retrying a report to the coordinator. It doubles each time."""
 
 COORDINATOR_PAUSE_S_MAX = 5.0
-"""Longest pause between attempts: a group that is back gets its reports soon."""
+"""Maximum delay before retrying a report, so that a recovered coordinator gets it soon."""
 
 COORDINATOR_OFFSETS_S = 1.0
-"""How often offsets are reported to the group. They are for people; only the last ones count."""
+"""How often offsets are reported to the coordinator. They are for display only."""
 
 COORDINATOR_LEASE_MS = 15_000
-"""How long a worker counts as alive after its last report; it reports three times as often."""
+"""How long a worker counts as alive after its last report. It reports three times per lease."""
 
 COORDINATOR_STOP_S = 2.0
-"""How long a worker that ends tries to send its last reports; its lease runs out anyway."""
+"""How long a stopping worker tries to send its last reports. Its lease expires anyway."""
 
-MYSQL_ANSWER_S_MAX = 5.0
-"""Waiting for one answer of MySQL. Statements are at most MYSQL_STATEMENT_BYTES_MAX long and locks
-are waited for 3 s, so that later means that the server or the way to it is gone."""
+MYSQL_RESPONSE_S_MAX = 5.0
+"""Timeout of one MySQL response. Statements have at most MYSQL_STATEMENT_BYTES_MAX and locks time
+out after 3 s, so a longer wait means that the server or the network is down.
+"""
 
 MYSQL_DELETIONS_MAX = 200
-"""Keys of one DELETE. MariaDB takes 20 µs for each of so many, 60 µs for each of 1,000 and 150 µs
-for each of 2,000; beyond 16,000 values it reads the whole table instead of its index."""
+"""Maximum keys per DELETE statement. MariaDB takes 20 µs per key for 200 keys, 60 µs for 1,000 and
+150 µs for 2,000. Beyond 16,000 values it scans the whole table instead of using the index.
+"""
 
 MYSQL_STATEMENT_BYTES_MAX = 1_000_000
-"""Length of one INSERT of many rows: some 10,000 of them, a tenth of a second. Longer ones gain
-nothing, and the server's ``max_allowed_packet`` is 16 MiB by default."""
+"""Maximum length of a multi-row INSERT: about 10,000 rows, which take a tenth of a second. Longer
+statements gain nothing, and the server's ``max_allowed_packet`` is 16 MiB by default.
+"""
 
 COORDINATOR_HOST_STOP_S = 5.0
-"""How long a hosted group may take to end; it writes what is under way, some milliseconds."""
+"""Timeout for stopping a hosted coordinator. Finishing its pending writes takes milliseconds."""
 
 OUTBOX_MESSAGE_BYTES_MAX = 256 * 1024
-"""About the length of one message of an outbox sink: a quarter of what brokers take by default, so
-that a large yield becomes several, and a run of them is bounded."""
+"""Approximate maximum size of an outbox message: a quarter of the brokers' default limit. A large
+yield is split into several messages, which also limits the size of a polled batch.
+"""
 
 OUTBOX_POLL_RECORDS = 2_000
-"""Messages that an applier asks for at once, and applies in one local transaction: some 20 ms of
+"""Messages that an applier fetches per poll, and applies in one local transaction: some 20 ms of
 work for SQLite, so that other writers of the file are not held up for long."""
 
 OUTBOX_POLL_S = 0.2
-"""How long an applier waits for a first message; also how late it notices new partitions."""
+"""Poll timeout of an outbox applier, and so its delay in noticing new partitions."""
 
 OUTBOX_MEASURE_S = 5.0
-"""How often an applier compares its progress with the end and the id of its topic."""
+"""How often an outbox applier checks its topic and deletes the applied messages."""
 
 OUTBOX_STOP_S = 3.0
-"""How long a worker that ends applies what it has committed; the next one applies the rest."""
+"""How long a stopping worker applies its committed messages. The next owner applies the rest."""
 
 OUTBOX_UNTOLD_MAX = 100
-"""Refused messages sent to the dead letters at once; each may be 256 KiB long."""
+"""Maximum rejected outbox messages, of up to 256 KiB each, to dead-letter in one batch."""
 
 PAGE_PARTITIONS_MAX = 50
-"""Partitions on the status page, those with the most waiting records: more than a person reads, and
-a page of some 100 kB that is fetched every two seconds."""
+"""Maximum partitions on the status page, which lists those with the highest lag. The page then has
+about 100 kB, and is fetched every two seconds.
+"""
 
 PAGE_ROWS_MAX = 20
-"""Rows of every other list on the status page."""
+"""Maximum rows per list on the status page, except for the list of partitions."""
 
 PAGE_EPOCHS_KEPT = 20
-"""Ended commit epochs on the status page: two seconds of them at the default interval."""
+"""Number of recent epochs on the status page: two seconds at the default interval."""
 
 PAGE_NODES_MAX = 60
-"""Nodes of the drawn topology; beyond that the drawing cannot be read."""
+"""Maximum nodes in the topology diagram. A larger diagram would be unreadable."""
 
 PAGE_TEXT_CHARS_MAX = 300
-"""Characters of one text on the status page, such as an error: three lines."""
+"""Maximum length of a text on the status page, such as an error: about three lines."""
 
 PAGE_STALE_S = 5.0
-"""Age from which on the page's data counts as old; it is collected when it is read."""
+"""Age at which the status page's data counts as stale. It is collected on request."""
 
 PAGE_IN_DOUBT_S = 5.0
-"""Age from which on the page calls attention to an epoch in doubt; finishing takes milliseconds."""
+"""Age at which the status page highlights an epoch in doubt. Finishing one takes milliseconds."""
 
-GROUP_LOOK_S = 5.0
-"""How often a worker asks the members of its group for their state, for its status page."""
+CLUSTER_POLL_INTERVAL_S = 5.0
+"""How often a worker fetches the state of the coordinator nodes for its status page."""
 
-GROUP_LOOK_TRY_S = 2.0
-"""Bound on one member's answer to that request."""
+CLUSTER_POLL_TIMEOUT_S = 2.0
+"""Timeout for fetching the state of one coordinator node."""
 
 HTTP_TOKEN_CHARS_MIN = 16
-"""Length of a token of the status server: 64 bits if it is hexadecimal and random."""
+"""Minimum length of a status server token. 16 random hexadecimal digits are 64 bits."""
 
-LOG_SILENCE_S = 90.0
-"""How long a command that reads a log to its end waits for the next record: a transaction of a
-killed command, which holds committed readers back, ends 60 s after its begin and 10 s to look."""
+LOG_IDLE_TIMEOUT_S = 90.0
+"""How long a command that reads a log to its end waits for the next record. A killed command's
+transaction blocks read_committed consumers for 60 s, plus 10 s until the broker checks it.
+"""
 
 STATE_ROWS_HELD_MAX = 2_000_000
-"""Rows of one partition that a command holds in memory until the end of a changelog, some 500 bytes
-each."""
+"""Maximum entries per partition that a command holds in memory while it reads a changelog. Each
+takes about 500 bytes.
+"""
 
-CHECKED_LETTERS_MAX = 10_000
-"""Dead letters of a partition that `onceflow check` reads, the newest: with their stacks some 50
-MB, which take a second."""
+CHECKED_DEAD_LETTERS_MAX = 10_000
+"""Number of the newest dead letters per partition that `onceflow check` reads. With their
+tracebacks they are about 50 MB, which take a second to read.
+"""
 
-REPLAY_LETTERS_MAX = 500
-"""Dead letters that are sent back in one transaction: milliseconds of work, and few to do again."""
+REPLAY_DEAD_LETTERS_MAX = 500
+"""Dead letters that are replayed per transaction: milliseconds of work, and cheap to retry."""
 
 REPLAY_BYTES_MAX = 8_000_000
-"""Bytes of dead letters after which a transaction gets no more of them."""
+"""Size at which a transaction that replays dead letters takes no further records."""
 
 TOMBSTONES_MAX = 100_000
-"""Rows that a reset deletes in one transaction: some tenths of a second."""
+"""Maximum entries that a reset deletes per transaction, which takes under a second."""
 
-RESCALE_SEEN_RECORDS = 1_000
-"""Latest records of each partition that show how producers place keys: with two partitions, one
-record in a hundred of another producer is found in 99 of 100 cases."""
+RESCALE_SAMPLE_RECORDS = 1_000
+"""Number of recent records per partition that are sampled to find out how producers partition keys.
+With two partitions, a producer that wrote 1 % of the records is detected in 99 % of cases.
+"""
 
 RESCALE_PIECE_RECORDS = 200_000
-"""Records of a changelog that are moved in one transaction: about a second of work."""
+"""Maximum changelog records that a rescale moves per transaction: about a second of work."""
 
 RESCALE_PIECE_BYTES = 50_000_000
-"""Bytes after which a transaction gets no more of them. Python takes some three times as much."""
+"""Size at which a rescale transaction takes no further records. They occupy about three times as
+much memory in Python.
+"""
 
 RESCALE_MEMORY_BYTES = 200_000_000
-"""For the keys of rows that left a partition and are to be deleted there: some three million rows.
-Others are read once more."""
+"""Memory for the keys of moved entries that must be deleted from their old partition: about three
+million keys. Beyond it, the keys are read again.
+"""
 
 LEFT_TASKS_S = 1.0
-"""How long tasks that an application left behind may go on when its worker stops, and how long they
-may take to end after they are cancelled; as long as in Faust."""
+"""How long an application's leftover asyncio tasks may run at shutdown, and how long they may take
+to end after cancellation. Faust uses the same value.
+"""
 
 YOUNG_OBJECTS_MAX = 100_000
-"""New objects after which a worker looks for garbage among them: some milliseconds of work."""
+"""Allocations that trigger a young-generation garbage collection: a few milliseconds of work."""
 
 STARTING_OBJECTS_MAX = 250_000
-"""The same while a process starts, which makes 150,000 objects and hardly any garbage. At Python's
-700 a tenth of its time goes into looking."""
+"""Replaces YOUNG_OBJECTS_MAX during startup, which creates 150,000 objects and hardly any garbage.
+With Python's default of 700, a tenth of the startup time goes into garbage collection.
+"""
 
 AVRO_EMPTY_VALUES_MAX = 10_000
-"""Nulls and empty records that any value of Avro may have, besides `VALUES_PER_BYTE_MAX`. A few
-bytes can announce billions of them, which take a millisecond for each thousand."""
+"""Number of nulls and empty records that any Avro value may contain, in addition to
+`VALUES_PER_BYTE_MAX`. A few bytes can declare billions of them, and decoding takes a millisecond
+per thousand.
+"""
 
 AVRO_DEFAULTS_MAX = 10_000
-"""Values that the defaults of one Avro record may consist of, which a schema can double likewise.
-Writing so many takes some milliseconds."""
+"""Maximum number of values in the defaults of one Avro record. Nested defaults can double with each
+level of a schema. Writing this many takes a few milliseconds.
+"""
 
 AVRO_DECIMAL_BYTES_MAX = 4_096
-"""Bytes of a decimal in Avro: 9,800 digits take 5 ms, ten times as many a hundred times as long."""
+"""Maximum size of an Avro decimal: 9,800 digits, which take 5 ms. The cost is quadratic."""
 
 JSON_SCHEMA_STEPS_PER_BYTE_MAX = 100
-"""Times that references of a JSON Schema are looked at for each byte of a value, some 10 us each. A
-field of ten bytes takes a handful, and a thousand if it may be one of hundreds of types."""
+"""Maximum JSON Schema references to follow per byte of a value, at about 10 us each. A field of ten
+bytes needs a handful, or a thousand if it may be one of hundreds of types.
+"""
 
 JSON_SCHEMA_PATTERNS_S_MAX = 0.5
-"""Processor time that the patterns of a JSON Schema may take for one value. Usual ones take a
-microsecond for each text; some double that with each letter."""
+"""CPU time limit for matching the patterns of a JSON Schema against one value. Typical patterns
+take a microsecond per string, but some take exponential time.
+"""
 
 VALUES_PER_BYTE_MAX = 8
-"""Fields that a value of Protobuf, and nulls that one of Avro may have for each byte. Absent fields
-and nulls take none, but 50 bytes of memory each; a message of 200 fields with a tenth of them has
-about two for each byte."""
+"""Maximum Protobuf fields or Avro nulls per byte of an encoded value. Absent fields and nulls take
+no bytes when encoded, but 50 bytes of memory each. A message with a tenth of its 200 fields set has
+about two fields per byte.
+"""

@@ -1,8 +1,8 @@
-"""Lets an application write elsewhere: ``onceflow worker MODULE:APP --into _v2``.
+"""Adds a suffix to an application's output names: ``onceflow worker MODULE:APP --into _v2``.
 
-Its id, the topics that it sends to, and the tables and folders of its sinks get this end. So all
-that it shares with the application of the plain names is the input, whose topics keep their names.
-Which ones these are follows from the code, so it is looked at in a process of its own before.
+The suffix is appended to the application id, its output topics, and the tables and directories of
+its sinks. The copy thus shares only the input topics, which keep their names, with the original.
+The input topics are determined beforehand, by inspecting the application in a separate process.
 """
 
 from __future__ import annotations
@@ -10,29 +10,29 @@ from __future__ import annotations
 import os
 from typing import Final
 
-INTO: Final = "ONCEFLOW_INTO"
-"""Variable with the end of all names."""
+SUFFIX_VARIABLE: Final = "ONCEFLOW_INTO"
+"""Environment variable that holds the suffix."""
 
-INPUTS: Final = "ONCEFLOW_INTO_INPUTS"
-"""Variable with the topics that keep their names, between commas."""
-
-
-def is_elsewhere() -> bool:
-    """Return whether this process writes elsewhere."""
-    return bool(os.environ.get(INTO))
+INPUT_TOPICS_VARIABLE: Final = "ONCEFLOW_INTO_INPUTS"
+"""Environment variable that lists the topics that get no suffix, separated by commas."""
 
 
-def named(name: str) -> str:
-    """Return the name that an application, a table or a folder has here."""
-    return name + os.environ.get(INTO, "")
+def has_name_suffix() -> bool:
+    """Return whether this process runs with a name suffix (``--into``)."""
+    return bool(os.environ.get(SUFFIX_VARIABLE))
 
 
-def app_beside(app_id: str) -> str:
-    """Return the application beside which one writes elsewhere; "" if it does not."""
-    return app_id.removesuffix(os.environ[INTO]) if is_elsewhere() else ""
+def add_name_suffix(name: str) -> str:
+    """Append the suffix, if any, to the name of an application, table or directory."""
+    return name + os.environ.get(SUFFIX_VARIABLE, "")
 
 
-def topic_named(name: str, app_id: str) -> str:
-    """Return the name that a topic of an application has here."""
-    is_input = name in os.environ.get(INPUTS, "").split(",")
-    return name if is_input or name.startswith(f"{app_id}-") else named(name)
+def get_original_app_id(app_id: str) -> str:
+    """Return the application id without the suffix, or "" if no suffix is set."""
+    return app_id.removesuffix(os.environ[SUFFIX_VARIABLE]) if has_name_suffix() else ""
+
+
+def add_topic_suffix(name: str, app_id: str) -> str:
+    """Append the suffix to a topic name, unless it is an input topic or starts with the app id."""
+    is_input = name in os.environ.get(INPUT_TOPICS_VARIABLE, "").split(",")
+    return name if is_input or name.startswith(f"{app_id}-") else add_name_suffix(name)

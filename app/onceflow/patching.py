@@ -1,4 +1,4 @@
-"""Changes the functions of libraries, whether they are imported already or only later."""
+"""Monkey-patches library functions, whether their modules are already imported or not."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ Patch = Callable[[ModuleType], None]
 Decorator = Callable[[Any], Any]
 
 
-def patching_spec(name: str, path: Sequence[str] | None, patch: Patch) -> ModuleSpec | None:
-    """Return the spec that imports a module and then patches it; None without a source file."""
+def find_patching_spec(name: str, path: Sequence[str] | None, patch: Patch) -> ModuleSpec | None:
+    """Return a spec that imports and then patches a module, or None if it has no source."""
     spec = PathFinder.find_spec(name, path)
     if spec is None or not isinstance(spec.loader, SourceFileLoader):
         return None
@@ -33,7 +33,7 @@ class _PatchingLoader(SourceFileLoader):
         self._patch(module)
 
 
-class _Replacement(NamedTuple):
+class _PatchedAttribute(NamedTuple):
     """A replaced attribute. ``original`` is None if the owner had only inherited it."""
 
     owner: object
@@ -42,13 +42,14 @@ class _Replacement(NamedTuple):
     wrapper: object
 
 
-class Wrappers:
+class FunctionPatcher:
     """Decorates functions and methods of other modules, until `remove` is called.
 
     It imports nothing, and skips a function that the installed release of its library lacks.
 
     Args:
-        decorators: by target, which is written as ``module:function`` or ``module:Class.method``.
+        decorators: the decorator for each target. A target is written as ``module:function`` or
+            ``module:Class.method``.
     """
 
     def __init__(self, decorators: Mapping[str, Decorator]) -> None:
@@ -56,14 +57,14 @@ class Wrappers:
         for target, decorator in decorators.items():
             module, _, path = target.partition(":")
             self._modules[module][path] = decorator
-        self._replacements: list[_Replacement] = []
+        self._replacements: list[_PatchedAttribute] = []
 
     def install(self) -> None:
-        """Decorate the targets, unless that is done already."""
+        """Decorate the targets now or when they are imported. A second call has no effect."""
         if self not in sys.meta_path:
             sys.meta_path.insert(0, self)
             for name in sorted(self._modules.keys() & sys.modules.keys()):
-                self._patch(sys.modules[name])
+                self._patch_module(sys.modules[name])
 
     def remove(self) -> None:
         """Restore the targets, except those that another library has decorated in the meantime."""
@@ -82,9 +83,9 @@ class Wrappers:
         self, name: str, path: Sequence[str] | None = None, _: ModuleType | None = None, /
     ) -> ModuleSpec | None:
         """Arrange for a module with targets to be patched when it is imported."""
-        return patching_spec(name, path, self._patch) if name in self._modules else None
+        return find_patching_spec(name, path, self._patch_module) if name in self._modules else None
 
-    def _patch(self, module: ModuleType) -> None:
+    def _patch_module(self, module: ModuleType) -> None:
         for path, decorate in self._modules[module.__name__].items():
             class_name, _, name = path.rpartition(".")
             owner = vars(module).get(class_name) if class_name else module
@@ -95,5 +96,7 @@ class Wrappers:
                 wrapper = type(function)(decorate(function.__func__))
             else:
                 wrapper = decorate(function)
-            self._replacements.append(_Replacement(owner, name, vars(owner).get(name), wrapper))
+            self._replacements.append(
+                _PatchedAttribute(owner, name, vars(owner).get(name), wrapper)
+            )
             setattr(owner, name, wrapper)

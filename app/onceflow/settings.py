@@ -4,7 +4,7 @@ Precedence is arguments, then the environment (``ONCEFLOW_*``), then the file (`
 then the default. ``Settings.load`` takes all of them as inputs and reads nothing else, so that the
 same inputs give the same settings. The query string of a broker URL counts as arguments.
 
-This is the only module that imports pydantic. It must never import a package above it: those
+This is the only module that imports pydantic. It must never import a higher-level package: those
 receive plain values or a ``Settings``.
 """
 
@@ -44,7 +44,9 @@ ENVIRONMENT_PREFIX = "ONCEFLOW_"
 FILE_VARIABLE = "ONCEFLOW_FILE"
 FILE_NAME = "onceflow.toml"
 BROKER_VARIABLE = "ONCEFLOW_BROKER"
-"""Addresses of Kafka for workers, commands and the local Kafka, as ``host:port,host:port``."""
+"""Environment variable with the broker addresses (``host:port,host:port``) for workers, commands
+and the local Kafka.
+"""
 FAUST_BROKER_VARIABLE = "BROKER_URL"
 KAFKA_PREFIX = "kafka."
 KAFKA_PORT = 9092
@@ -62,34 +64,34 @@ PREFERRED_NAMES = {original: alias for alias, original in ALIASES.items()}
 _PORT_MAX = 65_535
 _MIB = 1024 * 1024
 SIMILAR = 0.8
-"""How alike an unknown variable must be to a setting to count as a misspelling of it. Others are
-left alone."""
+"""Similarity at which an unknown variable counts as a misspelled setting. Others are ignored."""
 _SERVICE_LINK = re.compile(r"_SERVICE_(HOST|PORT(_\w+)?)$|_PORT(_\d+_[A-Z]+(_[A-Z]+)?)?$")
-"""Names that Kubernetes and Docker derive from the services of a namespace: a service ``onceflow``
-sets ``ONCEFLOW_PORT``, and ``onceflow-coordinator`` a name that resembles a setting."""
+"""Matches the variables that Kubernetes and Docker set for the services of a namespace. A service
+``onceflow`` sets ``ONCEFLOW_PORT``, and ``onceflow-coordinator`` sets names that resemble settings.
+"""
 _OTHER_VARIABLES = frozenset({"BROKER", "FILE", "GROUP_BY_NAMES", "INTO", "INTO_INPUTS"})
-"""Variables with our prefix that are not settings: read by the local Kafka, the loader and
-`elsewhere`."""
+"""``ONCEFLOW_*`` variables that are not settings, because other code reads them."""
 
-_NUMBERS = re.compile(r"(\.ms|bytes|messages|\.size)$")
-"""Ends of the names of librdkafka's sizes, numbers and durations."""
+_NUMERIC_OPTION = re.compile(r"(\.ms|bytes|messages|\.size)$")
+"""Matches the names of librdkafka options that are sizes, counts or durations."""
 _NUMBER_MAX = 2**31 - 1
-"""Librdkafka's greatest number. Of a greater one it takes the remainder, and of a text the digits
-that it begins with: 4 GiB are 0 then, and 30s are 30 ms."""
-_SIZES = re.compile(r"(bytes|\.size)$")
-_FRACTIONS = frozenset({"linger.ms", "queue.buffering.max.ms"})
+"""The largest number that librdkafka accepts. Larger numbers wrap around, and only the leading
+digits of a string are read: 4 GiB become 0, and "30s" becomes 30 ms.
+"""
+_SIZE_OPTION = re.compile(r"(bytes|\.size)$")
+_FRACTIONAL_OPTIONS = frozenset({"linger.ms", "queue.buffering.max.ms"})
 _BYTES = TypeAdapter(ByteSize)
 
 _SECRET = re.compile(
     r"password|passphrase|secret|\.pem$|^sasl\.oauthbearer\.config$|jaas|token(?!_file$)"
 )
 MASK = "********"
-_LOGIN = re.compile(r"(?<=://)(?:(?!,\s*\w+://).)*@", re.DOTALL)
-"""Up to the last @ of each URL, since a password may have whatever else separates."""
+_URL_CREDENTIALS = re.compile(r"(?<=://)(?:(?!,\s*\w+://).)*@", re.DOTALL)
+"""Matches up to the last @ of each URL, because a password may contain any other separator."""
 
 
 class OnError(StrEnum):
-    """What happens to a record on which decoding or an agent fails."""
+    """The error policy for a record that fails in deserialization or in an agent."""
 
     RETRY = "retry"
     WAIT = "wait"
@@ -99,7 +101,7 @@ class OnError(StrEnum):
 
 
 class OnRetriesExhausted(StrEnum):
-    """What happens to a record that failed ``retries_max`` times more."""
+    """The error policy for a record that has failed all of its retries."""
 
     DEAD_LETTER = "dead_letter"
     STOP = "stop"
@@ -107,28 +109,28 @@ class OnRetriesExhausted(StrEnum):
 
 
 class OnStop(StrEnum):
-    """What a worker that is stopped does with its place in the consumer group."""
+    """Whether a worker leaves the consumer group on a graceful shutdown."""
 
     LEAVE = "leave"
     STAY = "stay"
 
 
 class HttpExposure(StrEnum):
-    """What becomes of an address beyond this machine for HTTP without both TLS and a token."""
+    """Whether HTTP may listen on a non-loopback address without both TLS and a token."""
 
     REFUSE = "refuse"
     ALLOW = "allow"
 
 
 class SilentCalls(StrEnum):
-    """Whether a new version may call services while it follows the old one."""
+    """Whether a new version may call external services in shadow mode."""
 
     REFUSE = "refuse"
     ALLOW = "allow"
 
 
 class Source(StrEnum):
-    """Where an effective value came from, strongest first."""
+    """The origin of a setting's effective value, in order of precedence."""
 
     ARGUMENT = "argument"
     ENVIRONMENT = "environment"
@@ -138,14 +140,14 @@ class Source(StrEnum):
 
 
 class HttpAddress(NamedTuple):
-    """Where a worker's HTTP server listens."""
+    """The listen address of a worker's HTTP server."""
 
     host: str
     port: int
 
 
 class Explained(NamedTuple):
-    """One effective setting for people: secrets are masked in ``value``."""
+    """One effective setting, formatted for display. Secrets are masked in ``value``."""
 
     name: str
     value: str
@@ -223,7 +225,7 @@ class Settings(BaseModel):
     data directory."""
 
     on_stop: OnStop | None = None
-    """What a worker does with its partitions on a graceful shutdown. "leave" leaves the consumer
+    """Whether a worker releases its partitions on a graceful shutdown. "leave" leaves the consumer
     group, so that they are reassigned immediately. "stay" reserves them for session_timeout_ms, so
     that a restart causes no rebalance. The default is "stay" if worker_id is set, otherwise
     "leave". With group_protocol=consumer, only worker_id decides."""
@@ -402,13 +404,13 @@ class Settings(BaseModel):
         environ: Mapping[str, str],
         file: Path | None = None,
     ) -> Self:
-        """Merge the sources, strongest first, and validate the result.
+        """Merge the sources in order of precedence, and validate the result.
 
         Args:
             arguments: values by setting name; ``kafka`` is a mapping by librdkafka's names, of
                 which each may also stand by itself, as ``kafka.security.protocol``.
-            environ: the process environment; only ``ONCEFLOW_*`` is looked at.
-            file: a TOML file that must be readable, or None for none.
+            environ: the process environment; only ``ONCEFLOW_*`` is read.
+            file: the TOML file to read, if any.
         """
         values: dict[str, object] = {}
         options: dict[str, object] = {}
@@ -424,9 +426,9 @@ class Settings(BaseModel):
                     options[name.removeprefix(KAFKA_PREFIX)] = value
                     sources[name] = source
                 elif name not in cls.model_fields:
-                    raise ConfigError(_unknown(name, source, SETTING_NAMES))
+                    raise ConfigError(_describe_unknown_setting(name, source, SETTING_NAMES))
                 elif name == "kafka":
-                    for option, setting in _flat(value, source).items():
+                    for option, setting in _flatten_options(value, source).items():
                         options[option] = setting
                         sources[KAFKA_PREFIX + option] = source
                 else:
@@ -445,7 +447,9 @@ class Settings(BaseModel):
     @classmethod
     def _check_numbers(cls, value: dict[str, object]) -> dict[str, object]:
         return {
-            name: each if each is None or not _NUMBERS.search(name) else _number(name, each)
+            name: each
+            if each is None or not _NUMERIC_OPTION.search(name)
+            else _parse_kafka_number(name, each)
             for name, each in value.items()
         }
 
@@ -478,7 +482,7 @@ class Settings(BaseModel):
         return value
 
     @model_validator(mode="after")
-    def _check_together(self) -> Self:
+    def _check_combinations(self) -> Self:
         if self.commit_interval_ms > self.record_bound_s * 1000:
             raise ValueError(
                 "commit_interval_ms must not exceed record_timeout_s (record_bound_s): a "
@@ -501,59 +505,62 @@ class Settings(BaseModel):
 
     @property
     def keep_past_ms(self) -> int:
-        """How far back a replay can go; 0 if it cannot."""
+        """The retention of the state history, or 0 if it is off."""
         return read_span_ms(self.keep_past) or 0
 
     @property
     def transaction_timeout_ms(self) -> int:
-        """Kafka's transaction timeout: always twice the record bound."""
+        """Kafka's transaction timeout: always twice the processing timeout."""
         return round(self.record_bound_s * 2000)
 
     @property
     def max_poll_interval_ms(self) -> int:
-        """How long a worker may be silent before its client leaves the group.
+        """Maximum time between polls before the consumer leaves the group.
 
-        As set among the Kafka options, else librdkafka's default. That grows with the session
-        timeout, which must not be longer, and with the record bound.
+        An explicit Kafka option wins. Otherwise librdkafka's default is raised as needed to cover
+        the session timeout, and the processing timeout plus a minute.
         """
-        given = self.kafka.get("max.poll.interval.ms")
-        if given is not None:
-            return int(str(given))
+        configured = self.kafka.get("max.poll.interval.ms")
+        if configured is not None:
+            return int(str(configured))
         slow_ms = round(self.record_bound_s * 1000) + 60_000
         return max(300_000, self.session_timeout_ms, slow_ms)
 
     @property
     def keeps_place(self) -> bool:
-        """Whether a worker that is stopped keeps its partitions for the next one of its name."""
+        """Whether a stopped worker stays in the consumer group to keep its partitions."""
         on_stop = self.on_stop or (OnStop.STAY if self.is_explicit("worker_id") else OnStop.LEAVE)
         return on_stop is OnStop.STAY
 
     @property
     def http_address(self) -> HttpAddress | None:
-        """Where to listen, or None if the HTTP server is off."""
+        """The listen address, or None if the HTTP server is off."""
         return None if self.http == "off" else _parse_address(self.http)
 
     @property
     def crash_at(self) -> CrashAt | None:
-        """The crash point to die at, or None."""
+        """The parsed ``crash_point``, or None if it is not set."""
         return None if self.crash_point is None else crash_at(self.crash_point)
 
     def source(self, name: str) -> Source:
-        """Where the value of setting ``name`` (or ``kafka.<option>``) came from."""
+        """Return the origin of the value of setting ``name`` (or ``kafka.<option>``)."""
         return self._sources.get(name, Source.DEFAULT)
 
     def is_explicit(self, name: str) -> bool:
-        """Whether somebody set ``name``; false if it is the default."""
+        """Return whether ``name`` was set explicitly instead of having its default."""
         return self.source(name) is not Source.DEFAULT
 
     def explain(self) -> list[Explained]:
-        """Every effective setting with its source and meaning, secrets masked, in stable order."""
-        docs = _docs()
+        """List all settings with value, origin and description. Secrets are masked."""
+        docs = _read_field_docstrings()
         for name in docs.keys() & PREFERRED_NAMES.keys():
             docs[name] += f" The preferred name of this setting is {PREFERRED_NAMES[name]}."
         rows = [
             Explained(
-                name, _shown(name, self.__dict__[name]), self.source(name), docs.get(name, "")
+                name,
+                _format_value(name, self.__dict__[name]),
+                self.source(name),
+                docs.get(name, ""),
             )
             for name in type(self).model_fields
             if name != "kafka"
@@ -570,7 +577,7 @@ class Settings(BaseModel):
         rows.extend(
             Explained(
                 KAFKA_PREFIX + option,
-                _shown(option, value),
+                _format_value(option, value),
                 self.source(KAFKA_PREFIX + option),
                 "A configuration property of librdkafka for all Kafka clients.",
             )
@@ -619,7 +626,7 @@ def settings_file(environ: Mapping[str, str], directory: Path) -> Path | None:
 def url_arguments(url: str) -> dict[str, object]:
     """Return the settings in a broker URL's query, as arguments for ``Settings.load``.
 
-    ``onceflow://host:9092?commit_interval_ms=50&kafka.security.protocol=SSL`` gives both.
+    ``onceflow://host:9092?commit_interval_ms=50&kafka.security.protocol=SSL`` yields two arguments.
     """
     found: dict[str, object] = {}
     for name, value in parse_qsl(urlsplit(url).query, keep_blank_values=True):
@@ -630,12 +637,12 @@ def url_arguments(url: str) -> dict[str, object]:
 
 
 def host_port(host: str, port: int) -> str:
-    """Write an address as everybody reads it: an IPv6 host stands in brackets."""
+    """Format an address as ``host:port``, with brackets around an IPv6 host."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def bootstrap_of(broker: str) -> str:
-    """Return brokers as ``host:port,host:port``. Scheme and port may be missing in the input."""
+    """Normalize broker addresses to ``host:port,host:port``. Scheme and port are optional."""
     servers: list[str] = []
     for each in re.split("[,;]", broker):  # URLs of Faust have semicolons
         address = each.strip().partition("://")[2] or each.strip()
@@ -660,7 +667,7 @@ def _read_environment(environ: Mapping[str, str], names: Sequence[str]) -> dict[
         if not variable.startswith(ENVIRONMENT_PREFIX):
             continue
         rest = variable.removeprefix(ENVIRONMENT_PREFIX)
-        # A shell that reads a file with Windows' line ends keeps one half of them.
+        # A shell that sources a file with CRLF line endings keeps the carriage return.
         value = raw.removesuffix("\r")
         name = rest.lower()
         if name.startswith("kafka__"):
@@ -670,18 +677,18 @@ def _read_environment(environ: Mapping[str, str], names: Sequence[str]) -> dict[
         elif rest in _OTHER_VARIABLES or _SERVICE_LINK.search(rest):
             continue
         elif difflib.get_close_matches(name, names, n=1, cutoff=SIMILAR):
-            raise ConfigError(_unknown(name, Source.ENVIRONMENT, names))
+            raise ConfigError(_describe_unknown_setting(name, Source.ENVIRONMENT, names))
     return found | {"kafka": options} if options else found
 
 
 def _read_file(file: Path | None) -> dict[str, object]:
     if file is None:
         return {}
-    # Its package holds the replicated group, which most commands never need.
-    from onceflow_consensus.text_decoding import text_of  # noqa: PLC0415
+    # Its package holds the consensus code, which most commands never need.
+    from onceflow_consensus.text_decoding import decode_text  # noqa: PLC0415
 
     try:
-        return tomllib.loads(text_of(file.read_bytes()))
+        return tomllib.loads(decode_text(file.read_bytes()))
     except (OSError, ValueError) as error:
         raise ConfigError(
             f"The settings file {file} cannot be read: {error}. Nothing was started. Fix the "
@@ -689,7 +696,7 @@ def _read_file(file: Path | None) -> dict[str, object]:
         ) from error
 
 
-def _flat(value: object, source: Source) -> dict[str, object]:
+def _flatten_options(value: object, source: Source) -> dict[str, object]:
     """Flatten ``{"security": {"protocol": x}}``, as TOML nests it, into dotted names."""
     if not isinstance(value, Mapping):
         raise ConfigError(
@@ -699,18 +706,18 @@ def _flat(value: object, source: Source) -> dict[str, object]:
     flat: dict[str, object] = {}
     for key, item in cast("Mapping[object, object]", value).items():
         if isinstance(item, Mapping):
-            inner = _flat(cast("object", item), source)
+            inner = _flatten_options(cast("object", item), source)
             flat.update({f"{key}.{name}": leaf for name, leaf in inner.items()})
         else:
             flat[str(key)] = item
     return flat
 
 
-def _number(name: str, value: object) -> object:
-    """Return a number of librdkafka's as it reads it; bytes may be written as 64MiB."""
+def _parse_kafka_number(name: str, value: object) -> object:
+    """Validate a numeric option and convert it for librdkafka. Sizes may have units (64MiB)."""
     text = str(value).strip()
     try:
-        if _SIZES.search(name) and text[-1:].isalpha():
+        if _SIZE_OPTION.search(name) and text[-1:].isalpha():
             number = _BYTES.validate_python(text) / (1024 if name.endswith("kbytes") else 1)
         else:
             number = float(text)
@@ -722,7 +729,7 @@ def _number(name: str, value: object) -> object:
         return value
     if number.is_integer():
         return str(int(number))
-    if name not in _FRACTIONS:
+    if name not in _FRACTIONAL_OPTIONS:
         raise ValueError(f"{name} = {value}: must be an integer")
     return str(number)
 
@@ -734,7 +741,7 @@ def _parse_address(value: str) -> HttpAddress:
     return HttpAddress(host.strip("[]"), int(port))
 
 
-def _unknown(name: str, source: Source, names: Sequence[str]) -> str:
+def _describe_unknown_setting(name: str, source: Source, names: Sequence[str]) -> str:
     similar = difflib.get_close_matches(name, names, n=1)
     hint = (
         f"Did you mean {PREFERRED_NAMES.get(similar[0], similar[0])}?"
@@ -749,17 +756,19 @@ def _explain_errors(error: ValidationError, sources: Mapping[str, Source]) -> st
     for problem in error.errors(include_url=False, include_context=False):
         name = ".".join(str(part) for part in problem["loc"][:1]) or "settings"
         reason = problem["msg"].removeprefix("Value error, ")
-        said = _LOGIN.sub("", repr(problem["input"]))
-        # An @ that is left belongs to a login in something that is no URL.
-        is_told = name not in {"kafka", "settings"} and not _SECRET.search(name) and "@" not in said
-        given = f" = {said}" if is_told else ""
+        redacted = _URL_CREDENTIALS.sub("", repr(problem["input"]))
+        # A remaining @ may belong to credentials in a value that is not a URL.
+        is_safe_to_print = (
+            name not in {"kafka", "settings"} and not _SECRET.search(name) and "@" not in redacted
+        )
+        value_text = f" = {redacted}" if is_safe_to_print else ""
         where = f" ({sources[name]})" if name in sources else ""
         alias = f" (also named {PREFERRED_NAMES[name]})" if name in PREFERRED_NAMES else ""
-        lines.append(f"{name}{given}{where}: {reason}{alias}")
+        lines.append(f"{name}{value_text}{where}: {reason}{alias}")
     return "Invalid settings; nothing was started. Fix the following:\n  " + "\n  ".join(lines)
 
 
-def _shown(name: str, value: object) -> str:
+def _format_value(name: str, value: object) -> str:
     if value is None:
         return ""
     if _SECRET.search(name):
@@ -768,15 +777,15 @@ def _shown(name: str, value: object) -> str:
         return f"{int(value)} ({value.human_readable()})"
     if callable(value):
         return f"<{type(value).__name__}>"
-    return _LOGIN.sub(f"{MASK}@", str(value))
+    return _URL_CREDENTIALS.sub(f"{MASK}@", str(value))
 
 
-def _docs() -> dict[str, str]:
-    """Read what stands below each setting in the source; pydantic would do so at each start."""
+def _read_field_docstrings() -> dict[str, str]:
+    """Parse the docstring of each setting from the source; pydantic would do so on every start."""
     try:
         [settings] = ast.parse(inspect.getsource(Settings)).body
     except OSError:
-        return {}  # Compiled files alone are installed.
+        return {}  # The source is not installed.
     return {
         field.target.id: " ".join(doc.value.value.split())
         for field, doc in pairwise(cast("ast.ClassDef", settings).body)

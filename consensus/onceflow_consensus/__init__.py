@@ -1,4 +1,4 @@
-"""The replicated group of onceflow: Raft and Multi-Paxos behind one interface."""
+"""Replicated state machines for onceflow: Raft and Multi-Paxos behind one interface."""
 
 from onceflow_consensus import legacy_imports
 

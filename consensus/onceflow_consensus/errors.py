@@ -1,17 +1,17 @@
-"""Every public exception of the replicated group, classed by the reaction that is expected.
+"""Every public exception of the package, grouped by how the caller should react.
 
     ConsensusError
     ├── InvalidOptions         the caller corrects the options; nothing was started
-    ├── ProposalDropped        the proposal is not in the log; wait or ask the leader, then repeat
-    ├── ReadDropped            the read was not accepted; wait for a leader, then ask again
+    ├── ProposalDropped        the proposal is not in the log; wait or go to the leader, then retry
+    ├── ReadDropped            the read was not accepted; wait for a leader, then retry
     ├── MessageRefused         the message is not one a peer may send us; drop it
     ├── ConfChangeRefused      the change does not fit the present configuration; propose another
-    ├── FrameRefused           what came over a connection is damaged or too large; close it
-    ├── RequestRefused         a member refused for good, and says why; correct the request
+    ├── FrameRefused           a frame is damaged or too large; close the connection
+    ├── RequestRefused         a node rejected the request permanently; correct it
     ├── SessionLost            the session ended; open another, find out what took effect
-    ├── GroupUnreachable       no member answered in time; what was submitted may take effect
-    ├── SnapshotUnreadable     a state cannot be restored from it; take another one
-    └── StorageError           the replica's own disk; none of these is ever retried
+    ├── GroupUnreachable       no node responded in time; a command may still take effect
+    ├── SnapshotUnreadable     the snapshot cannot be restored; use another snapshot
+    └── StorageError           the replica's disk is unusable; never retried
         ├── StorageLocked      another process uses the directory; stop it, or name another one
         ├── StorageUnknown     not a log of a version we know; use the version that wrote it
         ├── StorageCorrupt     acknowledged data is damaged; rejoin empty as a learner
@@ -19,7 +19,7 @@
     InvariantViolation         a bug, or a log that lost what it had acknowledged: the replica stops
 
 Messages say what happened, what it means for correctness, and what to do. The package logs
-nothing: an error is told by whoever handles it.
+nothing: the code that handles an error reports it.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from enum import Enum
 
 
 class ConsensusError(Exception):
-    """Root of all errors a caller can handle. Not raised itself."""
+    """Base class of the errors that a caller can handle. It is never raised itself."""
 
 
 class InvalidOptions(ConsensusError):  # noqa: N818 - named by what is wrong, as its siblings
-    """An option or a combination of options is not allowed. Reaction: correct it."""
+    """An option or a combination of options is not allowed. Correct the options."""
 
 
 class DropReason(Enum):
-    """Why a proposal or a read was not taken."""
+    """Why a proposal or a read was dropped."""
 
     NO_LEADER = "this node knows of no leader"
     NOT_A_MEMBER = "the leader is no longer a member of the cluster"
@@ -50,7 +50,7 @@ class DropReason(Enum):
 class ProposalDropped(ConsensusError):  # noqa: N818 - see above
     """The proposal did not enter the log. Reaction: back off, or propose at the leader.
 
-    The entry is certainly not in the log of this replica, so that repeating is safe.
+    The entry is certainly not in the log of this replica, so a retry is safe.
     """
 
     def __init__(self, reason: DropReason) -> None:
@@ -59,15 +59,15 @@ class ProposalDropped(ConsensusError):  # noqa: N818 - see above
 
 
 class ReadDropped(ConsensusError):  # noqa: N818 - see above
-    """The read index was not asked for. Reaction: back off, then ask again."""
+    """The read index request was dropped. Reaction: back off, then retry."""
 
     def __init__(self, reason: DropReason) -> None:
         super().__init__(f"read dropped: {reason.value}; nothing was read, so retry it")
         self.reason = reason
 
 
-class RefusalReason(Enum):
-    """Why a message was not stepped."""
+class MessageRefusalReason(Enum):
+    """Why the engine rejected a message."""
 
     LOCAL_KIND = "this message type is internal to a node"
     UNKNOWN_PEER = "the response comes from a peer outside the configuration"
@@ -75,15 +75,15 @@ class RefusalReason(Enum):
 
 
 class MessageRefused(ConsensusError):  # noqa: N818 - see above
-    """A message was not stepped. Reaction: drop it; the sender repeats what matters."""
+    """The engine rejected a message. Reaction: drop it; the sender retries if necessary."""
 
-    def __init__(self, reason: RefusalReason, kind: str, sender: int) -> None:
+    def __init__(self, reason: MessageRefusalReason, kind: str, sender: int) -> None:
         super().__init__(f"{kind} from {sender} refused: {reason.value}; nothing changed")
         self.reason = reason
 
 
-class ConfChangeRefusal(Enum):
-    """Why a change of the membership does not fit the configuration it is applied to."""
+class ConfChangeRefusalReason(Enum):
+    """The reason why a membership change is invalid for the current configuration."""
 
     ALREADY_JOINT = "the configuration is joint; leave it before entering another"
     ZERO_VOTERS = "a configuration without voters cannot become joint"
@@ -94,21 +94,21 @@ class ConfChangeRefusal(Enum):
 
 
 class ConfChangeRefused(ConsensusError):  # noqa: N818 - see above
-    """A configuration change does not fit. Reaction: propose one that does.
+    """A configuration change is invalid. Reaction: propose a valid change.
 
-    Raised for a committed entry it means that the proposer switched validation off and entered a
-    change that no replica can apply: the application must skip it on every replica alike.
+    If this is raised for a committed entry, the proposer disabled validation and proposed a change
+    that no replica can apply. The application must then skip the entry on every replica.
     """
 
-    def __init__(self, refusal: ConfChangeRefusal) -> None:
+    def __init__(self, refusal: ConfChangeRefusalReason) -> None:
         super().__init__(f"configuration change refused: {refusal.value}")
         self.refusal = refusal
 
 
 class SnapshotUnreadable(ConsensusError):  # noqa: N818 - see above
-    """A state cannot be restored from this snapshot. Reaction: take another one; nothing changed.
+    """The snapshot cannot be restored. Reaction: use another snapshot; nothing changed.
 
-    It is damaged, cut off, of another state machine, or of another version of it.
+    It is damaged or truncated, or was written by another state machine or another version.
     """
 
     def __init__(self, finding: str) -> None:
@@ -119,16 +119,16 @@ class SnapshotUnreadable(ConsensusError):  # noqa: N818 - see above
 
 
 class FrameRefused(ConsensusError):  # noqa: N818 - see above
-    """Bytes of a connection are damaged, too large or of another form. Reaction: close it.
+    """A frame is damaged, too large or malformed. Reaction: close the connection.
 
-    Nothing of the frame was taken. Peers repeat what matters; clients repeat what is unanswered.
+    No part of the frame was processed. Peers and clients resend what is still needed.
     """
 
 
 class RequestRefused(ConsensusError):  # noqa: N818 - see above
-    """A member refused a request, and repeating it does not help. Reaction: correct it.
+    """A node rejected a request, and a retry will not help. Reaction: correct the request.
 
-    ``reason`` is the name of the ``Refusal``, empty if it was refused on this side.
+    ``reason`` is the name of the ``Refusal``, or empty if the client itself rejected the request.
     """
 
     def __init__(self, detail: str, reason: str = "") -> None:
@@ -137,22 +137,22 @@ class RequestRefused(ConsensusError):  # noqa: N818 - see above
 
 
 class SessionLost(ConsensusError):  # noqa: N818 - see above
-    """The client's session ended, so that commands under way can no longer be repeated safely.
+    """The client's session ended, so its pending commands can no longer be retried safely.
 
-    Reaction: open another session. Whether unanswered commands took effect is not known: ask the
-    state before repeating them.
+    Reaction: open another session. It is unknown whether the pending commands took effect, so query
+    the state before resubmitting them.
     """
 
 
 class GroupUnreachable(ConsensusError):  # noqa: N818 - see above
-    """No member carried the request out in time. Reaction: check the addresses and the members.
+    """No node completed the request in time. Reaction: check the addresses and the nodes.
 
     A command that was submitted may still take effect, once at most.
     """
 
 
 class StorageError(ConsensusError):
-    """The replica's own disk cannot be used. Not raised itself."""
+    """Base class of the errors of the replica's own disk. It is never raised itself."""
 
 
 class StorageLocked(StorageError):  # noqa: N818 - see above
@@ -160,14 +160,14 @@ class StorageLocked(StorageError):  # noqa: N818 - see above
 
 
 class StorageUnknown(StorageError):  # noqa: N818 - see above
-    """The files are not ours, or of another version. Reaction: use the version that wrote them."""
+    """The files have an unknown format or version. Reaction: use the version that wrote them."""
 
 
 class StorageCorrupt(StorageError):  # noqa: N818 - see above
-    """What was acknowledged is damaged or missing. Reaction: do not start from these files.
+    """Acknowledged data is damaged or missing. Reaction: do not start from these files.
 
-    Cutting the damage off would take back a promise, and could lose what the group committed. The
-    replica rejoins with an empty directory, as a learner that gets a snapshot.
+    Truncating the damage would retract an acknowledgement, and could lose committed entries. The
+    replica must rejoin with an empty directory, as a learner that receives a snapshot.
     """
 
 
@@ -179,13 +179,14 @@ class StorageFailed(StorageError):  # noqa: N818 - see above
 
 
 class InvariantViolation(Exception):  # noqa: N818 - see above
-    """A stated invariant does not hold. Reaction: stop this replica; the others go on."""
+    """An invariant does not hold. Reaction: stop this replica; the others continue."""
 
 
 def invariant(condition: object, message: str, **numbers: object) -> None:
     """Stop the replica unless ``condition`` holds.
 
-    ``message`` begins with the invariant's id, such as ``INV-RAFT-2: ...``; ``numbers`` decide it.
+    ``message`` begins with the invariant's id, such as ``INV-RAFT-2: ...``; ``numbers`` are
+    appended to it.
     """
     if not condition:
         details = ", ".join(f"{name}={value!r}" for name, value in numbers.items())

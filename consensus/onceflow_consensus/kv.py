@@ -1,12 +1,12 @@
-"""A small key-value space: the state machine for administration and for checking.
+"""A small key-value store: the state machine for administration and for correctness tests.
 
-Keys and values are bytes. Each write gives its key a *version*, the count of writes so far, so that
-a version is never used twice, not even by a key that was deleted and written again.
+Keys and values are bytes. Each write gives its key a *version*, the total number of writes so far.
+A version is therefore never reused, not even for a key that was deleted and written again.
 
-The entries lie in many small dicts, chosen by the key's checksum. A snapshot takes the dicts as
-they are; a dict that is written to afterwards is copied first. So taking one costs the same for any
-number of keys, and the copies are small ones, made one by one. The sorted keys, which only scans
-need, lie beside, in short lists, and change only when a key comes or goes.
+Entries are sharded into many small dicts by the key's checksum. A snapshot shares these dicts, and
+a shard is copied on its next write. Taking a snapshot thus costs the same for any number of keys,
+and the copies are small and spread over time. Scans use a separate sorted index of the keys, which
+changes only when a key is added or removed.
 """
 
 from __future__ import annotations
@@ -21,11 +21,14 @@ from onceflow_consensus import limits
 from onceflow_consensus.errors import SnapshotUnreadable
 
 Version = int
-"""Count of all writes when a key was written last; 0 stands for a key that does not exist."""
+"""The version of a key: the store's total number of writes when the key was last set.
+
+A key that does not exist has version 0.
+"""
 
 Value = tuple[bytes, Version]
 Row = tuple[bytes, bytes, Version]
-"""Key, value, version."""
+"""An entry in a scan result: key, value and version."""
 
 
 class Put(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
@@ -36,7 +39,7 @@ class Put(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
 
 
 class CompareVersion(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Command: set a key if its version is the expected one; 0 if it must not exist."""
+    """Command: set a key if it has the expected version. 0 means that it must not exist."""
 
     key: bytes
     expected: Version
@@ -44,7 +47,7 @@ class CompareVersion(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=Fal
 
 
 class CompareValue(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
-    """Command: set a key if its value is the expected one; None if it must not exist."""
+    """Command: set a key if it has the expected value. None means that it must not exist."""
 
     key: bytes
     expected: bytes | None
@@ -58,7 +61,7 @@ class Delete(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
 
 
 class Get(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
-    """Query: the value of a key."""
+    """Query: return the value of a key."""
 
     key: bytes
 
@@ -67,7 +70,7 @@ class Scan(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
     """Query: a page of the keys that begin with ``prefix`` and lie above ``after``, in order.
 
     ``after`` is empty for the first page and the last key of a page for the next one. A page has
-    ``max_entries`` at most, or fewer where the bounds of a page say so.
+    ``max_entries`` at most, or fewer if a page size limit is reached.
     """
 
     prefix: bytes
@@ -82,32 +85,32 @@ class Written(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
 
 
 class Mismatch(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Response: the expectation did not hold, and nothing changed. The version found, or 0."""
+    """Response: the comparison failed and nothing changed. ``version`` is the current one, or 0."""
 
     version: Version
 
 
 class Deleted(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
-    """Response: the key is gone. The version it had, or 0 if it did not exist."""
+    """Response: the key was deleted. ``version`` is its last one, or 0 if it did not exist."""
 
     version: Version
 
 
 class Refused(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
-    """Response: no valid command or query, or out of bounds; nothing changed. Do not repeat it."""
+    """Response: the request is invalid or exceeds a limit. Nothing changed; do not retry."""
 
     reason: str
 
 
 class Found(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
-    """Answer to ``Get``: value and version; version 0 if the key does not exist."""
+    """Response to ``Get``. The version is 0 if the key does not exist."""
 
     value: bytes
     version: Version
 
 
 class Page(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
-    """Answer to ``Scan``; ``more`` says whether keys lie beyond the last of ``rows``."""
+    """Response to ``Scan``. ``more`` is true if further keys follow ``rows``."""
 
     rows: list[Row]
     more: bool
@@ -123,11 +126,11 @@ _QUERIES = msgspec.msgpack.Decoder(Query)
 _RESPONSES = msgspec.msgpack.Decoder(Response)
 
 _SHARDS = 1024
-_KEYS_OF_A_LIST = 512
+_KEYS_PER_LIST = 512
 _STATE_VERSION = 1
 
 
-class _Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class _KvSnapshotHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     machine: str
     version: int
     writes: int
@@ -135,22 +138,22 @@ class _Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 _MACHINE = "onceflow kv"
-_HEADERS = msgspec.msgpack.Decoder(_Header)
+_HEADERS = msgspec.msgpack.Decoder(_KvSnapshotHeader)
 _ROWS = msgspec.msgpack.Decoder(list[Row])
 
 
 encode_command: Callable[[Command], bytes] = _ENCODER.encode
-"""Return the payload of a command."""
+"""Encode a command."""
 
 encode_query: Callable[[Query], bytes] = _ENCODER.encode
-"""Return the question that asks a query."""
+"""Encode a query."""
 
 decode_response: Callable[[bytes], Response] = _RESPONSES.decode
-"""Return what a response or an answer says; ``msgspec.DecodeError`` if it is not this machine's."""
+"""Decode the response to a command or query. Raises ``msgspec.DecodeError`` if it is malformed."""
 
 
 class KeyValueMachine:
-    """The key-value space of one replica; see ``state_machine.StateMachine``."""
+    """The key-value store of one replica. It implements ``state_machine.StateMachine``."""
 
     def __init__(self) -> None:
         self._shards: list[dict[bytes, Value]] = [{} for _ in range(_SHARDS)]
@@ -165,7 +168,7 @@ class KeyValueMachine:
 
     def apply_batch(
         self,
-        index: int,  # noqa: ARG002 - of no meaning here, and so is the time
+        index: int,  # noqa: ARG002 - unused, like the log time
         log_time_ms: int,  # noqa: ARG002
         commands: Sequence[bytes],
     ) -> list[bytes]:
@@ -178,57 +181,57 @@ class KeyValueMachine:
             except msgspec.DecodeError:
                 responses.append(encode(Refused("not a command of the key-value store")))
                 continue
-            place = crc32(command.key) % _SHARDS
-            known = self._shards[place]
-            # What most commands are is written out: another value for a key that there is.
+            shard_index = crc32(command.key) % _SHARDS
+            shard = self._shards[shard_index]
+            # Inlined fast path for the most common command: overwriting an existing key.
             if (
                 type(command) is Put
-                and command.key in known
-                and not self._frozen[place]
+                and command.key in shard
+                and not self._frozen[shard_index]
                 and len(command.value) <= limits.MAX_VALUE_BYTES
             ):
                 self._writes = version = self._writes + 1
-                known[command.key] = (command.value, version)
+                shard[command.key] = (command.value, version)
                 responses.append(encode(Written(version)))
             else:
-                responses.append(encode(self._apply(command, place)))
+                responses.append(encode(self._apply_command(command, shard_index)))
         return responses
 
-    def _apply(self, command: Command, place: int) -> Response:
+    def _apply_command(self, command: Command, shard_index: int) -> Response:
         key = command.key
         if not 0 < len(key) <= limits.MAX_KEY_BYTES:
             return Refused(f"a key must have 1 to {limits.MAX_KEY_BYTES} bytes")
-        found = self._shards[place].get(key)
+        found = self._shards[shard_index].get(key)
         if isinstance(command, Delete):
-            return self._delete(place, key, found)
+            return self._delete_key(shard_index, key, found)
         if len(command.value) > limits.MAX_VALUE_BYTES:
             return Refused(f"a value must have at most {limits.MAX_VALUE_BYTES} bytes")
-        if not isinstance(command, Put) and not _is_expected(command, found):
+        if not isinstance(command, Put) and not _has_expected_version_or_value(command, found):
             return Mismatch(0 if found is None else found[1])
-        if self._frozen[place]:
-            self._thaw(place)
+        if self._frozen[shard_index]:
+            self._copy_shard_before_write(shard_index)
         self._writes = version = self._writes + 1
-        self._shards[place][key] = (command.value, version)
+        self._shards[shard_index][key] = (command.value, version)
         if found is None:
             self._keys.add(key)
         return Written(version)
 
-    def _delete(self, place: int, key: bytes, found: Value | None) -> Response:
+    def _delete_key(self, shard_index: int, key: bytes, found: Value | None) -> Response:
         if found is None:
             return Deleted(0)
-        if self._frozen[place]:
-            self._thaw(place)
+        if self._frozen[shard_index]:
+            self._copy_shard_before_write(shard_index)
         self._writes += 1
-        del self._shards[place][key]
+        del self._shards[shard_index][key]
         self._keys.remove(key)
         return Deleted(found[1])
 
-    def _thaw(self, place: int) -> None:
-        self._shards[place] = self._shards[place].copy()
-        self._frozen[place] = 0
+    def _copy_shard_before_write(self, shard_index: int) -> None:
+        self._shards[shard_index] = self._shards[shard_index].copy()
+        self._frozen[shard_index] = 0
 
     def query(self, question: bytes) -> bytes:
-        """Answer a query; see ``StateMachine``."""
+        """Execute a query and return the encoded response; see ``StateMachine``."""
         try:
             query = _QUERIES.decode(question)
         except msgspec.DecodeError:
@@ -236,13 +239,13 @@ class KeyValueMachine:
         if isinstance(query, Get):
             value, version = self._shards[crc32(query.key) % _SHARDS].get(query.key, (b"", 0))
             return _ENCODER.encode(Found(value, version))
-        return _ENCODER.encode(self._scan(query))
+        return _ENCODER.encode(self._scan_page(query))
 
-    def _scan(self, query: Scan) -> Page:
+    def _scan_page(self, query: Scan) -> Page:
         max_entries = max(1, min(query.max_entries, limits.MAX_SCAN_PAGE_ENTRIES))
         rows: list[Row] = []
         page_bytes = 0
-        for key in self._keys.above(query.prefix, query.after):
+        for key in self._keys.iter_after(query.prefix, query.after):
             if not key.startswith(query.prefix):
                 break
             if len(rows) >= max_entries or page_bytes >= limits.MAX_SCAN_PAGE_BYTES:
@@ -254,12 +257,12 @@ class KeyValueMachine:
 
     def take_snapshot(self) -> Iterator[bytes]:
         """Return the present state in chunks; see ``StateMachine``."""
-        header = _Header(_MACHINE, _STATE_VERSION, self._writes, self.key_count)
+        header = _KvSnapshotHeader(_MACHINE, _STATE_VERSION, self._writes, self.key_count)
         self._frozen = bytearray(b"\1") * _SHARDS
-        return _chunks(header, list(self._shards))
+        return _encode_snapshot_chunks(header, list(self._shards))
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the state by that of a snapshot; see ``StateMachine``."""
+        """Replace the state with a snapshot; see ``StateMachine``."""
         source = iter(chunks)
         shards: list[dict[bytes, Value]] = [{} for _ in range(_SHARDS)]
         keys: list[bytes] = []
@@ -283,13 +286,17 @@ class KeyValueMachine:
         self._frozen = bytearray(_SHARDS)
 
 
-def _is_expected(command: CompareVersion | CompareValue, found: Value | None) -> bool:
+def _has_expected_version_or_value(
+    command: CompareVersion | CompareValue, found: Value | None
+) -> bool:
     if isinstance(command, CompareVersion):
         return command.expected == (0 if found is None else found[1])
     return command.expected == (None if found is None else found[0])
 
 
-def _chunks(header: _Header, shards: list[dict[bytes, Value]]) -> Iterator[bytes]:
+def _encode_snapshot_chunks(
+    header: _KvSnapshotHeader, shards: list[dict[bytes, Value]]
+) -> Iterator[bytes]:
     yield _ENCODER.encode(header)
     rows: list[Row] = []
     chunk_bytes = 0
@@ -305,13 +312,13 @@ def _chunks(header: _Header, shards: list[dict[bytes, Value]]) -> Iterator[bytes
 
 
 class _SortedKeys:
-    """Keys in order, in short lists, so that one that comes or goes moves few others.
+    """Sorted keys, split into short lists so that an insertion or removal moves few keys.
 
     Invariant: the lists are not empty, each is sorted, and none holds a key below an earlier one's.
     """
 
     def __init__(self, ordered: Sequence[bytes]) -> None:
-        half = _KEYS_OF_A_LIST // 2
+        half = _KEYS_PER_LIST // 2
         self._lists = [list(ordered[at : at + half]) for at in range(0, len(ordered), half)]
         self._lasts = [each[-1] for each in self._lists]
 
@@ -323,7 +330,7 @@ class _SortedKeys:
         keys = self._lists[at]
         insort(keys, key)
         self._lasts[at] = keys[-1]
-        if len(keys) > _KEYS_OF_A_LIST:
+        if len(keys) > _KEYS_PER_LIST:
             half = len(keys) // 2
             self._lists[at : at + 1] = [keys[:half], keys[half:]]
             self._lasts[at : at + 1] = [keys[half - 1], keys[-1]]
@@ -337,8 +344,8 @@ class _SortedKeys:
         else:
             del self._lists[at], self._lasts[at]
 
-    def above(self, prefix: bytes, after: bytes) -> Iterator[bytes]:
-        """Yield the keys from ``prefix`` on that lie above ``after``."""
+    def iter_after(self, prefix: bytes, after: bytes) -> Iterator[bytes]:
+        """Yield, in order, the keys that are at least ``prefix`` and greater than ``after``."""
         first = max(prefix, after)
         at = bisect_left(self._lasts, first)
         if at == len(self._lists):

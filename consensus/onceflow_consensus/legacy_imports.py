@@ -31,18 +31,21 @@ if TYPE_CHECKING:
 
 TABLE_FILE = "legacy_names.txt"
 REMOVED = "removed"
-"""Takes the place of the module in a line of names whose objects no longer exist."""
+"""Label of a table line that lists removed names. Other lines begin with a module."""
 
 
 def install(package: str) -> None:
-    """Resolve old names in the modules of a top-level package that are imported from now on."""
+    """Install an import hook that keeps a top-level package's old names importable.
+
+    The hook affects only modules that are imported after this call.
+    """
     # Import hooks of other libraries, such as pytest's, keep their precedence.
-    sys.meta_path.insert(sys.meta_path.index(PathFinder), _LegacyFinder(package))
+    sys.meta_path.insert(sys.meta_path.index(PathFinder), _LegacyModuleFinder(package))
 
 
 def legacy_names(module: str) -> dict[str, tuple[str, str]] | None:
     """Return the current module and name for each old name; None if the module is not listed."""
-    section = _read_table(module.partition(".")[0]).get(module)
+    section = _read_legacy_name_table(module.partition(".")[0]).get(module)
     if section is None:
         return None
     names: dict[str, tuple[str, str]] = {}
@@ -73,7 +76,7 @@ def resolve_name(module: str, name: str) -> Any:
 
 
 @cache
-def _read_table(package: str) -> dict[str, str]:
+def _read_legacy_name_table(package: str) -> dict[str, str]:
     """Return the unparsed section of each listed module."""
     path = f"{sys.modules[package].__path__[0]}/{TABLE_FILE}"
     with open(path, encoding="utf-8") as file:  # noqa: PTH123 - pathlib is slow to import
@@ -81,28 +84,28 @@ def _read_table(package: str) -> dict[str, str]:
     return {module: text for module, _, text in sections}
 
 
-def _create_module(spec: ModuleSpec) -> ModuleType:
+def _create_module_with_legacy_names(spec: ModuleSpec) -> ModuleType:
     """Create an empty module whose missing attributes are looked up in the table."""
     module = ModuleType(spec.name)
     module.__dict__["__getattr__"] = partial(resolve_name, spec.name)
     return module
 
 
-class _SourceLoader(SourceFileLoader):
-    create_module = staticmethod(_create_module)  # pyright: ignore[reportAssignmentType]
+class _LegacyNamesSourceLoader(SourceFileLoader):
+    create_module = staticmethod(_create_module_with_legacy_names)  # pyright: ignore[reportAssignmentType]
 
 
-class _BytecodeLoader(SourcelessFileLoader):
-    create_module = staticmethod(_create_module)  # pyright: ignore[reportAssignmentType]
+class _LegacyNamesBytecodeLoader(SourcelessFileLoader):
+    create_module = staticmethod(_create_module_with_legacy_names)  # pyright: ignore[reportAssignmentType]
 
 
-_LOADERS: dict[type, type[_SourceLoader | _BytecodeLoader]] = {
-    SourceFileLoader: _SourceLoader,
-    SourcelessFileLoader: _BytecodeLoader,
+_LOADERS: dict[type, type[_LegacyNamesSourceLoader | _LegacyNamesBytecodeLoader]] = {
+    SourceFileLoader: _LegacyNamesSourceLoader,
+    SourcelessFileLoader: _LegacyNamesBytecodeLoader,
 }
 
 
-class _FormerModuleLoader(_SourceLoader):
+class _FormerModuleLoader(_LegacyNamesSourceLoader):
     """Loads a module that no longer has a file."""
 
     def exec_module(self, module: ModuleType) -> None:
@@ -110,8 +113,12 @@ class _FormerModuleLoader(_SourceLoader):
         module.__dict__["__all__"] = [old for old, new in names.items() if new[0] != REMOVED]
 
 
-class _LegacyFinder:
-    """Finds the modules of one package: current ones as Python does, former ones in the table."""
+class _LegacyModuleFinder:
+    """An import hook that adds the old module paths and old names to one package.
+
+    Existing modules are found as usual. Modules that no longer exist are found in the table of
+    legacy names.
+    """
 
     def __init__(self, package: str) -> None:
         self._package = package
@@ -126,12 +133,12 @@ class _LegacyFinder:
             # Without an origin it is only a directory, such as one with a leftover `__pycache__`.
             return self._find_former_module(fullname) or spec
         loader = _LOADERS.get(type(spec.loader))
-        if loader is not None and fullname in _read_table(self._package):
+        if loader is not None and fullname in _read_legacy_name_table(self._package):
             spec.loader = loader(fullname, spec.origin)
         return spec
 
     def _find_former_module(self, name: str) -> ModuleSpec | None:
-        table = _read_table(self._package)
+        table = _read_legacy_name_table(self._package)
         if name not in table:
             return None
         is_package = any(other.startswith(f"{name}.") for other in table)

@@ -1,177 +1,215 @@
-"""Every bound of the package, each with its unit and its reason."""
+"""All limits of the package, each with its unit and its reason."""
 
 from __future__ import annotations
 
 MAX_MESSAGE_BYTES = 1024 * 1024
-"""Bytes of entries in one append message: large enough to amortise a round trip, small enough
-that a lost message costs little and a receiver can bound its frames."""
+"""Maximum bytes of entries per append message. It is large enough to amortise a round trip, and
+small enough that a lost message costs little and a receiver can limit its frame size.
+"""
 
 MAX_INFLIGHT_MESSAGES = 256
-"""Append messages sent to a follower and not acknowledged. A deep pipeline hides the round trip;
-a deeper one only fills the follower's queue and raises the latency of commits."""
+"""Maximum unacknowledged append messages per follower. A deep pipeline hides the round trip; an
+even deeper one only fills the follower's queue and increases commit latency.
+"""
 
 MAX_INFLIGHT_BYTES = 16 * 1024 * 1024
-"""Bytes sent to a follower and not acknowledged: at least the bandwidth times the round trip,
-at most what a leader can afford to hold for each of its followers."""
+"""Maximum unacknowledged bytes per follower. It exceeds the bandwidth-delay product, yet a leader
+can afford to buffer this much for each follower.
+"""
 
 MAX_UNCOMMITTED_BYTES = 64 * 1024 * 1024
-"""Bytes proposed and not yet committed. Beyond it proposals are dropped, so that a leader without
-a quorum does not grow without end."""
+"""Maximum bytes that are proposed but not yet committed. Further proposals are dropped, so that the
+log of a leader without a quorum cannot grow indefinitely.
+"""
 
 MAX_APPLYING_BYTES = 4 * 1024 * 1024
-"""Bytes of committed entries handed to the state machine and not reported as applied."""
+"""Maximum bytes of committed entries that the state machine has yet to report as applied."""
 
 MAX_PENDING_READS = 16 * 1024
-"""Reads that wait for a heartbeat round. Beyond it reads are dropped: a leader without a quorum
-answers none of them anyway."""
+"""Maximum reads that wait for a heartbeat round. Further reads are dropped, because a leader
+without a quorum cannot serve them anyway.
+"""
 
 HEARTBEAT_TICKS = 1
-"""Ticks between heartbeats: the tick itself is the unit of time the caller chooses."""
+"""Ticks between heartbeats. The caller chooses the length of a tick."""
 
 ELECTION_TICKS = 10
-"""Ticks without a leader before a campaign: an order of magnitude above a heartbeat, so that a
-few lost heartbeats change no leader."""
+"""Election timeout in ticks. It is ten heartbeat intervals, so that a few lost heartbeats do not
+cause an election.
+"""
 
 SEGMENT_BYTES = 64 * 1024 * 1024
-"""Size of a log segment, allocated in advance: writes into it change no file size, so that a sync
-writes data only. Compaction frees whole segments, hence not larger."""
+"""Size of a log segment. Segments are preallocated, so that a sync writes only data and no file
+size. They are not larger because compaction frees only whole segments.
+"""
 
 MAX_RECORD_BYTES = 32 * 1024 * 1024
-"""A record that claims more is damaged. Above any entry a message may carry."""
+"""A log record with a larger length is corrupt, because no message can carry such an entry."""
 
 MAX_BATCH_BYTES = 8 * 1024 * 1024
-"""Bytes that one sync covers at most: beyond it the writes that wait get a sync of their own, so
-that the first of them is not kept waiting."""
+"""Maximum bytes per sync, so that later writes do not delay the first one."""
 
 SNAPSHOT_CHUNK_BYTES = 1024 * 1024
-"""Bytes of a snapshot read or written at a time."""
+"""Size of the chunks in which a snapshot is read and written."""
 
 KEPT_SNAPSHOTS = 2
-"""Snapshots kept on disk: the newest, and the one that a slow follower may still be reading."""
+"""Snapshots retained on disk: the newest, and an older one that may still be in transfer."""
 
 MAX_SESSIONS = 16 * 1024
-"""Client sessions that are open at once; a registration beyond is refused. Each costs half a
-kilobyte. Replicated: a change is one of the format, as with all bounds of sessions and keys."""
+"""Maximum number of open client sessions. Further registrations are rejected.
+
+A session takes half a kilobyte. Like all limits on sessions and keys, this limit affects the
+replicated state. Changing the limit therefore changes the format.
+"""
 
 MIN_SESSION_TIMEOUT_MS = 1_000
-"""Shortest time without a command after which a session expires: above a change of leaders."""
+"""Minimum session timeout. It is longer than a leader change."""
 
 MAX_SESSION_TIMEOUT_MS = 3_600_000
-"""Longest such time: a client that is gone holds its outcomes no longer than an hour."""
+"""Maximum session timeout, so that a dead client's outcomes are retained for an hour at most."""
 
 SESSION_SWEEP_MS = 1_000
-"""Log time between searches for expired sessions. A search looks at each session."""
+"""Interval between scans of all sessions for expired sessions.
+
+It is measured with the timestamps of log entries, not with a node's clock.
+"""
 
 MAX_UNANSWERED_COMMANDS = 4 * 1024
-"""Outcomes kept for one session: commands that a client has under way at once."""
+"""Maximum number of command outcomes that the cluster retains per session.
+
+A client cannot have more commands than this in flight.
+"""
 
 MAX_KEPT_OUTCOMES = 256 * 1024
-"""Outcomes kept for all sessions, exceeded by one batch at most. It bounds their memory, and the
-time in which a snapshot copies them."""
+"""Maximum outcomes retained across all sessions; one batch may exceed it. It limits their memory,
+and the time that a snapshot needs to copy them.
+"""
 
 MAX_RESPONSE_BYTES = 4 * 1024
-"""A state machine's response to a command, which is kept. Large answers belong into queries."""
+"""Maximum size of a command's response, which is retained. Use queries for large results."""
 
 MAX_KEY_BYTES = 4 * 1024
-"""A key of the key-value machine: many of them fit a page, and a failure shows it whole."""
+"""Maximum key size in the key-value store. It lets many keys fit into one scan page, and lets an
+error message print a whole key.
+"""
 
 MAX_VALUE_BYTES = 512 * 1024
-"""A value of the key-value machine: with its key, it fits a message between replicas."""
+"""Maximum value size in the key-value store. A key and value fit into one peer message."""
 
 MAX_SCAN_PAGE_BYTES = 256 * 1024
-"""Keys and values in one page of a scan, exceeded by one entry at most. A query runs between
-batches and must not hold them up."""
+"""Soft size limit of a scan page, so that a query does not delay commands."""
 
 MAX_SCAN_PAGE_ENTRIES = 1_000
-"""Entries in one page of a scan, for the same reason."""
+"""Maximum entries per scan page, so that a query does not delay commands."""
 
 MAX_FRAME_BYTES = 32 * 1024 * 1024
-"""Body of a frame between members. Above one append message with the largest entry in it."""
+"""Maximum frame size between peers. It fits an append message with the largest entry."""
 
 MAX_CLIENT_FRAME_BYTES = 4 * 1024 * 1024
-"""Body of a frame from a client: bounds what a connection can make a member hold unread."""
+"""Maximum frame size from a client. It limits the input that a node buffers per client."""
 
 MAX_COMMAND_BYTES = 1024 * 1024
-"""One command or query. A batch of them becomes one log entry."""
+"""Maximum size of one command or query."""
 
 MAX_BATCH_ENTRY_BYTES = 128 * 1024
-"""Commands packed into one entry, beyond the first: an entry is replicated and applied as a whole,
-so that a larger one delays everything behind it and gains nothing."""
+"""Size limit for batching commands into one entry; the first request may exceed it. An entry is
+replicated and applied as a whole, so a larger one would only delay later entries.
+"""
 
 MAX_PIPELINED_ENTRIES = 4
-"""Batches proposed and not yet applied before further commands wait to be batched. Commands gather
-while these are under way, so that entries grow with the load by themselves."""
+"""Batches that may be proposed but not yet applied. Further commands accumulate meanwhile, so
+entries grow with the load.
+"""
 
 MAX_CLIENTS = 1024
-"""Connections of clients to one member. Beyond it they are closed with a refusal."""
+"""Maximum client connections per node. Further connections are rejected."""
 
 MAX_CONNECTIONS = 2 * 1024
-"""Connections to one address of a member, also those that have not introduced themselves. For a
-further one the oldest of these is closed; if there is none, the further one."""
+"""Maximum connections per listening address, including unfinished handshakes.
+
+At the limit, the oldest connection with an unfinished handshake is closed. If there is no such
+connection, the new connection is closed.
+"""
 
 MAX_GREETING_BYTES = 16 * 1024
-"""Body of the first frame of a connection: bounds what somebody who is not let in can make a member
-hold."""
+"""Maximum size of the handshake frame, which limits memory use before authentication."""
 
 MAX_OUTSTANDING_COMMANDS = 16 * 1024
-"""Commands and queries of one connection that are not answered. Beyond it they are refused."""
+"""Commands and queries per connection that await a response. Further ones are rejected."""
 
 MAX_WAITING_BYTES = 32 * 1024 * 1024
-"""Bytes of commands that wait at one member to be proposed. Beyond it they are refused."""
+"""Bytes of commands that wait at one node to be proposed. Further commands are rejected."""
 
 MAX_PEER_QUEUE_BYTES = 48 * 1024 * 1024
-"""Bytes queued for one peer. Beyond it messages to it are dropped, as on a broken network. Above
-what the in-flight window allows, so that only a peer that does not read meets it."""
+"""Maximum bytes queued for one peer. Further messages are dropped, as on a broken network. It
+exceeds the in-flight window, so only a peer that has stopped reading reaches it.
+"""
 
 MAX_CLIENT_QUEUE_BYTES = 16 * 1024 * 1024
-"""Bytes of answers queued for one client. One that does not read its answers is cut off."""
+"""Bytes of responses queued for one client. A client that exceeds it is disconnected."""
 
 TICK_MS = 24
-"""Length of a tick. With ``ELECTION_TICKS`` a leader is missed after 240 to 480 ms: short for those
-who wait, and long enough for a busy machine's pauses."""
+"""Length of a tick. With ``ELECTION_TICKS`` a dead leader is detected after 240 to 480 ms: fast for
+clients, yet longer than the pauses of a busy machine.
+"""
 
 ELECTION_SPREAD_MAX = 8
-"""Election timeouts over which campaigns are spread at most, if elections end without a leader."""
+"""Maximum range of the randomized election timeout, as a multiple of the base timeout. The range
+grows with each election that produces no leader.
+"""
 
 DISK_STALL_MS = 3_000
-"""A write that takes longer mutes the member. Above what two syncs in a row take while a disk
-writes back much else, since each change of the leader costs more than such a pause."""
+"""A node stops sending messages if a disk write takes longer than this.
+
+The value is longer than two consecutive syncs on a disk under heavy writeback. Waiting for such
+syncs costs less than a leader change.
+"""
 
 STATE_SYNC_BYTES = 4 * 1024 * 1024
-"""Bytes of a state file after which it is synced while it is written: one sync of all of it at the
-end would hold up the log's syncs on the same disk."""
+"""Bytes between syncs while a state file is written. A single sync at the end would delay the log's
+syncs on the same disk.
+"""
 
 QUICK_WRITE_BYTES = 8 * 1024
-"""Entries that are written where the loop runs, if no other write is under way: so little is synced
-in about the time that handing it to the writer's thread and back takes."""
+"""Entries up to this size are written on the event loop if no other write is in flight. Syncing
+them takes about as long as a round trip to the writer thread.
+"""
 
 SLOW_WRITE_MS = 4.0
-"""Average of the writes in the loop above which the disk is not waited for: the thread costs little
-beside syncs that take longer, and reads at this member would wait for each of them."""
+"""Log writes move from the event loop to the writer thread if their average duration exceeds this.
 
-DISTRUST_MS = 150
-"""How long the writer's thread gets everything after writes in the loop were slow. On a busy
-machine a sync now and then takes tens of milliseconds, and the thread must not become the rule
-because of them. A disk that stays slow is found out again by its first write or two in the loop."""
+Compared with such slow syncs, the thread adds little. On the event loop, each sync would also block
+this node's reads.
+"""
+
+SLOW_DISK_BACKOFF_MS = 150
+"""How long all writes go to the writer thread after event loop writes were slow. It is short
+because on a busy machine an occasional sync takes tens of milliseconds, which must not make the
+thread the default. A disk that stays slow is detected again within one or two writes.
+"""
 
 COMMIT_NOTICE_MS = 5
-"""How long an append that only tells the commit index may wait for one with entries."""
+"""How long the leader may delay a message that only announces a new commit index.
+
+If the leader sends new entries within this time, that message carries the commit index instead.
+"""
 
 SNAPSHOT_LOG_BYTES = 64 * 1024 * 1024
-"""Bytes of entries after which a snapshot is taken, or the size of the last one if that is larger:
-so snapshots write at most as much as the log does."""
+"""Log growth that triggers a snapshot. If the last snapshot was larger, its size is used instead,
+so that snapshots never write more than the log does.
+"""
 
 KEPT_LOG_ENTRIES = 4096
-"""Entries kept below a snapshot, so that a peer that is a little behind needs no snapshot."""
+"""Entries retained before a snapshot, so that a slightly lagging peer needs no snapshot."""
 
 KEPT_LOG_BYTES = 16 * 1024 * 1024
-"""Bytes of entries kept below a snapshot, at most."""
+"""Maximum size of the entries that are retained before a snapshot."""
 
 MAX_STATE_BYTES = 16 * 1024 * 1024 * 1024
-"""A streamed snapshot that claims more is refused."""
+"""A streamed snapshot that announces a larger size is rejected."""
 
 UNACKED_MS = 3_000
-"""How long what was sent may stay unacknowledged before a connection is given up and made again."""
+"""How long sent data may stay unacknowledged before the connection is reopened."""
 
 KEEPALIVE_S = 30
-"""Silence after which the other side of a connection is asked for a sign of life."""
+"""Idle time after which a keepalive probe is sent on a connection."""

@@ -1,10 +1,9 @@
-"""The door that both engines have, and the table from which a group picks its engine.
+"""The interface that both engines share, and the factory that selects an engine.
 
-Whoever drives a replica (server, simulator) drives this door and nothing behind it: ticks and
-messages in, work out. How, is said in ``raft/node.py``. Log entries, hard state, snapshots and
-configurations are the same types for every engine, so that storage and state machine serve all of
-them. Messages are the engine's own; what a transport needs of them is said at
-``PeerMessage``.
+Drivers (the server and the simulator) use only this interface: ticks and messages in, work out; see
+``raft/node.py``. Log entries, hard state, snapshots and configurations have the same types in every
+engine, so storage and state machines work with all of them. Messages are specific to each engine;
+``PeerMessage`` describes the fields that a transport relies on.
 """
 
 from __future__ import annotations
@@ -19,26 +18,27 @@ from onceflow_consensus.raft.log import StableLog
 from onceflow_consensus.raft.messages import LogIndex, Message
 from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions
-from onceflow_consensus.raft.ready import EngineDoor, Ready
+from onceflow_consensus.raft.ready import ConsensusEngine, Ready
 
 PeerMessage = Message | PaxosMessage
-"""A message of whichever engine; fields of the same name mean the same to a driver.
+"""A message of either engine.
 
-That is ``to``, ``sender``, ``kind``, ``term``, and in messages to the local threads ``entries``,
-``vote``, ``commit_index``, ``raft_snapshot`` and ``responses``. The sending of any message that
-carries ``raft_snapshot`` has to be reported on, see ``Report``.
+A driver may rely on the common fields ``to``, ``sender``, ``kind`` and ``term``, and in messages to
+the local threads also on ``entries``, ``vote``, ``commit_index``, ``raft_snapshot`` and
+``responses``. It must report the result of sending any message that carries ``raft_snapshot``; see
+``SendReport``.
 """
 
 ReplicaReady = Ready[Message] | Ready[PaxosMessage]
 """Work for the driver; the fields are described in ``raft/ready.py``."""
 
 
-Replica = EngineDoor[Any, Any]
-"""One replica of a group, of whichever engine. How it is driven is said in ``raft/node.py``."""
+Replica = ConsensusEngine[Any, Any]
+"""One replica with either engine. ``raft/node.py`` shows how to drive it."""
 
 
 class Engine(Enum):
-    """The engines by the names that users give them. All replicas of a group have the same one."""
+    """The consensus protocol, by its user-facing name. All replicas must use the same one."""
 
     RAFT = "raft"
     PAXOS = "paxos"
@@ -53,5 +53,5 @@ _ENGINES: dict[Engine, Callable[..., Replica]] = {
 def start_replica(
     engine: Engine, options: RaftOptions, stable: StableLog, *, applied_index: LogIndex = 0
 ) -> Replica:
-    """Start a replica, or start it again, from what ``stable`` holds."""
+    """Start or restart a replica from its durable log."""
     return _ENGINES[engine](options, stable, applied_index=applied_index)

@@ -1,26 +1,26 @@
 """Client sessions: a retried command takes effect once (thesis, section 6.3).
 
-``ReplicatedState`` stands between the log and the state machine. It is replicated itself: it
-changes by log entries alone, equally on every replica, and is a part of the snapshot.
+``ReplicatedState`` sits between the log and the state machine. It is itself replicated: only log
+entries change it, identically on every replica, and it is part of the snapshot.
 
-Theory of operation. A client registers and gets a session id. It numbers its commands 1, 2, 3, ...
-and repeats a command, with its number, until it is answered. A session takes its numbers in order:
+A client registers and gets a session id. It numbers its commands 1, 2, 3, ... and resends a command
+with the same number until it gets a response. A session handles a sequence number as follows:
 
-- the next number: the command is applied and its outcome kept;
-- a number that was taken: the outcome is given again and nothing is applied;
-- a number beyond: refused, because one before it is missing. The client repeats from there.
+- the next number: the command is applied and its outcome is stored;
+- an earlier number: the stored outcome is returned and nothing is applied;
+- a later number: rejected because of the gap. The client resends from the missing command.
 
-So the commands of a session also take effect in the order in which they were sent. With each
-command the client says from which number on it lacks answers; outcomes below are dropped.
+A session's commands thus take effect in the order in which they were sent. Each command carries the
+client's first number without a response, and the outcomes below it are dropped.
 
-A session ends when it is closed, or when no command of it came for its timeout. What counts is the
-*log time*: each batch carries its leader's clock, and every replica takes the highest so far. The
-clock of a leader goes on from the log time it found and runs with its monotonic clock, so that log
-time never jumps, stands still while nobody leads, and expires nobody meanwhile (LogCabin does
-likewise). A client whose session ended does not know what became of its unanswered commands.
+A session ends when it is closed, or when it has been inactive for its timeout in *log time*. Each
+batch carries its leader's clock, and the log time is the highest value so far. A new leader
+continues from the current log time using its monotonic clock. Log time therefore never jumps, and
+no session expires while there is no leader (as in LogCabin). A client whose session ended does not
+know the outcome of its pending commands.
 
-Rules of this file: only ``apply`` and ``restore`` change the state. The bounds used here are a part
-of what is replicated: replicas that disagree on one diverge.
+Only ``apply`` and ``restore`` change the state. The limits used here are part of the replicated
+behaviour: replicas that disagree on one diverge.
 """
 
 from __future__ import annotations
@@ -35,79 +35,90 @@ import msgspec
 
 from onceflow_consensus import limits
 from onceflow_consensus.errors import SnapshotUnreadable, invariant
-from onceflow_consensus.state_machine import CommandKind, SessionCommand, StateMachine, decode_batch
+from onceflow_consensus.state_machine import (
+    CommandKind,
+    SessionCommand,
+    StateMachine,
+    decode_command_batch,
+)
 
 RESTORED_SESSION_STRIDE = 1 << 32
-"""How far session ids jump when a backup is restored: no id that was given out after the backup
-was taken is given out again, so that no client takes a stranger's session for its own."""
+"""The amount that is added to the next session id when a backup is restored.
+
+The jump skips all ids that were issued after the backup was taken. A client therefore cannot
+mistake another client's session for its own.
+"""
 
 
-class Status(IntEnum):
-    """First byte of an outcome."""
+class CommandStatus(IntEnum):
+    """The status of a command, which is the first byte of its outcome."""
 
     OK = 0
-    """Applied, once; the state machine's response follows."""
+    """The command was applied exactly once. The state machine's response follows."""
     SESSION_EXPIRED = 1
-    """The session ended. Register again; the fate of unanswered commands is unknown."""
+    """The session ended. Register again; the outcome of pending commands is unknown."""
     SESSION_UNKNOWN = 2
-    """The group never gave out this id: it was restored, or is another one. As above."""
+    """The cluster never issued this session id: it is another cluster, or was restored from a
+    backup. Register again; the outcome of pending commands is unknown.
+    """
     SEQUENCE_GAP = 3
-    """A command before this one is missing, so this was not applied. Repeat from the first
-    unanswered one, in order."""
+    """Not applied, because an earlier command is missing. Resend all pending commands."""
     ALREADY_ANSWERED = 4
-    """The client said that it has this answer. A late duplicate: ignore it."""
+    """A late duplicate of a command whose response the client has acknowledged. Ignore it."""
     TOO_MANY_UNANSWERED = 5
-    """Not applied: too many outcomes are kept. Wait for answers, then repeat."""
+    """Not applied, because too many outcomes are retained. Wait for responses, then retry."""
     TOO_MANY_SESSIONS = 6
     """Not registered. Wait for sessions to expire, or close some."""
     BAD_REQUEST = 7
-    """Not applied: a malformed registration, an unknown kind, or numbers that contradict
-    themselves. A bug of the client; do not repeat."""
+    """Not applied, because of a malformed registration, an unknown kind or inconsistent sequence
+    numbers. This is a bug in the client; do not retry.
+    """
 
 
-class _Registration(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class _SessionRegistration(msgspec.Struct, array_like=True, frozen=True, gc=False):
     timeout_ms: int
 
 
-_REFUSALS = {status: bytes([status]) for status in Status if status is not Status.OK}
-_OK = bytes([Status.OK])
+_REFUSALS = {status: bytes([status]) for status in CommandStatus if status is not CommandStatus.OK}
+_OK = bytes([CommandStatus.OK])
 _COMMAND = int(CommandKind.COMMAND)
 _BLOCK = struct.Struct(">I")
 _STATE_VERSION = 1
 
 
-def split_outcome(outcome: bytes) -> tuple[Status, bytes]:
-    return Status(outcome[0]), outcome[1:]
+def split_status_and_response(outcome: bytes) -> tuple[CommandStatus, bytes]:
+    return CommandStatus(outcome[0]), outcome[1:]
 
 
 def encode_registration(timeout_ms: int) -> bytes:
     """Return the payload that registers a session which expires after ``timeout_ms``."""
-    return msgspec.msgpack.encode(_Registration(timeout_ms))
+    return msgspec.msgpack.encode(_SessionRegistration(timeout_ms))
 
 
-def registered_session_id(response: bytes) -> int:
+def decode_session_id(response: bytes) -> int:
     return msgspec.msgpack.decode(response, type=int)
 
 
 class LogClock:
-    """The clock that a leader stamps its batches with; made anew when it begins to lead.
+    """The clock that a leader uses to timestamp log entries.
 
-    Goes on from the log time that the leader's own state has reached.
+    Each new leader creates such a clock. It continues from the latest timestamp that the leader has
+    applied.
     """
 
     def __init__(self, log_time_ms: int, monotonic_ms: int) -> None:
         """Start at ``log_time_ms`` when the leader's monotonic clock shows ``monotonic_ms``."""
         self._shift_ms = log_time_ms - monotonic_ms
 
-    def stamp(self, monotonic_ms: int) -> int:
-        """Return the log time when the monotonic clock shows ``monotonic_ms``."""
+    def to_log_time(self, monotonic_ms: int) -> int:
+        """Convert a reading of the monotonic clock into a timestamp for a log entry."""
         return self._shift_ms + monotonic_ms
 
 
-class _Session:
-    """What is kept of one client.
+class _ClientSession:
+    """The replicated state of one client session.
 
-    next_sequence: the number that is taken next; advanced by each command.
+    next_sequence: the sequence number expected of the next command.
     first_kept: number of the first outcome in ``outcomes``. Invariant, between entries:
         first_kept + len(outcomes) == next_sequence.
     """
@@ -122,7 +133,7 @@ class _Session:
         self.outcomes: deque[bytes] = deque()
 
 
-class _SessionImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class _SessionSnapshot(msgspec.Struct, array_like=True, frozen=True, gc=False):
     session_id: int
     timeout_ms: int
     heard_ms: int
@@ -130,37 +141,39 @@ class _SessionImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     outcomes: list[bytes]
 
 
-class _Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class _SessionTableSnapshot(msgspec.Struct, array_like=True, frozen=True, gc=False):
     version: int
     applied_index: int
     log_time_ms: int
     next_sweep_ms: int
     next_session_id: int
-    sessions: list[_SessionImage]
+    sessions: list[_SessionSnapshot]
 
 
-_HEADER_DECODER = msgspec.msgpack.Decoder(_Header)
+_HEADER_DECODER = msgspec.msgpack.Decoder(_SessionTableSnapshot)
 
 
 class ReplicatedState:
-    """Sessions and state machine of one replica.
+    """The client sessions and the state machine of one replica.
 
-    applied_index, log_time_ms: index of the last entry applied, and the highest log time so far.
+    Attributes:
+        applied_index: the index of the last applied entry.
+        log_time_ms: the highest log time so far.
     """
 
     def __init__(self, machine: StateMachine) -> None:
-        """Begin with the machine as it is, which is that of an empty log, and no sessions."""
+        """Start without sessions. The machine must be in the state of an empty log."""
         self._machine = machine
-        self._sessions: dict[int, _Session] = {}
+        self._sessions: dict[int, _ClientSession] = {}
         self.applied_index = 0
         self.log_time_ms = 0
         self._next_sweep_ms = 0
         self._next_session_id = 1
         self._kept_outcomes = 0
-        # Of the entry that is being applied: outcomes, and what waits for the machine.
+        # The current entry's outcomes, and its commands that are buffered for the machine.
         self._outcomes: list[bytes] = []
         self._payloads: list[bytes] = []
-        self._waiting: list[tuple[int, _Session]] = []
+        self._waiting: list[tuple[int, _ClientSession]] = []
 
     @property
     def session_count(self) -> int:
@@ -174,7 +187,7 @@ class ReplicatedState:
         """Apply a log entry that is not a membership change.
 
         Returns:
-            An outcome for each command of the batch: a ``Status`` byte, then the response.
+            An outcome for each command of the batch: a ``CommandStatus`` byte, then the response.
         """
         invariant(
             index > self.applied_index,
@@ -185,14 +198,14 @@ class ReplicatedState:
         self.applied_index = index
         if not data:
             return []
-        batch = decode_batch(data)
+        batch = decode_command_batch(data)
         self.log_time_ms = max(self.log_time_ms, batch.log_time_ms)
         if self.log_time_ms >= self._next_sweep_ms:
-            self._sweep()
+            self._remove_expired_sessions()
         return self._apply_commands(batch.commands)
 
     def _apply_commands(self, commands: list[SessionCommand]) -> list[bytes]:
-        # The hot loop of a replica: a fresh command takes the short way, which is written out.
+        # The hot loop of a replica: the fast path for a new command is inlined.
         self._outcomes = outcomes = [b""] * len(commands)
         sessions, now_ms = self._sessions, self.log_time_ms
         payloads, waiting = self._payloads, self._waiting
@@ -208,19 +221,19 @@ class ReplicatedState:
                 or sequence - first_unanswered >= limits.MAX_UNANSWERED_COMMANDS
                 or self._kept_outcomes >= limits.MAX_KEPT_OUTCOMES
             ):
-                outcomes[position] = self._apply_rest(command)
+                outcomes[position] = self._apply_special_case_command(command)
                 continue
             if first_unanswered > session.first_kept:
-                self._forget_answered(session, first_unanswered)
+                self._drop_acked_outcomes(session, first_unanswered)
             session.heard_ms = now_ms
             session.next_sequence = sequence + 1
             payloads.append(payload)
             waiting.append((position, session))
-        self._flush()
+        self._apply_buffered_commands()
         return outcomes
 
-    def _flush(self) -> None:
-        """Let the machine apply what waits, and keep the outcomes."""
+    def _apply_buffered_commands(self) -> None:
+        """Apply the buffered commands to the state machine, and store their outcomes."""
         if not self._waiting:
             return
         responses = self._machine.apply_batch(self.applied_index, self.log_time_ms, self._payloads)
@@ -244,156 +257,164 @@ class ReplicatedState:
         self._payloads.clear()
         self._waiting.clear()
 
-    def _apply_rest(self, command: SessionCommand) -> bytes:
-        """Apply what is no fresh command that can be taken."""
-        # What follows reads outcomes and counts them, so that none may be missing.
-        self._flush()
+    def _apply_special_case_command(self, command: SessionCommand) -> bytes:
+        """Handle a session request, or a command that does not qualify for the fast path."""
+        # The code below reads and counts outcomes, so they must be complete.
+        self._apply_buffered_commands()
         kind, session_id, sequence, first_unanswered, payload = command
         if kind == CommandKind.REGISTER:
-            return self._register(payload)
+            return self._register_session(payload)
         session = self._sessions.get(session_id)
-        if session is None or self._is_expired(session):
+        if session is None or self._is_session_expired(session):
             known = 0 < session_id < self._next_session_id
-            return _REFUSALS[Status.SESSION_EXPIRED if known else Status.SESSION_UNKNOWN]
+            return _REFUSALS[
+                CommandStatus.SESSION_EXPIRED if known else CommandStatus.SESSION_UNKNOWN
+            ]
         if kind == CommandKind.CLOSE:
-            self._end(session_id)
+            self._end_session(session_id)
             return _OK
         if kind == CommandKind.KEEP_ALIVE:
-            return self._keep_alive(session, first_unanswered)
+            return self._keep_session_alive(session, first_unanswered)
         if kind != CommandKind.COMMAND:
-            return _REFUSALS[Status.BAD_REQUEST]
-        return self._apply_out_of_order(session, sequence, first_unanswered, payload)
+            return _REFUSALS[CommandStatus.BAD_REQUEST]
+        return self._check_sequence_and_apply(session, sequence, first_unanswered, payload)
 
-    def _apply_out_of_order(
-        self, session: _Session, sequence: int, first_unanswered: int, payload: bytes
+    def _check_sequence_and_apply(
+        self, session: _ClientSession, sequence: int, first_unanswered: int, payload: bytes
     ) -> bytes:
         session.heard_ms = self.log_time_ms
         if sequence > session.next_sequence:
-            return _REFUSALS[Status.SEQUENCE_GAP]
+            return _REFUSALS[CommandStatus.SEQUENCE_GAP]
         if first_unanswered > sequence or sequence < 1:
-            return _REFUSALS[Status.BAD_REQUEST]
-        self._forget_answered(session, first_unanswered)
+            return _REFUSALS[CommandStatus.BAD_REQUEST]
+        self._drop_acked_outcomes(session, first_unanswered)
         if sequence < session.first_kept:
-            return _REFUSALS[Status.ALREADY_ANSWERED]
+            return _REFUSALS[CommandStatus.ALREADY_ANSWERED]
         if sequence < session.next_sequence:
             return session.outcomes[sequence - session.first_kept]
         is_full = len(session.outcomes) >= limits.MAX_UNANSWERED_COMMANDS
         if is_full or self._kept_outcomes >= limits.MAX_KEPT_OUTCOMES:
-            return _REFUSALS[Status.TOO_MANY_UNANSWERED]
-        return self._apply_alone(session, payload)
+            return _REFUSALS[CommandStatus.TOO_MANY_UNANSWERED]
+        return self._apply_single_command(session, payload)
 
-    def _apply_alone(self, session: _Session, payload: bytes) -> bytes:
-        """Apply a fresh command whose number of the first unanswered one lags behind."""
+    def _apply_single_command(self, session: _ClientSession, payload: bytes) -> bytes:
+        """Apply one new command immediately, outside the batch, and return its outcome."""
         outcomes, self._outcomes = self._outcomes, [b""]
         session.next_sequence += 1
         self._payloads.append(payload)
         self._waiting.append((0, session))
-        self._flush()
+        self._apply_buffered_commands()
         self._outcomes, taken = outcomes, self._outcomes
         return taken[0]
 
-    def _forget_answered(self, session: _Session, first_unanswered: int) -> None:
+    def _drop_acked_outcomes(self, session: _ClientSession, first_unanswered: int) -> None:
         if session.first_kept + len(session.outcomes) < first_unanswered:
-            # The client claims an answer to what waits for the machine. Odd, but well defined.
-            self._flush()
-        kept = session.outcomes
-        while session.first_kept < first_unanswered and kept:
-            kept.popleft()
+            # The client acknowledges a command that is still buffered. Odd, but well defined.
+            self._apply_buffered_commands()
+        outcomes = session.outcomes
+        while session.first_kept < first_unanswered and outcomes:
+            outcomes.popleft()
             session.first_kept += 1
             self._kept_outcomes -= 1
 
-    def _register(self, payload: bytes) -> bytes:
+    def _register_session(self, payload: bytes) -> bytes:
         try:
-            timeout_ms = msgspec.msgpack.decode(payload, type=_Registration).timeout_ms
+            timeout_ms = msgspec.msgpack.decode(payload, type=_SessionRegistration).timeout_ms
         except msgspec.DecodeError:
-            return _REFUSALS[Status.BAD_REQUEST]
+            return _REFUSALS[CommandStatus.BAD_REQUEST]
         if not limits.MIN_SESSION_TIMEOUT_MS <= timeout_ms <= limits.MAX_SESSION_TIMEOUT_MS:
-            return _REFUSALS[Status.BAD_REQUEST]
+            return _REFUSALS[CommandStatus.BAD_REQUEST]
         if len(self._sessions) >= limits.MAX_SESSIONS:
-            self._sweep()
+            self._remove_expired_sessions()
         if len(self._sessions) >= limits.MAX_SESSIONS:
-            return _REFUSALS[Status.TOO_MANY_SESSIONS]
+            return _REFUSALS[CommandStatus.TOO_MANY_SESSIONS]
         session_id = self._next_session_id
         self._next_session_id += 1
-        self._sessions[session_id] = _Session(timeout_ms, self.log_time_ms)
+        self._sessions[session_id] = _ClientSession(timeout_ms, self.log_time_ms)
         return _OK + msgspec.msgpack.encode(session_id)
 
-    def _keep_alive(self, session: _Session, first_unanswered: int) -> bytes:
+    def _keep_session_alive(self, session: _ClientSession, first_unanswered: int) -> bytes:
         if first_unanswered > session.next_sequence:
-            return _REFUSALS[Status.BAD_REQUEST]
+            return _REFUSALS[CommandStatus.BAD_REQUEST]
         session.heard_ms = self.log_time_ms
-        self._forget_answered(session, first_unanswered)
+        self._drop_acked_outcomes(session, first_unanswered)
         return _OK
 
-    def _is_expired(self, session: _Session) -> bool:
+    def _is_session_expired(self, session: _ClientSession) -> bool:
         return self.log_time_ms - session.heard_ms > session.timeout_ms
 
-    def _end(self, session_id: int) -> None:
+    def _end_session(self, session_id: int) -> None:
         self._kept_outcomes -= len(self._sessions.pop(session_id).outcomes)
 
-    def _sweep(self) -> None:
-        """Free what expired. Whether a session is expired does not depend on it."""
+    def _remove_expired_sessions(self) -> None:
+        """Free the expired sessions. A session counts as expired even before it is removed."""
         self._next_sweep_ms = self.log_time_ms + limits.SESSION_SWEEP_MS
-        expired = [each for each, session in self._sessions.items() if self._is_expired(session)]
+        expired = [
+            each for each, session in self._sessions.items() if self._is_session_expired(session)
+        ]
         for session_id in expired:
-            self._end(session_id)
+            self._end_session(session_id)
 
     def take_snapshot(self) -> Iterator[bytes]:
         """Return the present state as a stream of bytes, in pieces.
 
-        It is that of the call, whatever is applied meanwhile, and may be taken on another thread.
+        The stream reflects the state at the time of the call, and may be consumed on another
+        thread.
         """
-        header = _Header(
+        header = _SessionTableSnapshot(
             _STATE_VERSION,
             self.applied_index,
             self.log_time_ms,
             self._next_sweep_ms,
             self._next_session_id,
             [
-                _SessionImage(
+                _SessionSnapshot(
                     key, each.timeout_ms, each.heard_ms, each.first_kept, [*each.outcomes]
                 )
                 for key, each in self._sessions.items()
             ],
         )
-        return _blocks(msgspec.msgpack.encode(header), self._machine.take_snapshot())
+        return _encode_snapshot_blocks(
+            msgspec.msgpack.encode(header), self._machine.take_snapshot()
+        )
 
     def restore(self, pieces: Iterable[bytes]) -> None:
-        """Replace the state by that of a snapshot; ``applied_index`` becomes the snapshot's.
+        """Replace the state, including ``applied_index``, with a snapshot.
 
         Raises:
-            SnapshotUnreadable: damaged, cut off, or of another version. Nothing was changed.
+            SnapshotUnreadable: the snapshot is damaged, truncated or of another version. Nothing
+                was changed.
         """
-        blocks = _read_blocks(pieces)
-        header = _read_header(next(blocks, b""))
+        blocks = _read_snapshot_blocks(pieces)
+        header = _decode_snapshot_header(next(blocks, b""))
         self._machine.restore(blocks)
         self.applied_index = header.applied_index
         self.log_time_ms = header.log_time_ms
         self._next_sweep_ms = header.next_sweep_ms
         self._next_session_id = header.next_session_id
-        self._sessions = {image.session_id: _session_of(image) for image in header.sessions}
+        self._sessions = {image.session_id: _restore_session(image) for image in header.sessions}
         self._kept_outcomes = sum(len(image.outcomes) for image in header.sessions)
 
     def forget_sessions(self) -> None:
-        """End all sessions, because this state begins a new history from a backup.
+        """End all sessions, because this state is restored from a backup into a new cluster.
 
-        Only for a state that no log follows. Clients of the old group are refused, see
-        ``RESTORED_SESSION_STRIDE``.
+        Call it only before any log entry is applied to the state. Clients of the old cluster are
+        then rejected; see ``RESTORED_SESSION_STRIDE``.
         """
         self._sessions = {}
         self._kept_outcomes = 0
         self._next_session_id += RESTORED_SESSION_STRIDE
 
 
-def _session_of(image: _SessionImage) -> _Session:
-    session = _Session(image.timeout_ms, image.heard_ms)
+def _restore_session(image: _SessionSnapshot) -> _ClientSession:
+    session = _ClientSession(image.timeout_ms, image.heard_ms)
     session.first_kept = image.first_kept
     session.next_sequence = image.first_kept + len(image.outcomes)
     session.outcomes.extend(image.outcomes)
     return session
 
 
-def _read_header(block: bytes) -> _Header:
+def _decode_snapshot_header(block: bytes) -> _SessionTableSnapshot:
     try:
         header = _HEADER_DECODER.decode(block)
     except msgspec.DecodeError as error:
@@ -405,23 +426,23 @@ def _read_header(block: bytes) -> _Header:
     return header
 
 
-def _blocks(header: bytes, chunks: Iterator[bytes]) -> Iterator[bytes]:
+def _encode_snapshot_blocks(header: bytes, chunks: Iterator[bytes]) -> Iterator[bytes]:
     yield _BLOCK.pack(len(header)) + header
     for chunk in chunks:
         if chunk:
             yield _BLOCK.pack(len(chunk))
             yield chunk
-    # An end that is written tells a whole stream from one that was cut between two blocks.
+    # The terminator distinguishes a complete stream from one that was truncated between blocks.
     yield _BLOCK.pack(0)
 
 
-def _read_blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the blocks of a stream that is cut into pieces anyhow."""
+def _read_snapshot_blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the length-prefixed blocks of a stream that is split into arbitrary pieces."""
     held = bytearray()
     for piece in pieces:
         held += piece
         start = 0
-        while (end := _block_end(held, start)) is not None:
+        while (end := _find_block_end(held, start)) is not None:
             content = start + _BLOCK.size
             if content == end:
                 return
@@ -431,8 +452,8 @@ def _read_blocks(pieces: Iterable[bytes]) -> Iterator[bytes]:
     raise SnapshotUnreadable("it is truncated")
 
 
-def _block_end(held: bytearray, start: int) -> int | None:
-    """Return where the block at ``start`` ends; None while it is not whole."""
+def _find_block_end(held: bytearray, start: int) -> int | None:
+    """Return the end offset of the block at ``start``, or None if it is incomplete."""
     content = start + _BLOCK.size
     if len(held) < content:
         return None

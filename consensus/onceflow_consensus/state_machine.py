@@ -1,9 +1,9 @@
-"""What a group replicates: the state machine, and the batches of commands in the log.
+"""The state machine protocol, and the batches of commands that the log stores.
 
-A *state machine* is what the application brings; ``kv.py`` is one. It sees bytes only. The group
-hands it commands in the order of the log, on every replica alike, so that whatever it does must
-follow from its state and the command alone: no clock, no randomness, no order of a set, no
-environment. Time comes with the log (``sessions.ReplicatedState``).
+The application supplies the *state machine*; ``kv.py`` is an example. It sees only bytes. Every
+replica applies the same commands in log order, so the result must depend only on the state and the
+command, and never on a clock, randomness, set order or the environment. Time comes with the log
+(``sessions.ReplicatedState``).
 
 A log entry holds a *batch*: the commands of many clients that a leader proposed together. One
 entry, one checksum, one append message and one sync serve all of them, and a batch is decoded by
@@ -21,23 +21,23 @@ import msgspec
 from onceflow_consensus.errors import InvariantViolation, invariant
 
 BATCH_VERSION = 1
-"""Format of a batch. A replica that meets another one stops, for it cannot apply it."""
+"""The format version of a command batch. A replica stops if it reads another version."""
 
 
 class StateMachine(Protocol):
-    """Deterministic state behind a replicated log. Called from one thread.
+    """A deterministic state machine that is driven by the log, from a single thread.
 
-    None of the methods may raise because of what a client sent: a command that makes no sense is
-    answered with a response that says so. An error that is raised stops the replica.
+    No method may raise because of client input: an invalid command gets an error response. Any
+    exception stops the replica.
     """
 
     def apply_batch(self, index: int, log_time_ms: int, commands: Sequence[bytes]) -> list[bytes]:
         """Apply commands in order.
 
         Args:
-            index: the log index of the entry that they stand in; it never falls.
-            log_time_ms: the log time of that entry, see ``sessions.LogClock``; it never falls. The
-                only time that a machine may go by.
+            index: the index of the log entry that contains the commands. It never decreases.
+            log_time_ms: the log time of that entry, see ``sessions.LogClock``; it never decreases.
+                A state machine must use no other clock.
             commands: payloads as clients sent them.
 
         Returns:
@@ -47,47 +47,49 @@ class StateMachine(Protocol):
         ...
 
     def query(self, question: bytes) -> bytes:
-        """Answer a question without changing anything."""
+        """Return the response to a query without changing the state."""
         ...
 
     def take_snapshot(self) -> Iterator[bytes]:
         """Return the present state in chunks of about ``SNAPSHOT_CHUNK_BYTES``.
 
-        The state is that of the call, whatever is applied before the last chunk is taken, and the
-        chunks may be taken on another thread. Cheap to call, so that a loop does not stall.
+        The chunks must reflect the state at the time of the call, even if further commands are
+        applied, and may be consumed on another thread. The call itself must be cheap, because it
+        blocks the event loop.
         """
         ...
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the state by the one that ``chunks``, as they were taken, hold.
+        """Replace the state with the snapshot in ``chunks``, as produced by `take_snapshot`.
 
         Raises:
-            SnapshotUnreadable: they are not of this machine, or cut off. The state is unchanged.
+            SnapshotUnreadable: the snapshot is truncated or belongs to another state machine. The
+                state is unchanged.
         """
         ...
 
 
 class CommandKind(IntEnum):
-    """What a command of a batch does to its client's session."""
+    """The type of a command in a batch: a regular command or a session operation."""
 
     COMMAND = 0
     """Apply the payload once, see ``sessions``."""
     REGISTER = 1
     """Open a session; the payload is ``encode_registration``, the other fields are zero."""
     KEEP_ALIVE = 2
-    """Put off the expiry, and drop the responses below ``first_unanswered``."""
+    """Keep the session open, and drop the responses that the client has acknowledged."""
     CLOSE = 3
-    """End the session: its unanswered responses are dropped."""
+    """End the session, and drop its retained responses."""
 
 
 SessionCommand = tuple[int, int, int, int, bytes]
-"""Kind, session id, sequence, first sequence that the client has no answer to, payload.
+"""A command in a batch: (kind, session id, sequence, first unanswered sequence, payload).
 
-A plain tuple, because a batch of a thousand is decoded in one call and none outlives it.
+It is a plain tuple because a thousand are decoded in one call, and none outlives its batch.
 """
 
 
-class Batch(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class CommandBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The content of a log entry.
 
     ``log_time_ms`` is the leader's clock when it proposed, see ``sessions.LogClock``.
@@ -99,16 +101,16 @@ class Batch(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 _ENCODER = msgspec.msgpack.Encoder()
-_DECODER = msgspec.msgpack.Decoder(Batch)
+_DECODER = msgspec.msgpack.Decoder(CommandBatch)
 
 
 def encode_batch(log_time_ms: int, commands: list[SessionCommand]) -> bytes:
-    """Return the data of a log entry that holds ``commands``."""
-    return _ENCODER.encode(Batch(BATCH_VERSION, log_time_ms, commands))
+    """Encode commands as the data of one log entry."""
+    return _ENCODER.encode(CommandBatch(BATCH_VERSION, log_time_ms, commands))
 
 
-def decode_batch(data: bytes) -> Batch:
-    """Return what the data of a log entry holds."""
+def decode_command_batch(data: bytes) -> CommandBatch:
+    """Decode the command batch in a log entry's data."""
     try:
         batch = _DECODER.decode(data)
     except msgspec.DecodeError as error:

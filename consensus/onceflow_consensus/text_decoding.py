@@ -1,12 +1,12 @@
-"""Text as people and their editors save it: Windows marks it, or writes it in UTF-16."""
+"""Decodes text files, including those that Windows editors save with a BOM or as UTF-16."""
 
 from __future__ import annotations
 
 import codecs
 
-_MARKED = (
+_BOM_ENCODINGS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
-    # Before UTF-16, whose mark begins like its own.
+    # Check UTF-32 first, because its little-endian BOM starts with that of UTF-16.
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -15,15 +15,15 @@ _MARKED = (
 
 
 class EncodingError(ValueError):
-    """A file is not text that can be read; the message says how it is to be saved."""
+    """A file cannot be decoded as text. The message says which encoding to use."""
 
 
-def text_of(data: bytes) -> str:
-    r"""Return the text of a file's content, whose lines end in ``\n`` then.
+def decode_text(data: bytes) -> str:
+    """Decode a file's content and normalise its line endings to line feeds.
 
-    It is UTF-8, or what its byte-order mark names.
+    The encoding is UTF-8 unless a byte-order mark specifies another.
     """
-    encoding = next((name for mark, name in _MARKED if data.startswith(mark)), "utf-8")
+    encoding = next((name for mark, name in _BOM_ENCODINGS if data.startswith(mark)), "utf-8")
     if encoding.startswith("utf-8") and b"\0" in data:
         raise EncodingError(
             "it contains NUL bytes and may be UTF-16 without a byte order mark; save it as UTF-8"

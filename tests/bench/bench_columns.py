@@ -200,9 +200,9 @@ class Fold:
 
     def seal(self) -> None:
         for partition in range(PARTITIONS):
-            rows = self.fold.changed(partition)
+            rows = self.fold.collect_changes(partition)
             self.stores.write(partition, rows.store_keys, rows.rows)
-        self.fold.committed()
+        self.fold.on_commit()
 
 
 class FoldReads(Fold):

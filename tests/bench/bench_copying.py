@@ -34,7 +34,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from bench.ten_columns import COLUMNS, rows_of
 from harness.databases.postgres_server import PostgresServer
-from harness.databases.server_process import family
+from harness.databases.server_process import list_process_tree
 from onceflow.localkafka import LocalKafka
 
 CHUNK = 10_000
@@ -122,7 +122,7 @@ def fill(bootstrap: str, topic: str, count: int) -> None:
 def cpu_s(pid: int) -> float:
     """Processor time of a process and its children, as far as they live."""
     ticks = 0
-    for each in family(pid):
+    for each in list_process_tree(pid):
         try:
             fields = Path(f"/proc/{each}/stat").read_text().rpartition(")")[2].split()
         except (FileNotFoundError, ProcessLookupError):

@@ -45,13 +45,13 @@ PROGRAM = """
 
     NAME = os.environ["NAME"]
     report = open(os.environ["REPORT"], "w", buffering=1)
-    measure = WorkerMetrics.commit_finished
+    measure = WorkerMetrics.record_epoch_end
 
-    def commit_finished(self, outcome, phases, closed_s):
+    def record_epoch_end(self, outcome, phases, closed_s):
         print(json.dumps([outcome, {"closed": closed_s, **phases}]), file=report)
         measure(self, outcome, phases, closed_s)
 
-    WorkerMetrics.commit_finished = commit_finished
+    WorkerMetrics.record_epoch_end = record_epoch_end
 
     app = onceflow.App(
         NAME, broker="onceflow://" + os.environ["BOOTSTRAP"], datadir=os.environ["DATA"],

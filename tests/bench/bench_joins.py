@@ -21,22 +21,22 @@ from typing import Any
 import onceflow
 from onceflow.limits import YOUNG_OBJECTS_MAX
 from onceflow.testing import TopologyDriver
-from onceflow.testing.memory_clients import Entry
+from onceflow.testing.memory_clients import PendingRecord
 
 ORDERS, EPOCH_RECORDS, START_MS = 50_000, 20_000, 1_700_000_000_000
 VALUE = b'{"cents":12345,"text":"%b"}' % (b"x" * 80)
 
 
-def records(keys: int) -> list[Entry]:
+def records(keys: int) -> list[PendingRecord]:
     """Return orders, 100 a second, and their payments, in the order of event time."""
     chance = random.Random(7)
-    found: list[tuple[int, Entry]] = []
+    found: list[tuple[int, PendingRecord]] = []
     for number in range(ORDERS):
         key, at_ms = b'"%d"' % chance.randrange(keys), START_MS + number * 10
-        found.append((at_ms, Entry("orders", key, VALUE, 0, at_ms)))
+        found.append((at_ms, PendingRecord("orders", key, VALUE, 0, at_ms)))
         paid_ms = at_ms + chance.randrange(10_000)
         key = key if chance.random() < 0.9 else b'"of nobody %d"' % number
-        found.append((paid_ms, Entry("payments", key, VALUE, 0, paid_ms)))
+        found.append((paid_ms, PendingRecord("payments", key, VALUE, 0, paid_ms)))
     return [entry for _, entry in sorted(found, key=lambda each: each[0])]
 
 

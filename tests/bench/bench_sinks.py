@@ -23,7 +23,7 @@ import psycopg
 import pyarrow as pa
 
 from bench.ten_columns import COLUMNS, rows_of
-from harness.databases.postgres_server import PostgresPlace, PostgresServer
+from harness.databases.postgres_server import PostgresSandbox, PostgresServer
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks import PostgreSQL
 
@@ -33,7 +33,7 @@ REPEATS = 5
 class Copy:
     """COPY in a transaction, without any guarantee about Kafka."""
 
-    def __init__(self, place: PostgresPlace) -> None:
+    def __init__(self, place: PostgresSandbox) -> None:
         place.sql(f"CREATE TABLE copied ({', '.join(f'{n} {t}' for n, t in COLUMNS.items())})")
         self._connection = psycopg.connect(place.dsn())
 
@@ -51,7 +51,7 @@ class Copy:
 class Sink:
     """One way of yielding rows to the sink."""
 
-    def __init__(self, place: PostgresPlace, table: str, shape, key=None) -> None:
+    def __init__(self, place: PostgresSandbox, table: str, shape, key=None) -> None:
         self._shape = shape
         self._sink = PostgreSQL(place.dsn(), table=table, key=key, create_table=COLUMNS)
         self._sink.open(place.scope)
@@ -84,7 +84,7 @@ TABLES: dict[int, pa.Table] = {}
 def main(count: int) -> None:
     server = PostgresServer().start()
     try:
-        place = PostgresPlace(server, "bench")
+        place = PostgresSandbox(server, "bench")
         variants = {
             "copy": Copy(place),
             "dicts": Sink(place, "dicts", single),

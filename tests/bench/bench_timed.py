@@ -25,15 +25,15 @@ from typing import Any
 
 import onceflow
 from onceflow.columns import sessions
-from onceflow.columns.aggregate_rows import Kind, window_prefix
-from onceflow.decisions.event_time.timer_index import Span, TimedRow
+from onceflow.columns.aggregate_rows import NumberKind, encode_window_key_prefix
+from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import Committed
-from onceflow.kafka.records import Run
-from onceflow.state.keys import to_changelog
-from onceflow.state.timer_rows import ALARM_OF_ANY, ROWS_FROM, alarm_key, pack
+from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.kafka.records import RecordRun
+from onceflow.state.keys import to_changelog_key
+from onceflow.state.timer_rows import LEGACY_INDEX_VALUE, ROWS_FROM, pack_timed_row, timer_index_key
 from onceflow.testing import TopologyDriver
-from onceflow.testing.memory_clients import Entry, MemoryLog
+from onceflow.testing.memory_clients import MemoryLog, PendingRecord
 
 EPOCH_RECORDS, REPEATS, START_MS = 2_000, 20, 1_700_000_000_000
 WARMING, REST_S = 20, 0.5
@@ -55,11 +55,11 @@ class Prepared(MemoryLog):
         self._is_columnar = kind == "columns"
         self._prepared = keys * (1 + self._is_timed)
         self._ends = Counter({self._changelog: self._prepared})
-        self.add([], {Partition("events", 0): Committed(0, "")})  # the app has run before
+        self.add([], {Partition("events", 0): OffsetAndMetadata(0, "")})  # the app has run before
 
-    def _place(self, entry: Entry) -> tuple[int, int]:
+    def _append_entry(self, entry: PendingRecord) -> tuple[int, int]:
         if not entry.topic.endswith("-changelog"):
-            return super()._place(entry)
+            return super()._append_entry(entry)
         where = Partition(entry.topic, entry.partition or 0)
         self._ends[where] += 1
         return where.number, self._ends[where] - 1
@@ -68,13 +68,17 @@ class Prepared(MemoryLog):
         is_changelog = partition.topic.endswith("-changelog")
         return self._ends[partition] if is_changelog else super().end(partition)
 
-    def read(self, partition: Partition, offset: int, records_max: int, fetch: int) -> Run | None:
+    def read(
+        self, partition: Partition, offset: int, records_max: int, fetch: int
+    ) -> RecordRun | None:
         if partition != self._changelog:
             return super().read(partition, offset, records_max, fetch)
         offsets = list(range(offset, min(offset + records_max, self._prepared)))
         rows = [self._row(each) for each in offsets]
         keys, values = [key for key, _ in rows], [value for _, value in rows]
-        return Run(partition, offsets, keys, values, offsets, None, 0, fetch) if rows else None
+        return (
+            RecordRun(partition, offsets, keys, values, offsets, None, 0, fetch) if rows else None
+        )
 
     def _row(self, offset: int) -> tuple[bytes, bytes]:
         if not self._is_timed:
@@ -83,14 +87,16 @@ class Prepared(MemoryLog):
         if self._is_columnar:
             key = b"%d" % (offset // 2)
             if offset % 2:
-                return window_prefix(alarm_ms) + key, sessions.ALARM
-            session = sessions.Session(START_MS, START_MS, Kind.INTEGER, 1, ())
-            return sessions.ROWS_FROM + key, sessions.SessionRows(()).pack(alarm_ms, [session])
+                return encode_window_key_prefix(alarm_ms) + key, sessions.INDEX_VALUE_PREFIX
+            session = sessions.SessionAggregate(START_MS, START_MS, NumberKind.INTEGER, 1, ())
+            return sessions.SESSION_KEY_PREFIX + key, sessions.SessionRowCodec(()).pack(
+                alarm_ms, [session]
+            )
         row_key = ROWS_FROM + b'"%d"' % (offset // 2)
         if offset % 2:
-            return to_changelog(alarm_key(row_key, alarm_ms)), ALARM_OF_ANY
-        row = TimedRow(alarm_ms, (Span(START_MS, alarm_ms, b"1"),))
-        return to_changelog(row_key), pack(row)
+            return to_changelog_key(timer_index_key(row_key, alarm_ms)), LEGACY_INDEX_VALUE
+        row = TimerOrSessionRow(alarm_ms, (TimerOrSession(START_MS, alarm_ms, b"1"),))
+        return to_changelog_key(row_key), pack_timed_row(row)
 
 
 def make_app(kind: str) -> onceflow.App:
@@ -128,7 +134,11 @@ async def measured(kind: str, keys: int, directory: Path) -> float:
 
     async def epoch(numbers: list[int]) -> float:
         driver._log.add(
-            [Entry("events", b"%d" % each, b"", 0, START_MS + each % 1000) for each in numbers], {}
+            [
+                PendingRecord("events", b"%d" % each, b"", 0, START_MS + each % 1000)
+                for each in numbers
+            ],
+            {},
         )
         began_s = time.process_time()
         await driver.settle()

@@ -8,7 +8,7 @@ import subprocess
 import time
 
 from bench.places import RunFailed
-from onceflow.localkafka.child_process import Tie, guarded
+from onceflow.localkafka.child_process import ProcessLifetime, build_guard_command
 
 START_S = 30.0
 STOP_S = 45.0
@@ -33,7 +33,7 @@ class ContestantProcess:
         pid_file.unlink(missing_ok=True)
         with self._log.open("wb") as log:
             self._guard = subprocess.Popen(
-                guarded(self._command, pid_file, Tie.TIED),
+                build_guard_command(self._command, pid_file, ProcessLifetime.TIED),
                 env=self._environ,
                 cwd=self._directory,
                 stdin=subprocess.DEVNULL,

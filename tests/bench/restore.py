@@ -23,7 +23,7 @@ from bench.load import fill
 from bench.places import RunFailed
 from bench.topics import PARTITIONS, make_topics, read_columns
 from bench.watch import LOOK_S, CommittedOffsets, ProcessTree
-from onceflow.localkafka.cluster_config import free_ports
+from onceflow.localkafka.cluster_config import find_free_ports
 
 RECORDS = 5_000_000
 CLAIM_S = 60.0
@@ -66,7 +66,7 @@ class Restore:
     def measure(self):
         """Restore into an empty directory; returns rates, memory and whether rows are right."""
         shutil.rmtree(self._job.directory / "state", ignore_errors=True)
-        port = free_ports(1)[0]
+        port = find_free_ports(1)[0]
         begun_s = time.monotonic()
         with self._start(self._job, {"ONCEFLOW_HTTP": f"127.0.0.1:{port}"}) as process:
             measured = self._watch(process, f"http://127.0.0.1:{port}", begun_s)

@@ -24,8 +24,8 @@ from bench.places import RunFailed
 from bench.topics import ends_of, make_topics, partitions_of, read_columns
 from bench.watch import CommittedOffsets, wait_idle, watch
 from onceflow.engine.clients.context import wall_ms
-from onceflow.state.keys import GRACE_KEY, from_changelog, split_window_key
-from onceflow.state.timer_rows import ROWS_FROM, unpack
+from onceflow.state.keys import GRACE_KEY, from_changelog_key, split_window_key
+from onceflow.state.timer_rows import ROWS_FROM, unpack_timed_row
 
 WARM_SHARE = 0.2
 RESTORED_PER_S = 50_000
@@ -52,15 +52,15 @@ def text(number, row_bytes):
 
 def window(key, value):
     """The customer and row of a changelog record of ours, of a table with windows."""
-    return split_window_key(from_changelog(key)).inner, value
+    return split_window_key(from_changelog_key(key)).inner, value
 
 
 def session(key, value):
     """The same of a table with sessions; None for records of something else than a session."""
-    store_key = from_changelog(key)
+    store_key = from_changelog_key(key)
     if store_key < ROWS_FROM or store_key == GRACE_KEY:
         return None
-    return split_window_key(store_key).inner, unpack(value).spans[0].row
+    return split_window_key(store_key).inner, unpack_timed_row(value).spans[0].row
 
 
 def streams_window(key, value):

@@ -1,4 +1,4 @@
-"""Nexmark in the benchmarks: who runs, and what Flink is told."""
+"""The Nexmark benchmarks: which programs run, and the SQL that Flink executes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from nexmark_check.running import Place, topics_of
 PLACE = Place("host:9092", "events-bid", "app", Path())
 
 
-def test_a_query_stands_beside_its_peers_and_runs_only_if_it_is_named():
+def test_a_query_and_its_competitors_run_only_when_selected_by_name():
     turns = [(each.name, each.title, None) for each in programs()]
     assert {each.query for each in programs()} == {*QUERIES}
     assert selected([("limit", "", None), *turns], "") == [("limit", "", None)]
@@ -36,7 +36,7 @@ def test_flink_reads_the_topics_of_a_query_and_writes_its_results_twice(query):
     assert told == warm.replace("results-warm", "results").replace("warm", "told")
 
 
-def test_a_program_is_measured_from_its_first_word_to_its_last():
+def test_progress_is_measured_from_the_start_log_line_to_the_end_log_line():
     class Process:
         text = ""
 

@@ -1,4 +1,4 @@
-"""The benchmarks' verifier finds what is wrong, and their table counts only what was right."""
+"""The benchmark verifier detects wrong results, and the report counts only verified runs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def wrong(results):
     return wrong_rows(windows_of(EVENTS), seen, ["k", "w"])
 
 
-def test_right_windows_are_right():
+def test_correct_windows_pass_verification():
     assert wrong(RESULTS) == 0
 
 
@@ -56,7 +56,7 @@ def test_a_missing_window_is_found():
     assert wrong({b"1@10000": RESULTS[b"1@10000"], b"2@10000": RESULTS[b"2@10000"]}) == 1
 
 
-def test_only_the_last_result_counts_and_a_start_may_stand_in_the_value():
+def test_only_the_last_result_counts_and_the_window_start_may_be_in_the_value():
     seen, count = last_results(
         [
             ([b"1", b"1"], [b'{"n":1,"sum":1.5,"w":10000}', b'{"n":2,"sum":4.0,"w":10000}']),
@@ -72,7 +72,7 @@ def test_counts_come_from_the_last_changelog_record():
     assert dict(seen.iter_rows()) == {"1": 2, "2": 1}
 
 
-def test_a_run_that_is_not_verified_has_no_figure():
+def test_an_unverified_run_reports_no_measurement():
     lines = [
         {"name": "restore", "verified": True, "per_wall_s": 10},
         {"name": "restore", "verified": True, "per_wall_s": 30},
@@ -83,12 +83,12 @@ def test_a_run_that_is_not_verified_has_no_figure():
     assert "3/4 FAILED: gone" in render(lines, [("restore", "a table")])
 
 
-def test_a_peer_that_did_not_run_is_in_the_table_with_its_reason():
+def test_a_skipped_competitor_is_listed_with_the_reason():
     lines = [{"name": "quix-1k", "verified": False, "not_run": "pip is missing"}]
     assert "0/1 not run: pip is missing" in render(lines, [("quix-1k", "Quix")])
 
 
-def test_goals_are_ratios_within_the_run_and_say_what_was_missed():
+def test_goals_are_ratios_within_one_run_and_misses_are_reported():
     found = {
         "batch-1k": {"per_cpu_s": 300_000, "per_wall_s": 350_000},
         "streams-1k": {"per_cpu_s": 100_000},
@@ -111,12 +111,12 @@ def test_a_short_run_gives_figures_and_no_verdict():
     assert "MISSED" not in render(lines, [("restore", "")], full=False)
 
 
-def test_a_quantile_of_few_is_one_of_them():
+def test_a_quantile_of_a_small_sample_is_one_of_its_values():
     assert _quantile([], 0.5) is None
     assert [_quantile([1.0, 2.0, 3.0], share) for share in (0.5, 0.99, 1.0)] == [2.0, 3.0, 3.0]
 
 
-def test_phases_stand_beside_the_latency(tmp_path):
+def test_commit_phases_are_reported_next_to_the_latency(tmp_path):
     file = tmp_path / "phases"
     rows = [(1, 9.0), (5, 0.004), (6, 0.002), (7, 0.003)]
     file.write_text("".join(f'{{"at": {at}, "seal": {s}}}\n' for at, s in rows))
@@ -126,7 +126,7 @@ def test_phases_stand_beside_the_latency(tmp_path):
     assert "3.0 / 4.0" in render(lines, [("latency-batch-20", "")])
 
 
-def test_a_distant_kafka_is_measured_on_request_and_its_pauses_are_in_round_trips():
+def test_the_remote_kafka_benchmark_is_opt_in_and_reports_pauses_in_round_trips():
     turns = Bench("", CACHE, Size(1, 1, 1.0), print).turns()
     distant = {name for name, *_ in selected(turns, "round-trip")}
     assert {"round-trip-4-batch", "round-trip-64-streams"} < distant
@@ -142,13 +142,13 @@ def test_sizes_are_as_announced():
     assert SMALL_HUNDREDTH.events(5_000) == 5_000
 
 
-def test_rows_of_a_large_table_have_the_size_asked_for():
+def test_entries_of_a_large_table_have_the_requested_size():
     assert {len(b"[1,%s]" % text(number, 60)) for number in range(100)} == {60}
     assert len(b"[1,%s]" % text(7, 1_000)) == 1_000
     assert len({customer(number) for number in range(10_000)}) == 10_000
 
 
-def test_new_customers_have_no_row_and_the_others_have():
+def test_only_existing_customers_have_a_table_entry():
     state = State(Job("", "", "", "", CACHE), None, Size(1, 1, 1.0, rows=10_000))
     drawn = {kind: [choose(state) for _ in range(2_000)] for kind, choose in KINDS.items()}
     assert drawn["new"] == [*range(10_000, 12_000)]
@@ -157,7 +157,7 @@ def test_new_customers_have_no_row_and_the_others_have():
     assert shares == [pytest.approx(0.5, abs=0.05), pytest.approx(0.01, abs=0.01)]
 
 
-def test_what_measures_nothing_or_growth_runs_only_if_it_is_named():
+def test_unmeasured_and_growth_benchmarks_run_only_when_selected_by_name():
     turns = Bench("", CACHE, Size(1, 1, 1.0), print).turns()
     extra = {each.name for each in ON_REQUEST}
     assert all(name.startswith((UNMEASURED, GROWTH, BESIDE)) for name in extra)
@@ -166,14 +166,14 @@ def test_what_measures_nothing_or_growth_runs_only_if_it_is_named():
     assert chosen == ["batch-1k", "unmeasured-batch-1k"]
 
 
-def test_an_app_that_measures_nothing_counts_nothing():
+def test_the_unmeasured_app_records_no_metrics():
     program = (
         "import bench.apps.unmeasured\n"
         "from onceflow.observe.catalogue import RECORDS_CONSUMED\n"
         "from onceflow.observe.metrics import WorkerMetrics\n"
         "metrics = WorkerMetrics()\n"
         "metrics.update(RECORDS_CONSUMED, 10, 't', 0)\n"
-        "print(metrics.exposition().decode())\n"
+        "print(metrics.render_prometheus().decode())\n"
     )
     done = subprocess.run(
         [sys.executable, "-c", program], cwd=TESTS, capture_output=True, text=True, check=True

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 
 from bench.places import RunFailed
 from bench.process import ContestantProcess
-from onceflow.localkafka.cluster_config import free_ports
+from onceflow.localkafka.cluster_config import find_free_ports
 
 START_S = 30.0
 QUOTA_BYTES = 8 << 30
@@ -98,7 +98,7 @@ class EtcdGroup:
         self._programs = programs
         self.directory = directory
         self._flags = flags
-        self._ports = free_ports(6)
+        self._ports = find_free_ports(6)
         self._stack = ExitStack()
         self.processes = {}
 

@@ -17,7 +17,7 @@ import uvloop
 
 from bench_consensus.processes import ProcessGroup
 from harness.consensus.in_process_cluster import put
-from onceflow_consensus.transport.codec import GetStatus
+from onceflow_consensus.transport.codec import StatusRequest
 
 
 async def leader_of(group: ProcessGroup) -> int:
@@ -26,7 +26,7 @@ async def leader_of(group: ProcessGroup) -> int:
         for _ in range(500):
             for peer_id in group.processes:
                 async with group.client(peer_id) as member:
-                    found = json.loads((await member.ask(GetStatus)).body)
+                    found = json.loads((await member.ask(StatusRequest)).body)
                 if found["role"] == "StateLeader":
                     return peer_id
             await asyncio.sleep(0.02)

@@ -17,7 +17,7 @@ from bench_consensus.measure import KEY, VALUE
 from bench_consensus.processes import ProcessGroup
 from harness.consensus.in_process_cluster import get, put
 from onceflow_consensus.kv import Found, Written, decode_response
-from onceflow_consensus.transport.codec import Consistency, GetStatus
+from onceflow_consensus.transport.codec import Consistency, StatusRequest
 
 SETTLE_S = 30.0
 LOOK_S = 0.02
@@ -37,7 +37,7 @@ def running(directory, engine):
 
 async def status_of(client):
     """How a member sees itself and the group."""
-    return json.loads((await client.ask(GetStatus)).body)
+    return json.loads((await client.ask(StatusRequest)).body)
 
 
 async def settle(group, client):

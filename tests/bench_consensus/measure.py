@@ -24,7 +24,7 @@ import uvloop
 
 from bench_consensus.processes import ProcessGroup
 from harness.consensus.in_process_cluster import get, put
-from onceflow_consensus.transport.codec import Consistency, GetStatus
+from onceflow_consensus.transport.codec import Consistency, StatusRequest
 
 if TYPE_CHECKING:
     from onceflow_consensus.client import GroupClient
@@ -90,7 +90,7 @@ async def row(group: ProcessGroup, name: str, act, outstanding: int, seconds: fl
 
 
 async def applied_commands(client: GroupClient) -> int:
-    status = json.loads((await client.ask(GetStatus)).body)
+    status = json.loads((await client.ask(StatusRequest)).body)
     return int(status["metrics"]["commands_total"])
 
 

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from harness.consensus.in_process_cluster import CLUSTER
-from onceflow.localkafka.cluster_config import free_ports
+from onceflow.localkafka.cluster_config import find_free_ports
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.transport.addresses import Address
 
@@ -21,7 +21,7 @@ class ProcessGroup:
 
     def __init__(self, directory: Path, size: int = 3, *, engine: str = "raft") -> None:
         self.directory = directory
-        self.ports = free_ports(2 * size)
+        self.ports = find_free_ports(2 * size)
         self.engine = engine
         self.processes: dict[int, subprocess.Popen] = {}
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench.places import TESTS, NotRun
-from harness.programs.debian_packages import NotObtained, libraries, unpacked
+from harness.programs.debian_packages import PackageUnavailable, ensure_unpacked, libraries
 
 CACHE = TESTS.parent / ".cache" / "bench-consensus"
 PACKAGES = ("etcd-server", "nghttp2-client")
@@ -48,8 +48,8 @@ def require_disk(directory):
 def fetch():
     """Unpack the packages once; returns where the programs are."""
     try:
-        root = unpacked(CACHE, *PACKAGES)
-    except NotObtained as missing:
+        root = ensure_unpacked(CACHE, *PACKAGES)
+    except PackageUnavailable as missing:
         raise NotRun(str(missing)) from missing
     etcd = root / "usr/bin/etcd"
     version = _output([str(etcd), "--version"], dict(os.environ)).split()[2]

@@ -1,4 +1,6 @@
-"""The group's benchmark reckons rightly, counts only what was whole, and asks etcd rightly."""
+"""The consensus benchmark computes correct statistics, counts only verified runs, and sends valid
+etcd requests.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,7 @@ def test_a_quantile_is_one_of_the_values():
     assert quantile([], 0.5) is None
 
 
-def test_a_load_is_told_in_milliseconds_and_by_the_second():
+def test_a_load_is_reported_in_milliseconds_and_per_second():
     assert latency_row([0.001, 0.002, 0.004], 1.5) == {
         "count": 3,
         "per_s": 2,
@@ -54,7 +56,7 @@ def test_a_load_is_told_in_milliseconds_and_by_the_second():
     }
 
 
-def test_growth_compares_the_halves():
+def test_growth_compares_the_two_halves_of_a_run():
     assert growth([10, 40, 40, 30]) == 1.0
     assert growth([10, 20, 30, 40]) == 2.0
     assert growth([10]) is None
@@ -65,7 +67,7 @@ def test_the_log_of_h2load_gives_wall_time_and_ordered_latencies():
     assert read_log(lines) == (0.6, [0.05, 0.1, 0.5])
 
 
-def test_the_result_of_h2load_is_read_or_refused():
+def test_the_result_of_h2load_is_read_or_rejected():
     assert read_result(RESULT) == (499, 16_875)
     with pytest.raises(RunFailed, match="not understood"):
         read_result("requests: none")
@@ -79,7 +81,7 @@ def test_frames_are_those_of_etcd():
     assert range_frame(b"k", serializable=True) == b"\0\0\0\0\x05\x0a\x01k\x38\x01"
 
 
-def test_medians_and_spreads_leave_out_what_was_not_whole():
+def test_medians_and_spreads_exclude_unverified_runs():
     lines = [
         line("write-1", per_s=10),
         line("write-1", per_s=30),
@@ -91,13 +93,13 @@ def test_medians_and_spreads_leave_out_what_was_not_whole():
     assert "3/4 FAILED: gone" in render(lines, [("write-1", "ours")])
 
 
-def test_acknowledged_writes_that_had_no_effect_are_no_figure():
+def test_acknowledged_writes_without_effect_invalidate_the_measurement():
     lines = [{"name": "write-1", "verified": False, "per_s": 9_876}]
     assert "0/1 WRONG OUTPUT" in render(lines, [("write-1", "ours")])
     assert "9,876" not in render(lines, [("write-1", "ours")])
 
 
-def test_goals_are_ratios_within_the_run_or_bounds():
+def test_goals_are_ratios_within_one_run_or_absolute_limits():
     found = {
         "write-16": {"per_s": 1_000, "p99_ms": 3.0},
         "write-16-etcd": {"per_s": 1_000, "p99_ms": 2.0},
@@ -128,7 +130,7 @@ def test_a_short_run_gives_figures_and_no_verdict():
     assert "MISSED" not in render(lines, [("failover", "ours")], full=False)
 
 
-def test_ours_and_etcd_take_turns_next_to_each_other():
+def test_our_benchmarks_and_those_of_etcd_run_alternately():
     names = [name for name, _, _ in turns()]
     assert len(names) == len(set(names))
     for count in (1, 16, 64, 256, 1000):
@@ -136,7 +138,7 @@ def test_ours_and_etcd_take_turns_next_to_each_other():
             assert names.index(f"{kind}-{count}-etcd") == names.index(f"{kind}-{count}") + 1
 
 
-def test_a_peer_that_cannot_run_is_asked_once_and_stands_in_the_table(tmp_path):
+def test_a_competitor_that_cannot_run_is_tried_once_and_still_listed(tmp_path):
     asked = []
 
     @once
@@ -152,7 +154,7 @@ def test_a_peer_that_cannot_run_is_asked_once_and_stands_in_the_table(tmp_path):
     assert not [*tmp_path.iterdir()]
 
 
-def test_a_machine_without_packages_is_told_apart(tmp_path, monkeypatch):
+def test_a_machine_without_apt_get_is_reported_as_not_run(tmp_path, monkeypatch):
     monkeypatch.setattr(programs, "CACHE", tmp_path)
     monkeypatch.setattr(debian_packages.shutil, "which", lambda _: None)
     with pytest.raises(NotRun, match="apt-get is missing"):
@@ -171,20 +173,20 @@ def test_a_download_that_fails_leaves_nothing_and_says_why(tmp_path, monkeypatch
     assert [path.name for path in tmp_path.iterdir()] == ["lock"]
 
 
-def test_memory_is_no_disk(monkeypatch, tmp_path):
+def test_tmpfs_is_rejected_as_a_benchmark_disk(monkeypatch, tmp_path):
     monkeypatch.setattr(programs, "file_system", lambda _: "tmpfs")
     with pytest.raises(NotRun, match="costs nothing"):
         programs.require_disk(tmp_path)
 
 
-def test_disk_counts_what_is_allocated_of_the_largest(tmp_path):
+def test_disk_usage_is_the_allocated_size_of_the_largest_directory(tmp_path):
     for name, size_bytes in (("1", 3 << 20), ("2", 1 << 20)):
         (tmp_path / name / "log").mkdir(parents=True)
         (tmp_path / name / "log" / "segment").write_bytes(b"x" * size_bytes)
     assert 3 <= disk_mb(tmp_path / name for name in ("1", "2")) < 8
 
 
-def test_what_processes_take_is_told_by_a_thousand_operations():
+def test_cpu_time_is_reported_per_thousand_operations():
     meter = Meter([os.getpid()])
     busy_until = time.process_time() + 0.1
     while time.process_time() < busy_until:

@@ -28,9 +28,9 @@ import onceflow
 from codebase.sources import ROOT, production
 from onceflow import cli, errors
 from onceflow.observe.catalogue import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
-from onceflow.observe.health import Reason
+from onceflow.observe.health import HealthReason
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.node_monitoring import MemberReason
+from onceflow.observe.node_monitoring import NodeHealthReason
 from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 from onceflow.settings import ALIASES, Settings
 
@@ -199,7 +199,7 @@ def operating() -> Iterator[str]:
         yield f"metric {spec.name} {spec.kind.value} {{{','.join(spec.labels)}}}"
         yield from (f"metric {spec.name} bucket {bound}" for bound in spec.buckets or ())
     yield from (f"event {event.value}" for event in LogEvent)
-    yield from (f"health {reason.value}" for reason in (*Reason, *MemberReason))
+    yield from (f"health {reason.value}" for reason in (*HealthReason, *NodeHealthReason))
     for name, error in vars(errors).items():
         if isinstance(error, type) and issubclass(error, errors.OnceflowError):
             yield f"exit code {int(error.exit_code)} of {name}"

@@ -22,7 +22,7 @@ from typer.main import get_command
 from codebase.sources import ROOT, expect_none, production
 from onceflow import cli
 from onceflow.cli.meta_options import parse_member
-from onceflow.localkafka.cluster_config import Node, server_properties
+from onceflow.localkafka.cluster_config import BrokerNode, format_server_properties
 from onceflow.settings import BROKER_VARIABLE, Settings
 
 DOCKER = ROOT / "docker"
@@ -276,10 +276,10 @@ def test_containers_are_limited_pinned_and_unprivileged():
 def test_brokers_are_set_up_as_those_that_are_tested():
     brokers = [each for name, each in services(COMPOSE).items() if name.startswith("kafka-")]
     assert len(brokers) == 3
-    nodes = [Node(number, 0, 0) for number in (1, 2, 3)]
+    nodes = [BrokerNode(number, 0, 0) for number in (1, 2, 3)]
     tested = dict(
         line.split("=", 1)
-        for line in server_properties(nodes[0], nodes, Path("data"), {}).splitlines()
+        for line in format_server_properties(nodes[0], nodes, Path("data"), {}).splitlines()
     )
     for broker in brokers:
         properties = {

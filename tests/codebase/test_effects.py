@@ -10,19 +10,19 @@ import ast
 
 from codebase.sources import dotted, expect_none, functions, parse, production
 
-ADMITTING = {"admit_effect", "_admit"}
+ADMITTING = {"admit_effect", "_admit_send"}
 PRODUCING = {"produce", "produce_many"}
 
 NOT_FOR_A_RECORD = {
     "Sender.produce_pending": "sends without a record, which an abort repeats",
     "PendingSend.produce": "likewise",
-    "DeadLetters._dead_letter": "through Sender.produce",
-    "Strays.pass_on": "through Sender.produce",
-    "_Watched.produce": "a wrapper of the producer",
-    "_Watched.produce_many": "likewise",
-    "Undo.before": "called by admit_effect",
-    "Undo.keep": "ends the savepoints of admitted effects",
-    "Undo.roll_back": "takes admitted effects back",
+    "DeadLetterWriter._send_dead_letter": "through Sender.produce",
+    "MisroutedRecordHandler.forward_record": "through Sender.produce",
+    "_TrackingProducer.produce": "a wrapper of the producer",
+    "_TrackingProducer.produce_many": "likewise",
+    "UndoLog.prepare_effect": "called by admit_effect",
+    "UndoLog.make_final": "ends the savepoints of admitted effects",
+    "UndoLog.roll_back": "takes admitted effects back",
 }
 
 COMMITTING = (
@@ -47,7 +47,9 @@ def bypassing(module) -> set[str]:
     for function in functions(module):
         nodes = list(ast.walk(function.node))
         called = {dotted(each.func).split(".")[-1] for each in nodes if isinstance(each, ast.Call)}
-        is_admitted = function.node.name in ADMITTING or called & (ADMITTING | {"record_of"})
+        is_admitted = function.node.name in ADMITTING or called & (
+            ADMITTING | {"require_in_flight_record"}
+        )
         if any(map(changes_the_epoch, nodes)) and not is_admitted:
             found.add(function.qualname)
     return found

@@ -5,7 +5,12 @@ from __future__ import annotations
 import re
 
 from codebase.sources import ROOT
-from onceflow.engine.adapter.faust_settings import HONOURED, PARTS, USED_BY_FAUST, WITHOUT_EFFECT
+from onceflow.engine.adapter.faust_settings import (
+    CLASS_SETTINGS,
+    IGNORED_SETTINGS,
+    TRANSLATIONS,
+    USED_BY_FAUST,
+)
 from onceflow.settings import PREFERRED_NAMES
 
 
@@ -19,13 +24,15 @@ def rows(heading: str) -> dict[str, str]:
 
 def test_translated_settings_are_listed_with_their_targets():
     listed = {name: cell.split("`")[1] for name, cell in rows("Translated settings").items()}
-    assert listed == {name: PREFERRED_NAMES.get(to.name, to.name) for name, to in HONOURED.items()}
+    assert listed == {
+        name: PREFERRED_NAMES.get(to.name, to.name) for name, to in TRANSLATIONS.items()
+    }
 
 
 def test_settings_without_effect_are_listed():
-    assert rows("Settings without effect").keys() == WITHOUT_EFFECT.keys()
+    assert rows("Settings without effect").keys() == IGNORED_SETTINGS.keys()
 
 
 def test_other_settings_that_the_adapter_knows_are_listed():
     assert rows("Settings that keep their meaning").keys() >= USED_BY_FAUST
-    assert rows("Unsupported settings").keys() >= set(PARTS)
+    assert rows("Unsupported settings").keys() >= set(CLASS_SETTINGS)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from codebase.sources import ROOT, expect_none
-from harness.commands.command_line import refusal
+from harness.commands.command_line import find_usage_error
 from onceflow.settings import Settings
 
 if TYPE_CHECKING:
@@ -95,7 +95,7 @@ def test_commands_in_documents_parse():
     expect_none(
         f"{place}: onceflow {shlex.join(call)}: {why}"
         for place, call in called
-        if (why := refusal(call))
+        if (why := find_usage_error(call))
     )
 
 
@@ -129,7 +129,7 @@ onceflow: this is output
     ],
 )
 def test_wrong_commands_are_recognised(command, why):
-    found = refusal(command.split())
+    found = find_usage_error(command.split())
     assert why in found
     assert bool(why) == bool(found)
 

@@ -22,7 +22,7 @@ from codebase.sources import ROOT, expect_none, production
 from codebase.surface import commands
 from onceflow import cli
 from onceflow.http import query_api
-from onceflow.http.access_control import ROWS_PATH
+from onceflow.http.access_control import QUERY_PATH
 
 JSON_OUTPUT, HTTP_API = "json-output.md", "http-api.md"
 
@@ -33,109 +33,115 @@ SOURCES = {
         "`config`": ["settings:Explained"],
         "`topology`": [
             "engine.runtime.topology_description:Topology",
-            "operate.topology:Resources",
+            "operate.topology:KafkaResources",
         ],
         "`topic read`": [
-            "operate.records.json_records:document_of_record",
-            "operate.records.json_records:shown_bytes",
+            "operate.records.json_records:build_record_document",
+            "operate.records.json_records:encode_bytes_for_json",
         ],
         "`state get`, `state scan`": [
-            "cli.record_output:document_of",
+            "cli.record_output:build_state_document",
             "operate.state.table_reader:StateRow",
         ],
-        "`state set`, `state delete`": ["cli.state:_change", "operate.state_edit:plan_change"],
+        "`state set`, `state delete`": [
+            "cli.state:_edit_entry",
+            "operate.state_edit:plan_state_edit",
+        ],
         "`try`": [
-            "operate.records.trial_run:Sent",
-            "cli.record_output:Shown.tables",
-            "engine.tables.row_layouts:Window",
+            "operate.records.trial_run:SentRecord",
+            "cli.record_output:ResultPrinter.print_tables",
+            "engine.tables.row_layouts:WindowBounds",
         ],
         "`simulate`": ["operate.simulation.report:SimulationReport"],
         "`replay`": [
-            "operate.replay.runner:Taken",
-            "operate.replay.state_comparison:Row",
-            "operate.replay.saved_results:Change",
+            "operate.replay.runner:ProcessedRecord",
+            "operate.replay.state_comparison:ChangedEntry",
+            "operate.replay.saved_results:ResultChange",
         ],
-        "`audit`": ["operate.replay.audit:Audit"],
+        "`audit`": ["operate.replay.audit:AuditResult"],
         "Dead-letter record": [
-            "cli.record_output:summary_of",
-            "operate.dlq.dead_letters:Origin",
-            "operate.dlq.dead_letters:Replayed",
+            "cli.record_output:summarize_dead_letter",
+            "operate.dlq.dead_letters:RecordOrigin",
+            "operate.dlq.dead_letters:RedriveReceipt",
         ],
-        "`dlq list`": ["cli.dlq:list_letters"],
+        "`dlq list`": ["cli.dlq:list_records"],
         "`dlq show`": [
-            "cli.record_output:document_of_letter",
-            "operate.schema_decoding:decoded_parts",
+            "cli.record_output:describe_dead_letter",
+            "operate.schema_decoding:decode_key_and_value",
         ],
         "`dlq replay`": [
-            "cli.record_output:document_of_replay",
-            "operate.dlq.dead_letters:LateFor",
-            "operate.dlq.redrive:Readiness",
+            "cli.record_output:build_redrive_document",
+            "operate.dlq.dead_letters:TableLateness",
+            "operate.dlq.redrive:RedriveStatus",
         ],
-        "`reset`": ["cli.reset:document_of", "operate.reset.planning:Again"],
-        "`rescale`": ["cli.rescale:document_of"],
+        "`reset`": ["cli.reset:build_reset_document", "operate.reset.planning:DuplicatedOutputs"],
+        "`rescale`": ["cli.rescale:build_rescale_document"],
         "`succession`": [
-            "cli.succession:document_of",
-            "cli.upgrade:topics_document",
-            "decisions.upgrade.cutover:Stage",
+            "cli.succession:build_succession_document",
+            "cli.upgrade:describe_unshared_topics",
+            "decisions.upgrade.cutover:UpgradeStage",
         ],
         "`upgrade status`": [
-            "cli.upgrade:document_of",
-            "cli.upgrade:table_document",
-            "cli.upgrade:topics_document",
-            "decisions.upgrade.manifest:Treatment",
+            "cli.upgrade:build_upgrade_status_document",
+            "cli.upgrade:describe_table_status",
+            "cli.upgrade:describe_unshared_topics",
+            "decisions.upgrade.manifest:TableTreatment",
         ],
-        "`upgrade cutover`, `upgrade rollback`": ["cli.upgrade:outcome_of"],
+        "`upgrade cutover`, `upgrade rollback`": ["cli.upgrade:build_cutover_document"],
         "`upgrade finish`": [
             "cli.upgrade_finish:finish",
-            "cli.upgrade_finish:_document_of",
-            "operate.upgrade.finish:Removal",
+            "cli.upgrade_finish:_build_finish_document",
+            "operate.upgrade.finish:VersionRemoval",
         ],
-        "`txn list`": ["cli.txn_actions:listed"],
+        "`txn list`": ["cli.txn_actions:fetch_transaction_list"],
         "Transaction": [
-            "cli.txn_actions:summary_of",
-            "coordinator.messages:HeuristicNote",
+            "cli.txn_actions:summarize_transaction",
+            "coordinator.messages:HeuristicEntry",
             "coordinator.messages:TxnState",
-            "coordinator.messages:TxnStanding",
-            "coordinator.messages:Decision",
+            "coordinator.messages:TxnCategory",
+            "coordinator.messages:TxnDecision",
         ],
-        "`txn show`": ["cli.txn_actions:shown", "cli.txn_actions:whole"],
-        "`txn resolve`": ["cli.txn_actions:Resolving.run"],
-        "Evidence": ["cli.txn_actions:evidence_of", "operate.resolve_transaction:TxnVerdict"],
+        "`txn show`": [
+            "cli.txn_actions:fetch_transaction_details",
+            "cli.txn_actions:describe_transaction",
+        ],
+        "`txn resolve`": ["cli.txn_actions:ManualResolution.run"],
+        "Evidence": ["cli.txn_actions:describe_evidence", "operate.resolve_transaction:TxnVerdict"],
         "`txn end-forgotten`": ["cli.txn:end_forgotten"],
         "`meta transfer`": ["cli.meta:transfer"],
         "`meta backup`": ["cli.meta_backup:take_backup"],
         "`meta kv get`": ["cli.meta_kv:get"],
         "`meta kv scan`": ["cli.meta_kv:scan"],
-        "`meta kv put`, `meta kv cas`, `meta kv delete`": ["cli.meta_kv:_write"],
+        "`meta kv put`, `meta kv cas`, `meta kv delete`": ["cli.meta_kv:_submit_write"],
         "`kafka start`, `kafka status`": ["localkafka.cluster:ClusterStatus"],
         "`kafka stop`": ["cli.kafka:stop"],
     },
     HTTP_API: {
         "Health checks": [
-            "observe.health:Health.live",
-            "observe.health:Health._readiness",
-            "observe.health:Health._heartbeats",
-            "observe.health:_reason",
-            "observe.health:_task_document",
-            "observe.health:Reason",
+            "observe.health:WorkerHealth.check_liveness",
+            "observe.health:WorkerHealth._build_readiness_verdict",
+            "observe.health:WorkerHealth._describe_heartbeats",
+            "observe.health:_build_reason",
+            "observe.health:_describe_task",
+            "observe.health:HealthReason",
             "observe.health:WorkerState",
             "observe.health:TaskState",
         ],
         "Query responses": [
-            "engine.runtime.query_service:document_of",
-            "engine.runtime.query_service:document_of_value",
-            "engine.runtime.query_service:_shown",
-            "engine.runtime.query_service:Queries._page",
-            "engine.runtime.query_service:Queries.as_of",
-            "engine.tables.row_layouts:Window",
-            "http.row_connection:reply_to",
+            "engine.runtime.query_service:build_response",
+            "engine.runtime.query_service:build_value_response",
+            "engine.runtime.query_service:_format_row",
+            "engine.runtime.query_service:QueryService._query_page",
+            "engine.runtime.query_service:QueryService.build_as_of",
+            "engine.tables.row_layouts:WindowBounds",
+            "http.row_connection:encode_http_reply",
         ],
-        "Worker status": ["observe.status_snapshot:WorkerDocument"],
+        "Worker status": ["observe.status_snapshot:WorkerStatusDocument"],
         "Coordinator health checks": [
-            "observe.node_monitoring:MemberView._verdict",
-            "observe.node_monitoring:MemberReason",
+            "observe.node_monitoring:NodeMonitor._build_verdict",
+            "observe.node_monitoring:NodeHealthReason",
         ],
-        "Coordinator status": ["observe.node_monitoring:MemberDocument"],
+        "Coordinator status": ["observe.node_monitoring:NodeStatusDocument"],
     },
 }
 """By page and heading: the types and functions that define a document, as ``module:name``."""
@@ -212,9 +218,13 @@ def test_a_section_names_the_fields_of_its_document(page, heading):
 
 def test_the_status_of_a_coordinator_node_is_described():
     """One function builds the documents of two commands."""
-    kind = pkgutil.resolve_name("onceflow_consensus.server.administration:Administration")
+    kind = pkgutil.resolve_name("onceflow_consensus.server.administration:AdminRequestHandler")
     text = "".join(sections(JSON_OUTPUT)[f"`meta {name}`"] for name in ("status", "members"))
-    expect_none(differences(text, [kind.status, kind._addresses_of, kind._progress_of]))
+    expect_none(
+        differences(
+            text, [kind.build_status, kind._describe_addresses, kind._describe_replication_progress]
+        )
+    )
 
 
 def test_missing_and_stale_fields_are_recognised():
@@ -236,15 +246,15 @@ def test_every_command_with_json_output_has_a_section():
 
 def test_every_path_is_described():
     server = next(each.text for each in production() if each.name == "onceflow.http.server")
-    routes = re.findall(r'\.add_get\((ROWS_PATH \+ )?"([^"]*)"', server)
-    paths = {(ROWS_PATH if rows else "") + re.sub(r":.*}", "}", path) for rows, path in routes}
+    routes = re.findall(r'\.add_get\((QUERY_PATH \+ )?"([^"]*)"', server)
+    paths = {(QUERY_PATH if rows else "") + re.sub(r":.*}", "}", path) for rows, path in routes}
     listed = first_column(sections(HTTP_API)["Endpoints"], "Path")
     assert set(re.findall(r"`([^`]+)`", listed)) == paths
 
 
 def test_every_query_parameter_is_described():
     listed = words_in_code(first_column(sections(HTTP_API)["Query parameters"], "Parameter"))
-    assert listed == query_api._READERS.keys() - {"owner", "encoded", "equal_to"}
+    assert listed == query_api._PARAM_PARSERS.keys() - {"owner", "encoded", "equal_to"}
 
 
 def test_every_status_of_a_failed_query_is_described():

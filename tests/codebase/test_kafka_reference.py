@@ -7,14 +7,14 @@ import re
 from codebase.sources import ROOT, expect_none
 from onceflow.decisions.event_time.grace_period import LATE_TABLE_HEADER, LATE_WINDOWS_HEADER
 from onceflow.engine.clients import context, topic_creation
-from onceflow.engine.clients.offset_backup import POSITIONS_PLAN
+from onceflow.engine.clients.offset_backup import OFFSET_BACKUP_PLAN
 from onceflow.engine.execution.event import DELIVERY_HEADER
 from onceflow.engine.execution.timestamp_propagation import EVENT_TIME
 from onceflow.engine.failures.dead_letters import HEADERS
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.kafka import configuration
-from onceflow.kafka.features import Feature
-from onceflow.operate.dlq.dead_letters import notes_topic
+from onceflow.kafka.features import BrokerFeature
+from onceflow.operate.dlq.dead_letters import receipt_topic_name
 from onceflow.operate.dlq.redrive import REPLAY_HEADER
 
 PAGE = (ROOT / "app" / "docs" / "reference" / "kafka.md").read_text("utf-8")
@@ -22,13 +22,13 @@ DEFAULTS, _, RESERVED = PAGE.partition("\n## librdkafka defaults")[2].partition(
 
 
 def test_internal_topics_are_listed_with_their_settings():
-    dead_letters = context.dead_letter_topic("<app>")
+    dead_letters = context.dead_letter_topic_name("<app>")
     names = [
         dead_letters,
-        notes_topic(dead_letters),
-        context.positions_topic("<app>"),
-        context.moments_topic("<app>"),
-        topic_creation.outbox_topic("<app>", "<sink>"),
+        receipt_topic_name(dead_letters),
+        context.offset_backup_topic_name("<app>"),
+        context.replay_checkpoint_topic("<app>"),
+        topic_creation.outbox_topic_name("<app>", "<sink>"),
         f"<app>{LEADER_SUFFIX}",
         f"<app>-<join>{topic_creation.PAIRS_SUFFIX}",
         f"<app>-<table>{topic_creation.ROWS_SUFFIX}",
@@ -36,7 +36,7 @@ def test_internal_topics_are_listed_with_their_settings():
     ]
     settings = [
         f"{name}={value}"
-        for config in (topic_creation.OUTBOX_CONFIG, POSITIONS_PLAN.config)
+        for config in (topic_creation.OUTBOX_CONFIG, OFFSET_BACKUP_PLAN.config)
         for name, value in config.items()
     ]
     expect_none(each for each in (*names, *settings) if f"`{each}`" not in PAGE)
@@ -49,14 +49,14 @@ def test_record_headers_are_listed():
 
 
 def test_optional_features_are_listed_with_their_requests():
-    rows = [f"| `{each.name.lower()}` | `{each.request.name}`" for each in Feature]
+    rows = [f"| `{each.name.lower()}` | `{each.request.name}`" for each in BrokerFeature]
     expect_none(row for row in rows if row not in PAGE)
 
 
 def test_the_defaults_are_those_of_the_clients():
     config = configuration.ClientConfig("kafka:9092", client_id="onceflow-<version>")
-    actual = configuration.consumer_config(config, "shop")
-    actual |= configuration.producer_config(config, "shop.a.0")
+    actual = configuration.build_consumer_config(config, "shop")
+    actual |= configuration.build_producer_config(config, "shop.a.0")
     unlisted = {*configuration._DENIED, "logger", "error_cb"}
     listed = dict(re.findall(r"^\| `([\w.]+)` \| `([^`]+)`", DEFAULTS, re.MULTILINE))
     assert listed == {name: str(value) for name, value in actual.items() if name not in unlisted}

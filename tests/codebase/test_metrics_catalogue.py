@@ -44,12 +44,12 @@ def test_each_metric_is_updated_with_its_labels() -> None:
 def test_updates_are_recognised() -> None:
     sample = parse(
         "self.metrics.update(catalogue.OFFSET_LAG, 1, topic)\n"
-        "update(catalogue.STANDSTILL, 1)\n"
+        "update(catalogue.STALL_SECONDS, 1)\n"
         "update(catalogue.TIME_LAG, 1, *partition)\n"
         "print(catalogue.DEAD_LETTERS)\n"
     )
     assert list(updates(sample)) == [
         ("OFFSET_LAG", "sample.py:1: OFFSET_LAG has 2 labels"),
-        ("STANDSTILL", ""),
+        ("STALL_SECONDS", ""),
         ("TIME_LAG", ""),
     ]

@@ -16,7 +16,7 @@ from harness.monitoring.dashboards import (
     DASHBOARDS,
     RULE_FILES,
     TEST_FILES,
-    boards,
+    load_dashboards,
     names,
     panels,
     queries,
@@ -162,7 +162,7 @@ def test_every_recording_rule_has_a_case():
 
 def test_dashboards_are_consistent():
     assert len(DASHBOARDS) == 5
-    for board in boards():
+    for board in load_dashboards():
         where = board["title"]
         assert board["uid"].startswith("onceflow-"), where
         assert board["schemaVersion"] >= 36, where
@@ -174,12 +174,12 @@ def test_dashboards_are_consistent():
         assert {"app", "worker"} <= set(variables) or {"cluster", "member"} <= set(variables)
         used = {name for q in queries() for name in re.findall(r"\$(\w+)", q.expr)}
         assert used <= {"app", "worker", "cluster", "member", "__rate_interval"}
-    uids = [board["uid"] for board in boards()]
+    uids = [board["uid"] for board in load_dashboards()]
     assert len(set(uids)) == len(uids)
 
 
 def test_every_panel_says_what_it_shows_in_which_unit():
-    for board in boards():
+    for board in load_dashboards():
         ids = [panel["id"] for panel in board["panels"]]
         assert len(set(ids)) == len(ids)
         for panel in panels(board):
@@ -193,7 +193,7 @@ def test_every_panel_says_what_it_shows_in_which_unit():
 
 
 def test_panels_do_not_overlap():
-    for board in boards():
+    for board in load_dashboards():
         taken: set[tuple[int, int]] = set()
         for panel in board["panels"]:
             at = panel["gridPos"]

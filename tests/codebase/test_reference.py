@@ -11,7 +11,7 @@ import pytest
 
 from codebase.sources import ROOT, expect_none
 from codebase.test_log_events import every_line
-from harness.commands.command_line import commands
+from harness.commands.command_line import walk_commands
 from onceflow import errors
 from onceflow.observe.catalogue import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
 from onceflow.observe.log_events import LogEvent
@@ -125,10 +125,10 @@ def test_every_exception_is_listed_with_its_exit_code():
 
 def test_every_command_is_listed_with_its_flags():
     listed = entries("cli.md")
-    assert listed.keys() == {name for name, _ in commands()}
+    assert listed.keys() == {name for name, _ in walk_commands()}
     expect_none(
         f"{name} {flag}"
-        for name, command in commands()
+        for name, command in walk_commands()
         for option in command.params
         for flag in (*option.opts, *option.secondary_opts)
         if flag.startswith("-")

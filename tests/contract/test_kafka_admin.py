@@ -16,7 +16,7 @@ from confluent_kafka.admin import (
 
 from harness.kafka.contract import QUIET_S, TIMEOUT_S, contract, failure, result, wait_until
 from onceflow.environment import env
-from onceflow.kafka.blocking_requests import operation_names
+from onceflow.kafka.blocking_requests import parse_acl_operations
 
 
 def description(broker, topic):
@@ -39,7 +39,7 @@ def test_a_created_topic_is_described_and_listed(broker):
     found = description(broker, topic)
     assert [(p.id, len(p.replicas)) for p in found.partitions] == [(0, 1), (1, 1)]
     assert all(p.leader.id >= 0 for p in found.partitions)
-    assert {"READ", "WRITE"} <= operation_names(found.authorized_operations)
+    assert {"READ", "WRITE"} <= parse_acl_operations(found.authorized_operations)
 
     metadata = broker.admin.list_topics(timeout=TIMEOUT_S)
     assert metadata.cluster_id

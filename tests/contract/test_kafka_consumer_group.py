@@ -17,10 +17,10 @@ from harness.kafka.contract import (
     wait_until,
 )
 from onceflow.environment import env
-from onceflow.kafka.blocking_requests import OFFSETS
+from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.configuration import GroupProtocol
-from onceflow.kafka.errors import is_name_held, is_name_taken
-from onceflow.kafka.membership import IDLE_S, IdleMember
+from onceflow.kafka.errors import is_instance_id_fenced, is_instance_id_unreleased
+from onceflow.kafka.membership import IDLE_S, EmptyAssignmentDetector
 
 CLASSIC, CONSUMER = GroupProtocol.CLASSIC, GroupProtocol.CONSUMER
 
@@ -165,7 +165,7 @@ def test_only_the_group_metadata_shows_that_an_incremental_member_is_idle(broker
     topic = broker.topic()
 
     def has_joined(consumer):
-        idle, metadata = IdleMember(), consumer.consumer_group_metadata()
+        idle, metadata = EmptyAssignmentDetector(), consumer.consumer_group_metadata()
         return idle.is_idle(metadata, 0.0) or idle.is_idle(metadata, IDLE_S)
 
     assert not has_joined(broker.outsider())
@@ -270,9 +270,11 @@ def test_a_commit_from_outside_needs_an_empty_group_or_a_transaction(broker, pro
 @both_protocols
 def test_a_member_can_commit_an_offset_of_a_partition_that_it_does_not_own(broker, protocol):
     member = broker.joined(broker.topic(), protocol=protocol)
-    member.consumer.commit(offsets=[TopicPartition(OFFSETS, 0, 0, "note")], asynchronous=True)
+    member.consumer.commit(
+        offsets=[TopicPartition(CONSUMER_OFFSETS_TOPIC, 0, 0, "note")], asynchronous=True
+    )
     reader = broker.outsider()
-    rows = [TopicPartition(OFFSETS, 0)]
+    rows = [TopicPartition(CONSUMER_OFFSETS_TOPIC, 0)]
     wait_until(lambda: reader.committed(rows, TIMEOUT_S)[0].metadata == "note", member)
 
 
@@ -326,7 +328,7 @@ def test_a_classic_group_fences_the_older_member_with_an_instance_id(broker):
 
     wait_until(lambda: older.errors, older)
     assert older.errors[0].name() == "_FATAL"
-    assert is_name_taken(older.errors[0])
+    assert is_instance_id_fenced(older.errors[0])
     assert older.consumer.memberid()
     assert send_offset(broker, topic, older.metadata) == "FENCED_INSTANCE_ID abortable"
     older.close()
@@ -341,7 +343,7 @@ def test_an_incremental_group_rejects_the_newer_member_with_an_instance_id(broke
     wait_until(lambda: newer.errors, older, newer)
 
     assert newer.errors[0].name() == "_FATAL"
-    assert is_name_held(newer.errors[0])
+    assert is_instance_id_unreleased(newer.errors[0])
     assert newer.events == []
     assert send_offset(broker, topic, older.metadata) is None
 

@@ -21,7 +21,7 @@ from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka import statistics
 from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.poll_thread import let_deliver, seek
+from onceflow.kafka.poll_thread import resume_and_wake_fetcher, seek_with_retry
 from onceflow.simulation.kafka import Fate
 
 EOF = "_PARTITION_EOF"
@@ -142,7 +142,7 @@ def test_seek_discards_fetched_records(broker):
     reader = broker.reader(topic)
     assert summary(take(reader, 2)) == [(0, b"a"), (1, b"b")]
 
-    seek(reader, {Partition(topic, 0): 1})
+    seek_with_retry(reader, {Partition(topic, 0): 1})
     assert summary(take(reader, 3)) == [(1, b"b"), (2, b"c"), (3, EOF)]
     assert failure(reader.seek, TopicPartition(topic, 1, 0)) == "_STATE"
 
@@ -157,13 +157,13 @@ def test_a_paused_partition_delivers_nothing_and_resumes_at_its_position(broker)
 
     reader.pause([TopicPartition(topic, 0)])
     assert reader.consume(1, QUIET_S) == []
-    let_deliver(reader, [partition])
+    resume_and_wake_fetcher(reader, [partition])
     assert summary(take(reader, 1)) == [(1, b"b")]
 
     reader.pause([TopicPartition(topic, 0)])
-    seek(reader, {partition: 0})
+    seek_with_retry(reader, {partition: 0})
     assert reader.consume(1, QUIET_S) == []
-    let_deliver(reader, [partition])
+    resume_and_wake_fetcher(reader, [partition])
     assert summary(take(reader, 3)) == [(0, b"a"), (1, b"b"), (2, b"c")]
 
 
@@ -177,7 +177,7 @@ def test_a_partition_stays_paused_when_it_is_assigned_again(broker):
     reader.unassign()
     reader.assign([TopicPartition(topic, 0, 0)])
     assert reader.consume(1, 2.0) == []
-    let_deliver(reader, [Partition(topic, 0)])
+    resume_and_wake_fetcher(reader, [Partition(topic, 0)])
     assert summary(take(reader, 1)) == [(0, b"a")]
 
 
@@ -242,8 +242,8 @@ def test_statistics_overtake_fetched_records_and_count_them_as_lag(broker):
     env.sleep(3 * QUIET_S)
 
     assert summary(take(reader, 1)) == [(1, b"b")]
-    behind = statistics.parse(documents[-1])[Partition(topic, 0)]
-    assert behind[:4] == statistics.Behind(2, 3, is_at_end=False, has_fetched=True)[:4]
+    behind = statistics.parse_consumer_stats(documents[-1])[Partition(topic, 0)]
+    assert behind[:4] == statistics.PartitionLagStats(2, 3, is_at_end=False, has_fetched=True)[:4]
 
 
 class Statistics:
@@ -261,12 +261,12 @@ class Statistics:
         self.messages = []
 
     def wait_for(self, **expected):
-        """Poll until a new document has these values in its `Behind`."""
+        """Poll until a new document has these values in its `PartitionLagStats`."""
         self._documents.clear()
 
         def is_shown():
             self.messages += self.reader.consume(10, STEP_S)
-            shown = statistics.parse(self._documents[-1]) if self._documents else {}
+            shown = statistics.parse_consumer_stats(self._documents[-1]) if self._documents else {}
             behind = shown.get(self._partition)
             return behind is not None and expected.items() <= behind._asdict().items()
 
@@ -300,7 +300,7 @@ def test_statistics_do_not_claim_the_end_of_a_paused_or_unreachable_partition(br
     shown.wait_for(is_at_end=True)
     shown.reader.pause([TopicPartition(topic, 0)])
     shown.wait_for(is_at_end=False)
-    let_deliver(shown.reader, [Partition(topic, 0)])
+    resume_and_wake_fetcher(shown.reader, [Partition(topic, 0)])
     shown.wait_for(is_at_end=True)
 
     host.isolate()

@@ -1,4 +1,4 @@
-"""PostgreSQL against the contract of outbox sinks, on a server that prepares nothing."""
+"""PostgreSQL against the contract of outbox sinks, on a server without prepared transactions."""
 
 from __future__ import annotations
 

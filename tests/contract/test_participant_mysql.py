@@ -1,6 +1,7 @@
 """MariaDB against the contract of two-phase sinks.
 
-Without a key, because a key hides rows that come twice; what a key does is tested with the sink.
+The sink has no key, because upserts would hide duplicate rows. Keys are covered by the sink's own
+tests.
 """
 
 from __future__ import annotations

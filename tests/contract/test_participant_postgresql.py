@@ -58,9 +58,9 @@ class TakesAbsenceForCommit(PostgreSQL):
 
 
 class IgnoresTheMarkerRow(PostgreSQL):
-    def _mark(self, branch):
+    def _advance_marker_row(self, branch):
         if self.marker_row(branch.incarnation) is None:
-            super()._mark(branch)
+            super()._advance_marker_row(branch)
 
 
 class KeepsBranches(PostgreSQL):
@@ -98,7 +98,7 @@ class ListsNothing(PostgreSQL):
         (ListsNothing, "test_only_own_branches_are_listed"),
     ],
 )
-def test_a_wrong_sink_is_caught(postgres_place, monkeypatch, wrong, line):
+def test_the_contract_detects_a_broken_sink(postgres_place, monkeypatch, wrong, line):
     system = PostgresSystem(postgres_place, None)
     monkeypatch.setattr(
         system, "participant", lambda name="sink": wrong(system.dsn, table="numbers", name=name)

@@ -12,7 +12,7 @@ import pytest
 from onceflow.errors import ParticipantUnavailable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.simulation.scheduler import Scheduler
-from onceflow.simulation.sinks import Database
+from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.sinks.gid import Scope
 from onceflow.testing.outbox_contract import OutboxContract, TargetSystem
 from onceflow.testing.participant_contract import ForeignSystem, ParticipantContract
@@ -25,16 +25,16 @@ class ImmediateScheduler:
     """Runs each timer at once, one at a time, because the contracts use real threads."""
 
     current = SimpleNamespace(is_alive=True)
-    event = threading.Event
+    create_event = threading.Event
 
     def __init__(self, reconnect):
         self.lock = threading.RLock()
         self.reconnect = reconnect
 
-    def random(self, stream):
+    def get_random(self, stream):
         return Random(stream)
 
-    def count(self, path):
+    def count_path(self, path):
         if path == "sink.response_lost":
             self.reconnect()
 
@@ -55,7 +55,9 @@ class ModelSystem(ForeignSystem, TargetSystem):
 
     def __init__(self):
         scheduler = ImmediateScheduler(self.reconnect)
-        self.database = Database(scheduler, rejects=lambda row: row["id"] < 0, columns=["id"])
+        self.database = SimulatedDatabase(
+            scheduler, rejects=lambda row: row["id"] < 0, columns=["id"]
+        )
 
     def participant(self, name="sink"):
         return self.database.sink("two_phase", name)
@@ -94,13 +96,13 @@ class TestOutbox(OutboxContract):
 def prepared_after_kill(seed, take_over):
     """Kill a client during its PREPARE; return the branches soon afterwards, and much later."""
     scheduler = Scheduler(seed)
-    database = Database(scheduler)
+    database = SimulatedDatabase(scheduler)
 
     def main():
         killed, successor = database.sink("two_phase"), database.sink("two_phase")
         for sink in (killed, successor):
             sink.open(SCOPE)
-        client = scheduler.process("client")
+        client = scheduler.create_process("client")
         client.spawn(lambda: killed.prepare(BRANCH, [killed.encode({"id": 1})]), "sink")
         scheduler.sleep(0.00015)
         client.kill()

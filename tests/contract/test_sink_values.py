@@ -1,8 +1,8 @@
-"""What is yielded to a sink is read back equal by another client, or refused at once.
+"""A value yielded to a sink is read back unchanged by another client, or rejected immediately.
 
-A table for each sink: for every type of column what it takes, and what it refuses because it would
-be another value afterwards. Each value takes all ways that rows have to a sink, and drawn values of
-all types show that the way makes no difference: the column alone decides.
+For each sink, a table lists the values that each column type accepts, and the values that it
+rejects because they would be altered. Each value is written through every write path. Generated
+values of all types show that the outcome depends only on the column, not on the path.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ import pyarrow as pa
 import pytest
 
 from harness.sinks.files_sink import visible_files
-from onceflow.columns.parquet_encoding import rows_of_columns
-from onceflow.engine.serde.sink_row_codec import RowCodec
+from onceflow.columns.parquet_encoding import table_to_rows
+from onceflow.engine.serde.sink_row_codec import SinkRowCodec
 from onceflow.errors import RowsRefused, SerializationError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import COLUMNAR_ROWS_MIN
@@ -230,7 +230,7 @@ class Writer:
 
 def by_callback(row):
     """As the row of a window, session or timer arrives, and as a replayed letter of one does."""
-    return RowCodec().loads(RowCodec().dumps(row))
+    return SinkRowCodec().loads(SinkRowCodec().dumps(row))
 
 
 def by_record(row):
@@ -242,7 +242,7 @@ def by_arrow(row):
     """Columns; None if Arrow does not hold the value as it is."""
     try:
         table = pa.Table.from_pylist([row])
-        return table if repr(rows_of_columns(table)) == repr([row]) else None
+        return table if repr(table_to_rows(table)) == repr([row]) else None
     except (pa.ArrowException, SerializationError, OverflowError, UnicodeError, TypeError):
         return None
 
@@ -325,7 +325,7 @@ def columns_of(table):
 
 
 @pytest.mark.parametrize("options", [{}, {"key": ["id"]}, {"delivery": "outbox"}], ids=str)
-def test_postgresql(postgres_place, options):
+def test_postgresql_values_round_trip_or_are_rejected(postgres_place, options):
     dsn, columns = postgres_place.dsn(), columns_of(POSTGRESQL)
     sink = PostgreSQL(dsn, table="t", create_table={"id": "int", **columns}, **options)
     sink.open(postgres_place.scope)
@@ -341,8 +341,8 @@ def test_postgresql(postgres_place, options):
 
 
 @pytest.mark.parametrize("key", [None, ["id"]])
-def test_postgresql_in_columns(postgres_place, key):
-    """Long lists and Arrow tables take another way than single rows."""
+def test_postgresql_values_round_trip_in_columnar_writes(postgres_place, key):
+    """Long lists and Arrow tables use a different write path than single rows."""
     types = {"at": "timestamp", "ratio": "real", "day": "date", "word": "text", "clock": "time"}
     sink = PostgreSQL(
         postgres_place.dsn(), table="t", create_table={"id": "int", **types}, key=key, name="s"
@@ -364,8 +364,8 @@ def test_postgresql_in_columns(postgres_place, key):
 
 
 @pytest.mark.parametrize("encoding", ["UTF8", "LATIN1", "SQL_ASCII"])
-def test_postgresql_in_any_encoding(postgres, unique, encoding):
-    """Of the database, and of a client that asks for another one."""
+def test_postgresql_text_round_trips_in_any_encoding(postgres, unique, encoding):
+    """Covers the database encoding, and a client that requests a different encoding."""
     name = unique("e").replace("-", "_")
     postgres.sql(f"CREATE DATABASE {name} ENCODING '{encoding}' LOCALE 'C' TEMPLATE template0")
     refused = {2} if encoding == "LATIN1" else set()
@@ -391,7 +391,7 @@ def test_postgresql_in_any_encoding(postgres, unique, encoding):
 
 
 @pytest.mark.parametrize("options", [{}, {"delivery": "outbox"}], ids=str)
-def test_an_empty_text_at_the_end_is_a_row(postgres_place, options):
+def test_a_trailing_empty_string_is_written_as_a_row(postgres_place, options):
     sink = PostgreSQL(postgres_place.dsn(), table="t", create_table={"word": "text"}, **options)
     sink.open(postgres_place.scope)
     writer = Writer(sink)
@@ -403,7 +403,7 @@ def test_an_empty_text_at_the_end_is_a_row(postgres_place, options):
 
 
 @pytest.mark.parametrize("key", [None, ["id"]])
-def test_mariadb(mariadb_place, key):
+def test_mariadb_values_round_trip_or_are_rejected(mariadb_place, key):
     columns = columns_of(MARIADB)
     sink = MySQL(
         mariadb_place.dsn, table="t", create_table={"id": "int", **columns}, key=key, name="s"
@@ -434,7 +434,7 @@ def test_mariadb_finds_a_key_of_floats(mariadb_place):
 
 
 @pytest.mark.parametrize("encoding", ["UTF-8", "UTF-16le"])
-def test_sqlite(tmp_path, encoding):
+def test_sqlite_values_round_trip_or_are_rejected(tmp_path, encoding):
     path, columns = tmp_path / "x.db", columns_of(SQLITE)
     client = sqlite3.connect(path, isolation_level=None)
     client.execute(f"PRAGMA encoding = '{encoding}'")
@@ -451,7 +451,7 @@ def test_sqlite(tmp_path, encoding):
     sink.close()
 
 
-def test_floats_stay_two_keys_in_a_text_of_sqlite(tmp_path):
+def test_close_floats_stay_distinct_keys_in_a_sqlite_text_column(tmp_path):
     sink = SQLite(tmp_path / "x.db", table="t", key=["k"], create_table={"k": "TEXT"})
     sink.open(SCOPE)
     writer = Writer(sink)
@@ -463,7 +463,7 @@ def test_floats_stay_two_keys_in_a_text_of_sqlite(tmp_path):
 
 
 @pytest.mark.parametrize("kind", PARQUET, ids=str)
-def test_parquet(tmp_path, kind):
+def test_parquet_values_round_trip_or_are_rejected(tmp_path, kind):
     schema = pa.schema([("id", pa.int64()), ("c", kind)])
     sink = Files(tmp_path, format="parquet", schema=schema, roll_interval_s=0, name="s")
     sink.open(SCOPE)
@@ -478,7 +478,7 @@ def test_parquet(tmp_path, kind):
     sink.close()
 
 
-def test_json_lines(tmp_path):
+def test_json_lines_values_round_trip_or_are_rejected(tmp_path):
     sink = Files(tmp_path, roll_interval_s=0, name="s")
     sink.open(SCOPE)
 

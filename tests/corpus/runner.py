@@ -21,7 +21,6 @@ from pathlib import Path
 import onceflow
 from corpus.catalogue import programs, shown
 from corpus.results import Log, Part, Result, Row, load, save
-from onceflow.kafka.offsets import Committed
 from onceflow.testing import TopologyDriver
 
 PARTITIONS = 3
@@ -65,14 +64,17 @@ def restore_log(memory, log):
     """Fill a driver's in-memory Kafka with the topics and offsets of an earlier run."""
     for name, (count, config) in log.topics.items():
         memory.create(name, count, config)
-    entry = sys.modules[type(memory).__module__].Entry
+    names = vars(sys.modules[type(memory).__module__])
+    # Earlier releases have other names for these two classes.
+    entry = names.get("PendingRecord") or names["Entry"]
+    offset = names.get("OffsetAndMetadata") or names["Committed"]
     entries = [
         entry(name, key, value, partition, round(timestamp_s * 1000), headers)
         for name, records in log.records.items()
         for key, value, timestamp_s, headers, partition, _ in records
     ]
     offsets = {
-        memory.partitions(name)[number]: Committed(*committed)
+        memory.partitions(name)[number]: offset(*committed)
         for (name, number), committed in log.offsets.items()
     }
     memory.add(entries, offsets)

@@ -6,8 +6,8 @@ import pytest
 
 from harness.kafka.health import heal
 from harness.kafka.proxy import KafkaProxy
-from harness.programs.prerequisites import without
-from harness.sinks.fault_run import through
+from harness.programs.prerequisites import skip_or_fail
+from harness.sinks.fault_run import format_broker_url
 from harness.sinks.topic_contents import TopicRun
 from onceflow.errors import ConfigError
 from onceflow.localkafka import LocalKafka
@@ -26,7 +26,7 @@ def start(**options):
     try:
         server.start()
     except ConfigError as error:
-        without(str(error))
+        skip_or_fail(str(error))
     return server
 
 
@@ -69,7 +69,7 @@ def proxied(fault_kafka, tmp_path):
     """A run whose workers reach Kafka through a proxy only, and the proxy."""
     with (
         KafkaProxy(fault_kafka.bootstrap) as proxy,
-        TopicRun(fault_kafka, tmp_path, FAULT_BROKER=through(proxy.bootstrap)) as run,
+        TopicRun(fault_kafka, tmp_path, FAULT_BROKER=format_broker_url(proxy.bootstrap)) as run,
     ):
         yield run, proxy
         proxy.clear()

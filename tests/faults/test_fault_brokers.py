@@ -13,7 +13,7 @@ from itertools import cycle, islice
 import pytest
 
 from harness.kafka.health import heal, is_in_sync
-from harness.programs.prerequisites import without
+from harness.programs.prerequisites import skip_or_fail
 from harness.workers.loaded_run import LoadedRun
 from onceflow.errors import ConfigError
 from onceflow.localkafka import LocalKafka
@@ -40,7 +40,7 @@ def cluster():
     try:
         server.start()
     except ConfigError as error:
-        without(str(error))
+        skip_or_fail(str(error))
     yield server
     server.stop()
 

@@ -31,7 +31,7 @@ OF_EACH_EPOCH = [
 
 
 @pytest.mark.parametrize("point", OF_EACH_EPOCH)
-def test_a_worker_killed_at_a_point_several_times_loses_and_doubles_nothing(run_app, point):
+def test_repeated_kills_at_a_crash_point_cause_no_loss_or_duplicates(run_app, point):
     with run_app() as run:
         run.feed(900)
         for passing in (6, 1, 3):
@@ -41,7 +41,7 @@ def test_a_worker_killed_at_a_point_several_times_loses_and_doubles_nothing(run_
 
 
 @pytest.mark.parametrize("point", TAKING_OVER)
-def test_a_worker_killed_while_taking_over_loses_and_doubles_nothing(run_app, point, tmp_path):
+def test_a_worker_killed_while_taking_over_causes_no_loss_or_duplicates(run_app, point, tmp_path):
     # What a half-way claim leaves open ends with the transaction's timeout, of twice this bound.
     with run_app(ONCEFLOW_RECORD_BOUND_S="5") as run:
         run.feed(300)
@@ -60,7 +60,7 @@ def test_a_worker_killed_while_taking_over_loses_and_doubles_nothing(run_app, po
 
 
 @pytest.mark.parametrize("point", HANDING_OVER)
-def test_a_worker_killed_while_handing_over_loses_and_doubles_nothing(run_app, point):
+def test_a_worker_killed_while_handing_over_causes_no_loss_or_duplicates(run_app, point):
     with run_app() as run:
         run.feed()
         worker = run.worker("a", ONCEFLOW_CRASH_POINT=f"{point}:1")
@@ -74,7 +74,7 @@ def test_a_worker_killed_while_handing_over_loses_and_doubles_nothing(run_app, p
 
 
 @pytest.mark.parametrize("point", HANDING_OVER)
-def test_a_worker_killed_while_stopping_loses_and_doubles_nothing(run_app, point):
+def test_a_worker_killed_while_stopping_causes_no_loss_or_duplicates(run_app, point):
     with run_app() as run:
         run.feed()
         worker = run.worker(ONCEFLOW_CRASH_POINT=f"{point}:1")

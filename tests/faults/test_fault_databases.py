@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from harness.databases.mariadb_database import MariadbPlace
+from harness.databases.mariadb_database import MariadbSandbox
 from harness.databases.mysql_server import MysqlServer
 from harness.databases.pgbouncer import PgBouncer
 from harness.sinks.fault_run import SinkRun
@@ -61,7 +61,7 @@ def survive_kills(run, server):
 
 def test_rows_in_mysql_are_exact_under_kills(fault_kafka, mysql, tmp_path):
     """The user has only the privileges that the manual lists."""
-    place = MariadbPlace(mysql, "shop")
+    place = MariadbSandbox(mysql, "shop")
     place.root_sql("CREATE USER shop IDENTIFIED BY 'made-up'")
     place.root_sql("GRANT SELECT, INSERT, UPDATE, DELETE, CREATE ON shop.* TO shop")
     place.root_sql("GRANT XA_RECOVER_ADMIN ON *.* TO shop")

@@ -1,8 +1,8 @@
-"""Random harm to a replicated group of real processes: ``make faults RUNS=100 SEED=7``.
+"""Random faults in a coordinator cluster of real processes: ``make faults RUNS=100 SEED=7``.
 
-A run draws everything from its seed: engine, size, and what is done to whom between how many
-operations of clients. Members that were killed come back, so that a majority is always owed; what
-clients saw must be linearizable, and all members must agree in the end.
+The seed determines the consensus engine, the cluster size, and which fault hits which node after
+how many client operations. Killed nodes are restarted, so a majority must always return. The client
+history must be linearizable, and all nodes must agree in the end.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ import random
 
 import pytest
 
-from harness.consensus.history import Recorder
+from harness.consensus.history import HistoryRecorder
 from harness.consensus.links import LinkState
-from harness.consensus.process_cluster import meta_group
+from harness.consensus.process_cluster import open_process_cluster
 from onceflow_consensus.transport.codec import CODECS
 
 pytestmark = [pytest.mark.faults, pytest.mark.long]
@@ -67,16 +67,16 @@ class Harm:
             self.mend(member)
 
 
-async def test_random_harm_leaves_a_group_linearizable_and_equal(random_run, tmp_path):
+async def test_cluster_stays_linearizable_and_converges_under_random_faults(random_run, tmp_path):
     chance = random.Random(random_run)
     engine = chance.choice([each.value for each in CODECS])
     size = chance.choice((3, 3, 5))
     print(f"{engine}, {size} members")
     options = {"engine": engine, "snapshot-log-bytes": str(SNAPSHOT_LOG_BYTES)}
-    async with meta_group(tmp_path, size=size, **options) as group:
+    async with open_process_cluster(tmp_path, size=size, **options) as group:
         await group.leader()
         harm = Harm(group, chance)
-        async with Recorder(group, seed=chance.randrange(1_000_000), clients=6) as recorder:
+        async with HistoryRecorder(group, seed=chance.randrange(1_000_000), clients=6) as recorder:
             for _ in range(STEPS):
                 await recorder.wait_more(chance.randrange(1, 120))
                 await harm.step()

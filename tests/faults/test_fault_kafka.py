@@ -1,7 +1,7 @@
-"""Brokers that restart or die, and requests of a transaction that are late, lost or doubled.
+"""Broker restarts and crashes, and delayed, lost or duplicated transactional requests.
 
-``test_fault_sinks_wire`` disturbs Kafka's decision and the offsets, with rows in a database, and
-``test_fault_brokers`` has the failures of a cluster of three.
+``test_fault_sinks_wire`` disrupts Kafka's commit and the offsets while rows go to a database.
+``test_fault_brokers`` covers failures in a three-broker cluster.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def test_a_commit_that_never_arrives_is_resolved_by_the_marker(proxied):
 
 @pytest.mark.parametrize("api", [Api.ADD_OFFSETS_TO_TXN, Api.ADD_PARTITIONS_TO_TXN])
 @pytest.mark.parametrize("fault", [Fault.DELAY_REQUEST, Fault.CUT_BEFORE, Fault.CUT_AFTER])
-def test_a_disturbed_request_inside_a_transaction_loses_and_doubles_nothing(proxied, api, fault):
+def test_a_disrupted_request_inside_a_transaction_causes_no_loss_or_duplicates(proxied, api, fault):
     run, proxy = proxied
     run.feed(300)
     run.worker()
@@ -57,7 +57,7 @@ def test_offsets_that_arrive_after_the_partitions_moved_commit_nothing(proxied):
     run.finish()
 
 
-def test_connections_that_break_all_the_time_lose_and_double_nothing(proxied):
+def test_repeatedly_dropped_connections_cause_no_loss_or_duplicates(proxied):
     run, proxy = proxied
     run.worker("a")
     run.worker("b")
@@ -68,7 +68,7 @@ def test_connections_that_break_all_the_time_lose_and_double_nothing(proxied):
     run.finish()
 
 
-def test_a_network_that_stands_still_for_a_while_loses_and_doubles_nothing(proxied):
+def test_a_temporary_network_stall_causes_no_loss_or_duplicates(proxied):
     run, proxy = proxied
     run.worker("a")
     run.worker("b")
@@ -89,7 +89,7 @@ def test_a_network_that_stands_still_for_a_while_loses_and_doubles_nothing(proxi
 
 
 @pytest.mark.parametrize("end", ["kill", "stop_broker"])
-def test_the_only_broker_restarts_and_nothing_is_lost_or_doubled(run_app, fault_kafka, end):
+def test_restart_of_the_only_broker_causes_no_loss_or_duplicates(run_app, fault_kafka, end):
     with run_app() as run:
         run.feed()
         run.worker("a")

@@ -1,4 +1,6 @@
-"""Committed offsets when their coordinator moves, and the bound of sending them to a frozen one."""
+"""Committed offsets while the group coordinator moves, and the timeout for sending offsets to a
+frozen coordinator.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +15,13 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from onceflow.errors import OutcomeUnknown, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsets, Pending, Stability, commit_from_outside
-from onceflow.kafka.producer import CallThread, TransactionalProducer
+from onceflow.kafka.offsets import (
+    CommittedOffsetReader,
+    OffsetsPending,
+    OffsetStability,
+    commit_as_non_member,
+)
+from onceflow.kafka.producer import BlockingCallThread, TransactionalProducer
 from onceflow.limits import SEND_OFFSETS_S_MAX
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
@@ -78,20 +85,20 @@ class Reader:
     """
 
     def __init__(self, offsets, group, committer, partition):
-        self.answers = dict.fromkeys(Stability, 0)
+        self.answers = dict.fromkeys(OffsetStability, 0)
         self._offsets, self._group = offsets, group
         self._committer, self._partition = committer, partition
 
     def read(self, stability):
         before = self._committer.done
         try:
-            found = self._offsets.read(self._group, {self._partition}, stability, 3.0)
+            found = self._offsets.read_blocking(self._group, {self._partition}, stability, 3.0)
         except Unreachable:
             return
         at = found[self._partition]
         self.answers[stability] += 1
         # A new coordinator may not know the last commit yet, see `kafka.offsets`.
-        known = before if stability is Stability.PROVEN else before - 1
+        known = before if stability is OffsetStability.PROVEN else before - 1
         assert known <= (at.offset or 0) <= self._committer.tried
         assert at.metadata == (f"at {at.offset}" if at.offset else "")
 
@@ -100,7 +107,7 @@ class Reader:
         while not reached():
             told = (self.answers, self._committer.tried, self._committer.done)
             assert time.monotonic() < deadline, told
-            for stability in Stability:
+            for stability in OffsetStability:
                 self.read(stability)
 
     def read_on(self):
@@ -115,11 +122,11 @@ class Reader:
 
 
 @pytest.mark.parametrize("end", ["kill", "stop_broker"])
-def test_offsets_read_while_their_coordinator_moves_are_right_or_not_answered(
+def test_offset_fetch_during_a_coordinator_move_is_correct_or_gets_no_response(
     three_brokers, unique, end
 ):
     group, partition = unique("group"), make_topic(three_brokers, unique("in"))
-    offsets = CommittedOffsets(ClientConfig(three_brokers.bootstrap))
+    offsets = CommittedOffsetReader(ClientConfig(three_brokers.bootstrap))
     with Committer(three_brokers.bootstrap, group, partition) as committer:
         reader = Reader(offsets, group, committer, partition)
         reader.read_on()
@@ -134,40 +141,48 @@ def test_offsets_read_while_their_coordinator_moves_are_right_or_not_answered(
     offsets.close()
 
 
-def test_a_coordinator_that_was_replaced_unawares_is_not_believed(three_brokers, unique):
-    """Behind a parted network it goes on telling what it knew, and a proven reading waits."""
+def test_proven_offset_read_does_not_trust_a_stale_group_coordinator(three_brokers, unique):
+    """Behind a network partition, the old coordinator still returns stale offsets. A proven read
+    waits instead.
+    """
     group, partition = unique("group"), make_topic(three_brokers, unique("in"))
     config = ClientConfig(three_brokers.bootstrap)
-    commit_from_outside(config, group, {partition: (5, "before")})
+    commit_as_non_member(config, group, {partition: (5, "before")})
     former = coordinator_of(three_brokers, group)
     addresses = dict(enumerate(three_brokers.bootstrap.split(","), 1))
     near, far = addresses.pop(former), ",".join(addresses.values())
     three_brokers.pause(former)
     try:
-        commit_from_outside(ClientConfig(far), group, {partition: (9, "after")})
+        commit_as_non_member(ClientConfig(far), group, {partition: (9, "after")})
     finally:
         for number in addresses:
             three_brokers.pause(number)
         three_brokers.resume(former)
-    offsets = CommittedOffsets(ClientConfig(near))
+    offsets = CommittedOffsetReader(ClientConfig(near))
     try:
-        assert offsets.read(group, {partition}, Stability.STABLE, 4.0)[partition].offset == 5
-        with pytest.raises((Pending, Unreachable)):
-            offsets.read(group, {partition}, Stability.PROVEN, 4.0)
+        assert (
+            offsets.read_blocking(group, {partition}, OffsetStability.STABLE, 4.0)[partition].offset
+            == 5
+        )
+        with pytest.raises((OffsetsPending, Unreachable)):
+            offsets.read_blocking(group, {partition}, OffsetStability.PROVEN, 4.0)
     finally:
         for number in addresses:
             three_brokers.resume(number)
-    assert offsets.read(group, {partition}, Stability.PROVEN, 60.0)[partition].offset == 9
+    assert (
+        offsets.read_blocking(group, {partition}, OffsetStability.PROVEN, 60.0)[partition].offset
+        == 9
+    )
     offsets.close()
 
 
-async def test_offsets_sent_to_a_frozen_coordinator_end_by_their_own_bound(three_brokers, unique):
+async def test_sending_offsets_to_a_frozen_coordinator_has_its_own_timeout(three_brokers, unique):
     config = ClientConfig(three_brokers.bootstrap)
     group, partition = unique("group"), make_topic(three_brokers, unique("in"))
     member = Consumer({"bootstrap.servers": three_brokers.bootstrap, "group.id": group})
     metadata = member.consumer_group_metadata()
     producer = TransactionalProducer(config, unique("txn"))
-    thread = CallThread()
+    thread = BlockingCallThread()
     await thread.run(producer.init, 30.0, timeout_s=40)
 
     async def send(offset):
@@ -195,8 +210,8 @@ async def test_offsets_sent_to_a_frozen_coordinator_end_by_their_own_bound(three
     # Whatever became of the call: once the next incarnation has fenced it, nothing is committed.
     successor = TransactionalProducer(config, producer.transactional_id)
     await asyncio.to_thread(successor.init, 30.0)
-    offsets = CommittedOffsets(config)
-    found = await offsets.committed(group, [partition], timeout_s=30.0)
+    offsets = CommittedOffsetReader(config)
+    found = await offsets.fetch_committed(group, [partition], timeout_s=30.0)
     assert found[partition].offset == 1
     offsets.close()
     successor.destroy()

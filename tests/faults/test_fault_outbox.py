@@ -1,13 +1,13 @@
-"""Outbox sinks under kill -9 around their applying, and beside a stopped worker that goes on.
+"""Outbox sinks when a worker is killed while it applies rows, or is suspended and later resumes.
 
-Into SQLite files, and into a real PostgreSQL.
+The targets are SQLite files and a real PostgreSQL.
 """
 
 from __future__ import annotations
 
 import pytest
 
-from harness.databases.postgres_server import PostgresPlace, PostgresServer
+from harness.databases.postgres_server import PostgresSandbox, PostgresServer
 from harness.sinks.fault_run import SinkRun
 from harness.sinks.sink_contents import PostgresOutbox, SqliteOutbox
 from onceflow.decisions.commit.crash_points import CrashPoint
@@ -41,12 +41,12 @@ def outbox_run(fault_kafka, tmp_path):
 @pytest.fixture
 def postgres_run(fault_kafka, tmp_path, outbox_postgres):
     """Makes runs over PostgreSQL."""
-    place = PostgresPlace(outbox_postgres, f"place_{abs(hash(str(tmp_path)))}")
+    place = PostgresSandbox(outbox_postgres, f"place_{abs(hash(str(tmp_path)))}")
     yield lambda **options: SinkRun(fault_kafka, tmp_path, PostgresOutbox(place), **options)
     place.drop()
 
 
-def test_a_worker_killed_in_the_middle_of_applying_loses_and_doubles_nothing(outbox_run):
+def test_a_kill_while_applying_outbox_rows_causes_no_loss_or_duplicates(outbox_run):
     with outbox_run() as run:
         run.feed()
         point = CrashPoint.DURING_OUTBOX_APPLY
@@ -64,13 +64,13 @@ def killed_several_times(run, point):
 
 
 @pytest.mark.parametrize("point", AROUND_APPLYING)
-def test_a_worker_killed_several_times_around_applying_loses_and_doubles_nothing(outbox_run, point):
+def test_repeated_kills_around_applying_outbox_rows_cause_no_loss_or_duplicates(outbox_run, point):
     with outbox_run() as run:
         killed_several_times(run, point)
 
 
 @pytest.mark.parametrize("point", AROUND_APPLYING)
-def test_the_same_holds_for_postgresql(postgres_run, point):
+def test_kills_around_applying_rows_to_postgresql_cause_no_loss_or_duplicates(postgres_run, point):
     with postgres_run() as run:
         killed_several_times(run, point)
 
@@ -91,7 +91,7 @@ def goes_on(stopped):
     stopped.kill()
 
 
-def test_a_stopped_applier_that_goes_on_after_its_successor_applies_nothing(outbox_run):
+def test_a_suspended_applier_that_resumes_after_its_successor_applies_nothing(outbox_run):
     with outbox_run(static=False) as run:
         stopped = overtaken(run, "before")
         run.wait_rows()
@@ -99,7 +99,7 @@ def test_a_stopped_applier_that_goes_on_after_its_successor_applies_nothing(outb
         run.finish()
 
 
-def test_a_stopped_applier_that_holds_a_sqlite_file_keeps_its_successor_waiting(outbox_run):
+def test_a_suspended_applier_that_locks_a_sqlite_file_blocks_its_successor(outbox_run):
     # SQLite has one writer, and nobody can take the file from a process that stands still.
     with outbox_run(static=False) as run:
         stopped = overtaken(run, "after")
@@ -108,7 +108,7 @@ def test_a_stopped_applier_that_holds_a_sqlite_file_keeps_its_successor_waiting(
         run.finish()
 
 
-def test_a_stopped_applier_that_holds_rows_of_postgresql_loses_them(postgres_run):
+def test_a_suspended_applier_loses_its_postgresql_row_locks_to_its_successor(postgres_run):
     with postgres_run(static=False) as run:
         stopped = overtaken(run, "after")
         run.wait_rows()

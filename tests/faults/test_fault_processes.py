@@ -1,4 +1,4 @@
-"""Workers that die, freeze, come and go."""
+"""Workers that crash, freeze, join and leave."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ STEPS = 12
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_random_kills_of_two_workers_lose_and_double_nothing(run_app, protocol):
+def test_random_kills_of_two_workers_cause_no_loss_or_duplicates(run_app, protocol):
     chance = random.Random(protocol)
     with run_app(static=False, ONCEFLOW_GROUP_PROTOCOL=protocol) as run:
         run.feed()
@@ -70,7 +70,7 @@ def test_an_agent_that_blocks_the_process_beyond_the_transaction_timeout_is_surv
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_a_rebalance_storm_loses_and_doubles_nothing(run_app, protocol):
+def test_a_rebalance_storm_causes_no_loss_or_duplicates(run_app, protocol):
     chance = random.Random(f"storm {protocol}")
     with run_app(static=False, ONCEFLOW_GROUP_PROTOCOL=protocol) as run:
         run.worker("a")
@@ -93,7 +93,7 @@ def test_a_rebalance_storm_loses_and_doubles_nothing(run_app, protocol):
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-def test_scaling_from_one_to_three_and_back_loses_and_doubles_nothing(run_app, protocol):
+def test_scaling_from_one_to_three_and_back_causes_no_loss_or_duplicates(run_app, protocol):
     with run_app(static=False, ONCEFLOW_GROUP_PROTOCOL=protocol) as run:
         run.feed()
         run.worker("a")
@@ -109,7 +109,7 @@ def test_scaling_from_one_to_three_and_back_loses_and_doubles_nothing(run_app, p
         run.finish()
 
 
-def test_a_warm_restart_replays_nothing_and_a_lost_directory_everything(run_app):
+def test_a_warm_restart_restores_nothing_and_a_lost_directory_restores_everything(run_app):
     with run_app() as run:
         run.feed()
         worker = run.worker()

@@ -1,4 +1,6 @@
-"""The fault runs of every ``make test``, on the servers that it has anyway; all others are long."""
+"""The fault tests in every ``make test``, on the servers that it starts anyway. All other fault
+tests are long-running.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +9,7 @@ import pytest
 from harness.kafka.fault_rules import Fault
 from harness.kafka.proxy import KafkaProxy
 from harness.kafka.wire_format import Api
-from harness.sinks.fault_run import SinkRun, through
+from harness.sinks.fault_run import SinkRun, format_broker_url
 from harness.sinks.sink_contents import FilesStore, MariadbStore, PostgresStore
 from harness.sinks.topic_contents import TopicRun
 from onceflow.decisions.commit.crash_points import CrashPoint
@@ -29,14 +31,13 @@ def test_rows_in_two_databases_and_files_survive_kills_around_the_decision(
         assert run.resolved() == (5, 5), "decided ones are committed"
 
 
-def test_a_commit_that_was_repeated_and_arrives_late_does_not_end_the_next_transaction(
-    kafka, tmp_path
-):
-    """The hole of the first transaction protocol, as the client library opens it: its request is
-    under way when the connection breaks, it sends another one, and the first arrives at last."""
+def test_a_delayed_duplicate_commit_request_does_not_end_the_next_transaction(kafka, tmp_path):
+    """The client library can trigger this gap in the first transaction protocol: the connection
+    breaks with a request in flight, the client resends it, and the original arrives last.
+    """
     with (
         KafkaProxy(kafka.bootstrap) as proxy,
-        TopicRun(kafka, tmp_path, FAULT_BROKER=through(proxy.bootstrap)) as run,
+        TopicRun(kafka, tmp_path, FAULT_BROKER=format_broker_url(proxy.bootstrap)) as run,
     ):
         run.feed(200)
         run.worker()
@@ -54,7 +55,7 @@ def test_a_commit_that_was_repeated_and_arrives_late_does_not_end_the_next_trans
         proxy.clear()
 
 
-def test_kills_of_two_workers_lose_and_double_nothing(kafka, tmp_path):
+def test_kills_of_two_workers_cause_no_loss_or_duplicates(kafka, tmp_path):
     with TopicRun(kafka, tmp_path) as run:
         run.feed()
         for name in ("a", "b"):

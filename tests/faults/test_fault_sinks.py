@@ -1,13 +1,13 @@
-"""Two-phase sinks under kill -9 at every crash point, and workers that are stopped in between.
+"""Two-phase sinks under kill -9 at every crash point, and with suspended workers.
 
-The sinks are participants over a SQLite file, and a real PostgreSQL.
+The sinks are participants backed by a SQLite file, and a real PostgreSQL.
 """
 
 from __future__ import annotations
 
 import pytest
 
-from harness.databases.postgres_server import PostgresPlace
+from harness.databases.postgres_server import PostgresSandbox
 from harness.sinks.fault_run import SinkRun
 from harness.sinks.sink_contents import PostgresStore, SqliteStore
 from onceflow.decisions.commit.crash_points import CrashPoint
@@ -57,7 +57,7 @@ def _runs(request, kind, kafka, directory):
         store = SqliteStore(directory)
     else:
         server = request.getfixturevalue("postgres")
-        place = PostgresPlace(server, f"place_{abs(hash(str(directory)))}")
+        place = PostgresSandbox(server, f"place_{abs(hash(str(directory)))}")
         request.addfinalizer(place.drop)
         store = PostgresStore(place)
     return lambda **options: SinkRun(kafka, directory, store, **options)
@@ -77,15 +77,13 @@ def test_rows_in_postgresql_survive_a_kill_between_the_decision_and_their_commit
     assert committed == 2, "one branch in each of the two sinks"
 
 
-def test_rows_in_postgresql_that_were_prepared_and_not_decided_come_again(postgres_run):
+def test_prepared_but_undecided_postgresql_rows_are_written_again(postgres_run):
     _, rolled_back = killed_and_started_again(postgres_run, CrashPoint.AFTER_PREPARE, 3, 400)
     assert rolled_back == 2, "one branch in each of the two sinks"
 
 
 @pytest.mark.parametrize("point", OF_OWN)
-def test_a_worker_killed_at_a_point_of_its_two_phase_epoch_loses_and_doubles_nothing(
-    sink_run, point
-):
+def test_a_kill_at_any_point_of_a_two_phase_epoch_causes_no_loss_or_duplicates(sink_run, point):
     committed, rolled_back = killed_and_started_again(sink_run, point, 5)
     if point is not CrashPoint.AFTER_COMMIT and point in DECIDED:
         assert rolled_back == 0, "a decided epoch is never rolled back"
@@ -94,7 +92,7 @@ def test_a_worker_killed_at_a_point_of_its_two_phase_epoch_loses_and_doubles_not
 
 
 @pytest.mark.parametrize("point", OF_OWN)
-def test_a_worker_killed_several_times_in_a_row_loses_and_doubles_nothing(sink_run, point):
+def test_a_worker_killed_several_times_in_a_row_causes_no_loss_or_duplicates(sink_run, point):
     with sink_run() as run:
         run.feed(900)
         for passing in (4, 1, 2):
@@ -105,7 +103,9 @@ def test_a_worker_killed_several_times_in_a_row_loses_and_doubles_nothing(sink_r
 
 @pytest.mark.parametrize("first", [CrashPoint.AFTER_PREPARE, CrashPoint.AFTER_COMMIT])
 @pytest.mark.parametrize("point", sorted(OF_OTHERS))
-def test_who_is_killed_while_resolving_leaves_it_to_the_next(sink_run, first, point):
+def test_the_next_worker_finishes_a_branch_resolution_that_a_kill_interrupted(
+    sink_run, first, point
+):
     with sink_run() as run:
         run.feed()
         run.worker(ONCEFLOW_CRASH_POINT=f"{first}:6").wait_killed()
@@ -119,10 +119,12 @@ def test_who_is_killed_while_resolving_leaves_it_to_the_next(sink_run, first, po
 
 
 @pytest.mark.parametrize("moment", ["before", "after"])
-def test_a_worker_stopped_at_its_prepare_while_another_takes_over_writes_nothing(
+def test_a_worker_suspended_at_prepare_writes_nothing_after_another_takes_over(
     postgres_run, moment
 ):
-    """Before: its PREPARE comes late and meets a raised row. After: it is rolled back under it."""
+    """Suspended before PREPARE, it finds its marker row fenced. Suspended after PREPARE, its branch
+    is rolled back by the new owner.
+    """
     with postgres_run(static=False) as run:
         run.feed(900)
         stopped = run.worker("a", SINK_STOP=f"{moment}:6")
@@ -136,9 +138,7 @@ def test_a_worker_stopped_at_its_prepare_while_another_takes_over_writes_nothing
         run.finish()
 
 
-def test_a_database_that_is_killed_and_comes_back_loses_and_doubles_nothing(
-    request, fault_kafka, tmp_path
-):
+def test_a_database_crash_and_restart_causes_no_loss_or_duplicates(request, fault_kafka, tmp_path):
     with _runs(request, "postgres", fault_kafka, tmp_path)() as run:
         server = request.getfixturevalue("postgres")
         run.feed(1_500)

@@ -1,8 +1,9 @@
 """The failure matrix of two-phase epochs on real servers: PostgreSQL and MariaDB in one epoch.
 
-A worker is killed when a statement of one participant, or Kafka's decision, is under way: before it
-took effect, or after, when nobody has heard of it. With ``make faults MATRIX=all`` something else
-fails as well before all is resolved: who resolves is killed, at each of its steps, or the database.
+A worker is killed while a participant's statement or Kafka's commit is in flight: either before it
+takes effect, or afterwards but before the response arrives. With ``make faults MATRIX=all``, a
+second failure follows before recovery is complete: the database is killed, or the resolving worker
+is killed at each of its steps.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from harness.databases.mariadb_database import MariadbPlace
-from harness.databases.postgres_server import PostgresPlace
+from harness.databases.mariadb_database import MariadbSandbox
+from harness.databases.postgres_server import PostgresSandbox
 from harness.databases.statement_proxy import MariadbWire, PostgresWire, StatementProxy
 from harness.kafka.fault_rules import Fault
 from harness.kafka.proxy import KafkaProxy
@@ -62,8 +63,8 @@ class Matrix:
         self.kafka = stack.enter_context(KafkaProxy(kafka.bootstrap))
         self.servers, self.proxies, stores = servers, {}, []
         kinds = {
-            "postgres": (PostgresPlace, PostgresStore, PostgresWire),
-            "mariadb": (MariadbPlace, MariadbStore, MariadbWire),
+            "postgres": (PostgresSandbox, PostgresStore, PostgresWire),
+            "mariadb": (MariadbSandbox, MariadbStore, MariadbWire),
         }
         for name, (place_of, store_of, wire) in kinds.items():
             place = place_of(servers[name], unique("matrix"))
@@ -103,7 +104,7 @@ def matrix(fault_kafka, postgres, mariadb, tmp_path, unique):
 
 
 @pytest.mark.parametrize(("step", "moment", "second"), CASES)
-def test_a_failure_of_the_matrix_loses_and_doubles_nothing(matrix, step, moment, second):
+def test_no_case_of_the_failure_matrix_causes_loss_or_duplicates(matrix, step, moment, second):
     run = matrix.run
     run.feed()
     matrix.kill_at(step, moment, skip=4)

@@ -34,7 +34,7 @@ def mixed(fault_kafka, mariadb_place, tmp_path):
 
 
 @pytest.mark.parametrize("point", POINTS)
-def test_a_worker_killed_several_times_at_a_point_loses_and_doubles_nothing(mixed, point):
+def test_repeated_kills_at_a_crash_point_cause_no_loss_or_duplicates(mixed, point):
     with mixed() as run:
         run.feed(900)
         for passing in (4, 1, 2):
@@ -55,7 +55,7 @@ def test_files_appear_at_each_commit_while_workers_are_killed_at_any_time(mixed)
         run.finish()
 
 
-def test_a_database_that_is_killed_and_comes_back_loses_and_doubles_nothing(mixed, mariadb):
+def test_a_database_crash_and_restart_causes_no_loss_or_duplicates(mixed, mariadb):
     with mixed() as run:
         run.feed(1_500)
         run.worker()

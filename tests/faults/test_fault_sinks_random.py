@@ -1,8 +1,9 @@
-"""Random faults for workers with sinks on real systems, and for all of these, from a seed.
+"""Seeded random faults in workers and in the real systems that they use.
 
-Part of ``make faults RUNS=n SEED=s``. A run's seed decides which sinks, how many brokers, which
-group, and which of them is killed, stopped or cut off, and when. At the end every sink must hold
-what the batch computation says, and nothing may be prepared, in doubt or decided otherwise.
+Part of ``make faults RUNS=n SEED=s``. The seed selects the sinks, the number of brokers and the
+coordinator cluster, and which of them is killed, suspended or disconnected, and when. At the end
+every sink must match the batch computation, and no transaction may be prepared, in doubt or decided
+inconsistently.
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ from dataclasses import asdict
 
 import pytest
 
-from harness.databases.mariadb_database import MariadbPlace
-from harness.databases.postgres_server import PostgresPlace
+from harness.databases.mariadb_database import MariadbSandbox
+from harness.databases.postgres_server import PostgresSandbox
 from harness.sinks.fault_plan import DATABASES, make_sink_plan
-from harness.sinks.faults import lasting
-from harness.sinks.proxied_run import SystemsRun
+from harness.sinks.faults import inject_fault
+from harness.sinks.proxied_run import ProxiedRun
 from harness.sinks.sink_contents import (
     FilesStore,
     MariadbStore,
@@ -28,7 +29,7 @@ from harness.sinks.topic_contents import TopicStore
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
 
 RECORDS = 300
-PLACES = {"postgres": PostgresPlace, "mariadb": MariadbPlace}
+PLACES = {"postgres": PostgresSandbox, "mariadb": MariadbSandbox}
 STORES = {"postgres": PostgresStore, "outbox_postgres": PostgresOutbox, "mariadb": MariadbStore}
 
 
@@ -48,7 +49,7 @@ class Chaos:
             # Which come in the middle of the work, and the work must go on after them.
             run.feed(RECORDS)
             run.wait_more(fault.after_rows)
-            with lasting(run, fault):
+            with inject_fault(run, fault):
                 pass
             run.wait_more(50)
         run.wait_rows()
@@ -81,13 +82,13 @@ def stores_of(request, tmp_path, unique):
     return make
 
 
-def test_random_faults_around_sinks_lose_double_and_change_nothing(
+def test_random_faults_around_sinks_lose_duplicate_and_alter_no_rows(
     random_run, request, tmp_path, record_property, stores_of
 ):
     plan = make_sink_plan(random_run)
     record_property("plan", asdict(plan))
     kafka = request.getfixturevalue("three_brokers" if plan.brokers > 1 else "fault_kafka")
-    with SystemsRun(
+    with ProxiedRun(
         kafka,
         tmp_path,
         *stores_of(plan, kafka),

@@ -1,6 +1,6 @@
-"""What the replicated record of decisions goes through while workers are killed.
+"""Failures of the coordinator's transaction log while workers are killed.
 
-The record is kept by a group of three real members; what is exactly-once never hangs on it.
+A cluster of three real nodes stores the log. Exactly-once processing never depends on it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import pytest
 
 from harness.kafka.fault_rules import Fault
 from harness.kafka.wire_format import Api
-from harness.sinks.proxied_run import SystemsRun
+from harness.sinks.proxied_run import ProxiedRun
 from harness.sinks.sink_contents import FilesStore, PostgresStore
 from onceflow.decisions.commit.crash_points import CrashPoint
 
@@ -18,12 +18,14 @@ pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
 AROUND_THE_DECISION = (CrashPoint.AFTER_PREPARE, CrashPoint.AFTER_COMMIT)
 
 
-def test_partitions_of_a_killed_worker_go_on_when_its_session_is_over(
+def test_partitions_of_a_killed_worker_resume_after_its_session_timeout(
     fault_kafka, tmp_path, postgres_place
 ):
-    """Killed between prepare and decide: both sinks have prepared, Kafka was never asked."""
+    """The kill falls between prepare and commit: both sinks have prepared, and Kafka got no commit
+    request.
+    """
     store = PostgresStore(postgres_place)
-    with SystemsRun(fault_kafka, tmp_path, store, members=1, static=False) as run:
+    with ProxiedRun(fault_kafka, tmp_path, store, members=1, static=False) as run:
         run.feed()
         for name in "ab":
             run.worker(name)
@@ -46,7 +48,7 @@ def test_partitions_of_a_killed_worker_go_on_when_its_session_is_over(
 def recorded(fault_kafka, tmp_path, postgres_place):
     """A run with rows in PostgreSQL and in files, and a group of three."""
     stores = PostgresStore(postgres_place), FilesStore(tmp_path, 3_600)
-    with SystemsRun(fault_kafka, tmp_path, *stores) as run:
+    with ProxiedRun(fault_kafka, tmp_path, *stores) as run:
         run.feed(900)
         yield run
 
@@ -55,7 +57,7 @@ def crash(run, point, passing):
     run.worker(ONCEFLOW_CRASH_POINT=f"{point}:{passing}").wait_killed()
 
 
-def test_a_group_without_majority_stops_no_epoch_and_no_recovery(recorded):
+def test_a_coordinator_without_a_majority_blocks_neither_epochs_nor_recovery(recorded):
     lost = [recorded.group.some(0), recorded.group.some(1)]
     recorded.worker()
     recorded.wait_rows(200)
@@ -73,7 +75,7 @@ def test_a_group_without_majority_stops_no_epoch_and_no_recovery(recorded):
     recorded.finish()
 
 
-def test_leadership_that_moves_around_changes_no_decision(recorded):
+def test_coordinator_leader_changes_alter_no_decision(recorded):
     recorded.worker()
     for turn in range(6):
         recorded.group.move_leadership(turn)
@@ -86,7 +88,7 @@ def test_leadership_that_moves_around_changes_no_decision(recorded):
     recorded.finish()
 
 
-def test_members_that_are_replaced_one_by_one_change_no_decision(recorded):
+def test_replacing_coordinator_nodes_one_by_one_alters_no_decision(recorded):
     recorded.worker()
     for turn, member in enumerate((1, 2, 3)):
         recorded.wait_rows(200 * (turn + 1))
@@ -100,7 +102,7 @@ def test_members_that_are_replaced_one_by_one_change_no_decision(recorded):
 
 
 @pytest.mark.parametrize("point", AROUND_THE_DECISION)
-def test_a_group_that_lost_its_data_is_not_needed_to_recover(recorded, point):
+def test_recovery_works_after_the_coordinator_lost_its_data(recorded, point):
     crash(recorded, point, 5)
     recorded.group.wipe()
     recorded.worker()

@@ -1,14 +1,15 @@
-"""Requests that decide an epoch with sinks, late, lost or doubled: to Kafka and to the databases.
+"""Delayed, lost or duplicated commit requests of an epoch with sinks, to Kafka and to the
+databases.
 
-A statement is disturbed on its way to a real PostgreSQL or MariaDB, before or after it took effect.
+A statement to a real PostgreSQL or MariaDB is disrupted before or after it takes effect.
 """
 
 from __future__ import annotations
 
 import pytest
 
-from harness.databases.mariadb_database import MariadbPlace
-from harness.databases.postgres_server import PostgresPlace
+from harness.databases.mariadb_database import MariadbSandbox
+from harness.databases.postgres_server import PostgresSandbox
 from harness.databases.statement_proxy import MariadbWire, PostgresWire, StatementProxy
 from harness.kafka.fault_rules import Fault
 from harness.kafka.proxy import KafkaProxy
@@ -19,7 +20,7 @@ from harness.sinks.sink_contents import MariadbStore, PostgresStore
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
 
-PLACES = {"postgres": PostgresPlace, "mariadb": MariadbPlace}
+PLACES = {"postgres": PostgresSandbox, "mariadb": MariadbSandbox}
 STORES = {"postgres": PostgresStore, "mariadb": MariadbStore}
 WIRES = {"postgres": PostgresWire, "mariadb": MariadbWire}
 STATEMENTS = {
@@ -65,7 +66,7 @@ def wired(request, fault_kafka, tmp_path, unique):
 
 
 @pytest.mark.parametrize(("database", "step", "fault"), CASES)
-def test_a_disturbed_statement_loses_and_doubles_nothing(wired, database, step, fault):
+def test_a_disrupted_statement_causes_no_loss_or_duplicates(wired, database, step, fault):
     run, proxy = wired(database)
     with run:
         run.feed(300)
@@ -78,7 +79,7 @@ def test_a_disturbed_statement_loses_and_doubles_nothing(wired, database, step, 
         run.finish()
 
 
-def test_a_branch_that_somebody_else_commits_first_is_found_finished(wired):
+def test_a_branch_already_committed_by_another_party_counts_as_finished(wired):
     run, proxy = wired("postgres")
     with run:
         run.feed()
@@ -113,7 +114,7 @@ KAFKA_CASES = [
 
 
 @pytest.mark.parametrize(("api", "fault"), KAFKA_CASES)
-def test_a_disturbed_decision_of_kafka_loses_and_doubles_no_row(
+def test_a_disrupted_kafka_commit_loses_and_duplicates_no_row(
     fault_kafka, tmp_path, postgres_place, api, fault
 ):
     store = PostgresStore(postgres_place)

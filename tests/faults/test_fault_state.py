@@ -1,4 +1,4 @@
-"""Local state that must not be trusted, and records that kill."""
+"""Local state that must not be trusted, and poison pills."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import time
 
 import pytest
 
-from harness.kafka.topics import records_of
-from harness.sinks.topic_contents import TABLES, Traces
+from harness.kafka.topics import read_committed_records
+from harness.sinks.topic_contents import TABLES, RunStateChecker
 from harness.waiting import until
-from onceflow.state.database import MemoryBudget
+from onceflow.state.database import StoreMemoryBudget
 from onceflow.state.task_store import TaskStore
 
 pytestmark = [pytest.mark.faults, pytest.mark.kafka, pytest.mark.long]
@@ -25,7 +25,7 @@ LONG_AGO_MS = 13 * 3_600_000
 
 def age_stores(run, worker):
     """Make the stores of a stopped worker look as if nobody had used them for long."""
-    traces = Traces(run)
+    traces = RunStateChecker(run)
     asyncio.run(traces.describe())
     past_ms = time.time_ns() // 1_000_000 - LONG_AGO_MS
     aged = 0
@@ -34,7 +34,7 @@ def age_stores(run, worker):
             marker.parent,
             traces.identity,
             TABLES,
-            MemoryBudget(64 << 20),
+            StoreMemoryBudget(64 << 20),
             now_ms=past_ms + LONG_AGO_MS,
             trusted_for_ms=3_600_000,
         )
@@ -44,7 +44,7 @@ def age_stores(run, worker):
     assert aged == 4
 
 
-def test_a_store_that_may_have_missed_tombstones_is_rebuilt_and_that_is_said(run_app):
+def test_a_store_that_may_have_missed_tombstones_is_rebuilt_and_this_is_logged(run_app):
     with run_app(allowed={"store_rebuilt"}) as run:
         run.feed()
         worker = run.worker()
@@ -63,7 +63,7 @@ def wait_shown_or_ended(run, worker):
     until(lambda: not worker.running or run.shown >= run.due, run.tails)
 
 
-def test_a_record_that_kills_the_process_each_time_ends_as_a_dead_letter(run_app, tmp_path):
+def test_a_poison_pill_that_always_kills_the_process_is_dead_lettered(run_app, tmp_path):
     with run_app(ONCEFLOW_RETRIES_MAX="2") as run:
         run.feed(200, special={40: "poison"})
         deaths = 0
@@ -77,5 +77,5 @@ def test_a_record_that_kills_the_process_each_time_ends_as_a_dead_letter(run_app
                 assert deaths < DEATHS_MAX
         assert deaths >= 3
         run.finish()
-        [dead] = records_of(run.bootstrap, f"{run.app_id}-dead-letter")
+        [dead] = read_committed_records(run.bootstrap, f"{run.app_id}-dead-letter")
         assert json.loads(dead.value)["v"] == 40

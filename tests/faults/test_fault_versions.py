@@ -1,4 +1,4 @@
-"""Workers of a former version beside new ones in one application, and on the data of each other."""
+"""Workers of an earlier release and this one run in one application and use each other's data."""
 
 from __future__ import annotations
 
@@ -37,9 +37,7 @@ def former(request, tmp_path):
 
 
 @pytest.mark.parametrize("static", [False, True], ids=["kept-names", "given-names"])
-def test_an_upgrade_and_the_way_back_worker_by_worker_lose_and_double_nothing(
-    run_app, former, static
-):
+def test_rolling_upgrade_and_rollback_cause_no_loss_or_duplicates(run_app, former, static):
     chance = random.Random(f"versions {static}")
     with run_app(static=static) as run:
         run.feed()

@@ -1,4 +1,4 @@
-"""Waits for events without stopping the loop; `waiting` is for tests that have none."""
+"""Waits for a condition without blocking the event loop; synchronous tests use `waiting`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,6 @@ import asyncio
 
 async def until(event):
     """Wait until ``event()`` is true, and return it. Only the test's own timeout ends it."""
-    while not (found := event()):  # noqa: ASYNC110 - threads and other processes tell no loop
+    while not (found := event()):  # noqa: ASYNC110 - no event to await across threads
         await asyncio.sleep(0.01)
     return found

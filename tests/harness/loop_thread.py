@@ -1,4 +1,4 @@
-"""An event loop on a thread of its own, for tests that block while proxies and groups go on."""
+"""An event loop on its own thread, so proxies and clusters keep running while a test blocks."""
 
 from __future__ import annotations
 
@@ -8,26 +8,26 @@ import threading
 _TURNS = 10
 
 
-async def turns() -> None:
-    """Let the loop finish what it has begun, such as the closing of sockets."""
+async def yield_to_loop() -> None:
+    """Let the loop run its pending callbacks, such as those that close sockets."""
     for _ in range(_TURNS):
         await asyncio.sleep(0)
 
 
-async def close_entrance(server: asyncio.Server) -> None:
-    """Close a server after the connections that have just come in have reached its handler.
+async def close_listener(server: asyncio.Server) -> None:
+    """Close a server once the connections that it has just accepted have reached its handler.
 
-    Asyncio never closes the socket of one that is cancelled before.
+    Asyncio never closes the socket of a connection that is cancelled earlier.
     """
     loop = asyncio.get_running_loop()
     for listening in server.sockets:
         loop.remove_reader(listening)
-    await turns()
+    await yield_to_loop()
     server.close()
 
 
 class LoopThread:
-    """Runs coroutines for a test that is none itself; a context manager."""
+    """Runs coroutines for a synchronous test; a context manager."""
 
     def __init__(self):
         self.loop = asyncio.new_event_loop()
@@ -43,11 +43,11 @@ class LoopThread:
         self.loop.close()
 
     def run(self, coroutine, timeout_s=None):
-        """Run a coroutine there; its result."""
+        """Run a coroutine on the loop and return its result."""
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(timeout_s)
 
     def do(self, function, *arguments):
-        """Call a function there; its result."""
+        """Call a function on the loop and return its result."""
 
         async def call():
             return function(*arguments)

@@ -1,4 +1,4 @@
-"""Ends a run in which tests stand still: the others may as well, each for its whole timeout."""
+"""Stops a test run after two timeouts, since the remaining tests might each time out as well."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Counts steps instead of seconds: a bound on time that is the same on every machine."""
+"""Limits function calls instead of seconds, so that a limit is the same on every machine."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ if TYPE_CHECKING:
 
 
 class TooManySteps(BaseException):
-    """The block took more; no handler of errors stands in its way."""
+    """The block exceeded its limit. A BaseException, so that error handlers do not catch it."""
 
 
 @contextmanager
-def at_most(steps: int) -> Generator[None]:
-    """End the block after so many calls of functions, those in C included."""
+def limit_steps(steps: int) -> Generator[None]:
+    """Raise `TooManySteps` after ``steps`` function calls in the block, including calls into C."""
     left = steps
 
     def count(_: Any, event: str, __: Any) -> None:

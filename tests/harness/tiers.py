@@ -1,7 +1,8 @@
-"""Which tests a run takes: ``--tier`` picks those of one process, ``--long`` those out of CI.
+"""Selects tests: ``--tier`` those of one process, ``--long`` those that CI leaves out.
 
 Without these options everything that is named runs, as it does for a single test. Random runs of
-fault tests have their seed in their names, so that ``--results`` tells those of others apart.
+fault tests have their seed in their names, so that ``--results`` distinguishes runs with different
+seeds.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ WITH_SERVERS = {
 SERVERS = frozenset({"kafka", "mariadb", "postgres", "prometheus_programs", "schema_registry"})
 """Fixtures that start a real server for the whole session."""
 
-ENDED: list[int] = []
+EXIT_CODES: list[int] = []
 """Pytest's exit code, once all tests ran."""
 
 
@@ -70,7 +71,7 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     config.addinivalue_line("markers", "double: a second failure, in make faults MATRIX=all")
     if config.getoption("results"):
-        config.pluginmanager.register(Results(config.getoption("results")))
+        config.pluginmanager.register(ResultsFile(config.getoption("results")))
 
 
 def pytest_generate_tests(metafunc):
@@ -81,10 +82,10 @@ def pytest_generate_tests(metafunc):
 
 
 def tiers_of(file: Path) -> tuple[Tier, Tier]:
-    """Tell which process takes the quick tests of a file, and which those with a real server."""
+    """Return the tiers that run a file's quick tests and its tests with a real server."""
     # One process takes all tests of schemas, because starting a schema registry is expensive.
     subject = "schemas" if file.name.startswith("test_schema_") else file.name
-    return dealt(file.name, QUICK), dealt(subject, REAL)
+    return assign_tier(file.name, QUICK), assign_tier(subject, REAL)
 
 
 def tier_of(item) -> Tier:
@@ -102,8 +103,8 @@ def runs_in_long(item) -> bool:
     return any(map(item.get_closest_marker, ("long", "hypothesis")))
 
 
-def dealt(name: str, tiers) -> Tier:
-    """Tell which of these processes takes what has this name, always the same one."""
+def assign_tier(name: str, tiers) -> Tier:
+    """Choose one of the tiers by a stable hash of the name."""
     return tiers[zlib.crc32(name.encode()) % len(tiers)]
 
 
@@ -120,33 +121,33 @@ def pytest_ignore_collect(collection_path, config):
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
     if config.getoption("fault_matrix") == "single":
-        choose(config, items, lambda item: item.get_closest_marker("double") is None)
+        deselect_unwanted(config, items, lambda item: item.get_closest_marker("double") is None)
     tier, is_long = config.getoption("tier"), config.getoption("long")
     if tier is None and not is_long:
         return
 
     def is_wanted(item):
-        taken_by = dealt(item.nodeid, REAL) if is_long else tier_of(item)
+        taken_by = assign_tier(item.nodeid, REAL) if is_long else tier_of(item)
         return tier in (None, taken_by) and (runs_in_long if is_long else runs_in_regular)(item)
 
-    choose(config, items, is_wanted)
+    deselect_unwanted(config, items, is_wanted)
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_unconfigure(config):
-    """End at once: stores that tests left open would each wait for a folder that is gone."""
-    if config.getoption("tier") is not None and ENDED:
+    """Exit immediately: stores that tests left open would each wait for a deleted folder."""
+    if config.getoption("tier") is not None and EXIT_CODES:
         sys.stdout.flush()
         sys.stderr.flush()
-        os._exit(ENDED[-1])
+        os._exit(EXIT_CODES[-1])
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session):
-    ENDED.append(int(session.exitstatus))
+    EXIT_CODES.append(int(session.exitstatus))
 
 
-def choose(config, items, is_wanted) -> None:
+def deselect_unwanted(config, items, is_wanted) -> None:
     """Leave out the items that are not wanted."""
     left_out = [item for item in items if not is_wanted(item)]
     if left_out:
@@ -168,11 +169,11 @@ def revision() -> str:
     return commit.strip() + changed
 
 
-class Results:
-    """The file in which a long run keeps what became of each test, a JSON document a line."""
+class ResultsFile:
+    """The file in which a long run records each test's outcome, one JSON document per line."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path.resolve()  # a test may be in another folder when its end is noted
+        self._path = path.resolve()  # a test may change the working directory
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self._passed_before: set[str] = set()
 
@@ -184,7 +185,7 @@ class Results:
             if result["outcome"] == "passed" and result["revision"] == revision()
         }
         self._passed_before = passed & {item.nodeid for item in items}
-        choose(config, items, lambda item: item.nodeid not in passed)
+        deselect_unwanted(config, items, lambda item: item.nodeid not in passed)
 
     def pytest_sessionfinish(self, session, exitstatus):
         """Succeed where nothing is left to run."""

@@ -1,4 +1,4 @@
-"""Waits for events: how long it takes is up to the machine, and tells nothing of the code."""
+"""Waits for conditions without a deadline, as the duration depends on the machine, not the code."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-LOOK_S = 0.02
+POLL_INTERVAL_S = 0.02
 
 
 def until(event: Callable[[], object], told: Callable[[], str] = str) -> None:
     """Wait until ``event()`` is true. Only the test's own timeout ends it.
 
     Args:
-        event: looked at again and again; it may fail the test when nothing is to be waited for.
-        told: what the report of the failed test is to show.
+        event: polled repeatedly; it may fail the test if waiting has become pointless.
+        told: returns diagnostic text to print if the test fails.
     """
     try:
         while not event():
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
     except BaseException:
         print(told())
         raise

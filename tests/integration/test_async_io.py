@@ -1,4 +1,4 @@
-"""Calls ahead of an agent on a real Kafka: commits go on beside them, and kills lose nothing."""
+"""Async I/O on a real Kafka: commits continue during calls, and kills lose nothing."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def outputs(program, wanted):
     return found
 
 
-def test_commits_go_on_beside_a_call_which_a_kill_repeats(program, tmp_path):
+def test_commits_continue_during_an_async_call_and_a_kill_repeats_the_call(program, tmp_path):
     send(program, [("0", "slow"), ("0", "behind"), ("1", "quick")])
     worker = program.start("a", PLACE=str(tmp_path))
     assert outputs(program, 1) == {"0": [], "1": [["quick", 1]]}

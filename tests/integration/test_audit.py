@@ -1,4 +1,4 @@
-"""An audit finds in a small application what the demo breaks on purpose, and nothing else."""
+"""An audit of a small application finds the faults that the demo injects, and nothing else."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import time
 
 import pytest
 
-from harness.commands.operated_app import WorkedApp, operated_in
+from harness.commands.operated_app import AppWithWorkers, apps_in_folder
 from harness.waiting import until
 from harness.workers.fork_server import run_script, script
-from onceflow.decisions.replay_checkpoints import decode
+from onceflow.decisions.replay_checkpoints import decode_checkpoint
 from onceflow.demo import fault_injection
 from onceflow.demo.names import PARTITIONS
 from onceflow.kafka.partitioner import partition_for
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.kafka, pytest.mark.long]
 
 SOURCE = """
     import faust
-    from onceflow.demo.fault_injection import Breakage, break_agent
+    from onceflow.demo.fault_injection import InjectedFault, break_agent
 
     class Order(faust.Record, include_metadata=False):
         id: int
@@ -37,14 +37,14 @@ SOURCE = """
             yield order.id  # the demo breaks agents that yield
 
     if "BREAK" in os.environ:
-        break_agent(add, Breakage(os.environ["BREAK"]))
+        break_agent(add, InjectedFault(os.environ["BREAK"]))
 """
 CUSTOMERS = [f"customer-{number}" for number in range(80)]
 AFFECTED = 1000
 """The id of an order that a broken agent drops or doubles."""
 
 
-class Shop(WorkedApp):
+class Shop(AppWithWorkers):
     """An application with a past."""
 
     def __init__(self, folder, kafka, app_id):
@@ -75,7 +75,7 @@ class Shop(WorkedApp):
             self.order(CUSTOMERS[1:2])
             time.sleep(1)
             notes = self.program.read(f"{self.app_id}-onceflow-moments")
-            return notes and sum(decode(notes[-1][2]).offsets.values()) >= wanted
+            return notes and sum(decode_checkpoint(notes[-1][2]).offsets.values()) >= wanted
 
         until(is_noted, self.program.tails)
 
@@ -98,7 +98,7 @@ class Shop(WorkedApp):
 def new_shop(tmp_path_factory, kafka):
     """Makes an application, and stops it in the end."""
     folder = tmp_path_factory.mktemp("shops")
-    with operated_in(folder) as apps:
+    with apps_in_folder(folder) as apps:
 
         def make(name):
             apps.append(Shop(folder, kafka, f"audited-{name}-{time.time_ns()}"))
@@ -152,7 +152,7 @@ def test_an_audit_finds_rows_that_a_rescale_has_misplaced(new_shop, monkeypatch)
             monkeypatch.setattr(row_migration, "partitions_for", row_migration.partitions_for)
             fault_injection.misplace()
         grown = f"{shop.source}={count}"
-        shop.document("rescale", "APP", grown, "--producers-stopped", "--execute")
+        shop.build_document("rescale", "APP", grown, "--producers-stopped", "--execute")
         shop.start()
         shop.order(CUSTOMERS)
         shop.wait_processed()

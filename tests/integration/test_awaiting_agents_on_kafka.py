@@ -133,7 +133,7 @@ def test_after_on_error_stop_the_corrected_agent_gets_the_record(program_of, tmp
     assert values(program, "out") == EVERYTHING
 
 
-def test_a_kill_during_a_retry_costs_another_agent_no_record(program_of, tmp_path):
+def test_a_kill_during_a_retry_loses_no_record_of_another_agent(program_of, tmp_path):
     program = program_of(RETRYING)
     worker = program.start("one")
     until((tmp_path / "retrying").exists)

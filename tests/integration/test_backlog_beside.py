@@ -1,4 +1,4 @@
-"""An agent that has more to do than it can leaves the agents of other topics their pace."""
+"""An agent with a backlog does not slow down the agents of other topics."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""``onceflow worker --until-end`` on a real Kafka: all is read and closed, whatever is killed."""
+"""``onceflow worker --until-end`` on a real Kafka: all input is read and all windows close, despite
+kills.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,7 @@ from collections import Counter
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.kafka.topics import records_of
+from harness.kafka.topics import read_committed_records
 from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
@@ -68,7 +70,9 @@ class Orders:
     def told(self, topic):
         """What was told of each window."""
         found = {}
-        for record in records_of(self.program.bootstrap, f"{self.program.app_id}-{topic}", 2):
+        for record in read_committed_records(
+            self.program.bootstrap, f"{self.program.app_id}-{topic}", 2
+        ):
             start_s, value = json.loads(record.value)
             assert (record.key.decode(), start_s) not in found, "told twice"
             found[record.key.decode(), start_s] = value
@@ -93,7 +97,7 @@ def program(kafka, unique, tmp_path):
     made.stop_all()
 
 
-def test_a_killed_run_that_is_started_again_tells_every_window_once(program):
+def test_a_killed_and_restarted_run_emits_every_window_once(program):
     program.static = True
     orders = Orders(program)
     orders.send(0, 5_000, 6_000)
@@ -116,7 +120,7 @@ def test_a_killed_run_that_is_started_again_tells_every_window_once(program):
     assert unending.stop() == 1
 
 
-def test_several_workers_read_and_one_of_them_closes(program):
+def test_several_workers_read_and_one_closes_the_windows(program):
     orders = Orders(program)
     orders.send(0, 5_000, 2_000)
     assert program.run("all", OPTIONS="--processes 2").wait() == 0, program.tails()

@@ -1,4 +1,4 @@
-"""The programs of the guide about slow calls do what it says."""
+"""The programs of the async I/O guide behave as documented."""
 
 from __future__ import annotations
 
@@ -60,7 +60,9 @@ def values(driver, topic):
     return [json.loads(each.value) for each in driver.outputs(topic)]
 
 
-async def test_a_web_service_is_called_and_its_answers_can_be_kept(tmp_path, services):
+async def test_a_web_service_is_called_and_its_responses_can_be_stored_in_a_topic(
+    tmp_path, services
+):
     made = program(services, 0, 1)
     async with TopologyDriver(made["app"], tmp_path) as driver:
         await driver.feed_many("orders", [(each["customer"], each) for each in ORDERS])
@@ -72,7 +74,7 @@ async def test_a_web_service_is_called_and_its_answers_can_be_kept(tmp_path, ser
         assert driver.table("risk") == {"a": 2 * 6, "b": 2 * 10, "c": 2 * 4}
 
 
-async def test_a_model_gets_lists(tmp_path, services):
+async def test_a_model_is_called_with_batches(tmp_path, services):
     made = program(services, 0, 3)
     async with TopologyDriver(made["app"], tmp_path) as driver:
         await driver.feed_many("reviews", [(None, text) for text in ("good", "bad")])
@@ -81,7 +83,9 @@ async def test_a_model_gets_lists(tmp_path, services):
         assert found == {"good": "doog :esirammuS", "bad": "dab :esirammuS"}
 
 
-async def test_a_database_is_asked_for_many_records_at_once(tmp_path, services, postgres_place):
+async def test_a_database_is_queried_for_many_records_in_one_call(
+    tmp_path, services, postgres_place
+):
     postgres_place.sql("CREATE TABLE customer (id text PRIMARY KEY, name text)")
     postgres_place.sql("INSERT INTO customer VALUES ('a', 'Ada'), ('b', 'Bob')")
     made = program(services, 0, 2)

@@ -1,4 +1,4 @@
-"""``onceflow check`` on a real Kafka: what it tries, finds and leaves behind."""
+"""``onceflow check`` on a real Kafka: its probes, findings and side effects."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def check(capsys, *arguments):
     return left.value.code, document, findings
 
 
-def test_a_transaction_is_tried_and_nothing_stays(kafka, shop, capsys, tmp_path):
+def test_the_test_transaction_leaves_nothing_behind(kafka, shop, capsys, tmp_path):
     code, document, findings = check(capsys, "harness.driver.shop_app:app", "--sinks")
     assert (code, document["app"]) == (0, shop)
     assert document["outcome"] in {"ok", "warning"}
@@ -62,9 +62,7 @@ def test_a_transaction_is_tried_and_nothing_stays(kafka, shop, capsys, tmp_path)
         time.sleep(0.05)
 
 
-def test_topics_that_do_not_fit_are_failures_and_looking_makes_nothing(
-    kafka, shop, capsys, tmp_path
-):
+def test_mismatched_topics_fail_the_check_and_nothing_is_created(kafka, shop, capsys, tmp_path):
     admin = AdminClient({"bootstrap.servers": kafka.bootstrap})
     made = admin.create_topics(
         [
@@ -85,14 +83,14 @@ def test_topics_that_do_not_fit_are_failures_and_looking_makes_nothing(
     assert ("transactions", "skipped") in findings
 
 
-def test_without_an_application_only_kafka_and_this_machine_are_looked_at(kafka, capsys):
+def test_without_an_application_only_kafka_and_the_host_are_checked(kafka, capsys):
     code, document, findings = check(capsys, "--broker", kafka.bootstrap, "--no-probe")
     assert (code, document["app"]) == (0, None)
     assert ("kafka", "ok") in findings
     assert ("topics", "ok") not in findings
 
 
-def test_a_kafka_that_does_not_answer_still_shows_what_this_machine_has(capsys, unused_tcp_port):
+def test_host_checks_are_reported_even_if_kafka_is_unreachable(capsys, unused_tcp_port):
     broker = f"127.0.0.1:{unused_tcp_port}"
     code, document, findings = check(capsys, "--broker", broker, "--timeout", "1")
     assert (code, document["outcome"], document["cluster_id"]) == (3, "unreachable", None)

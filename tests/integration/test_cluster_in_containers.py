@@ -1,4 +1,4 @@
-"""``docker/`` on a real engine: its images, its cluster while parts are killed, its example."""
+"""``docker/`` on a real container engine: the images, the cluster under kills, and the example."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import pytest
 
 from codebase.sources import ROOT
-from harness.programs.docker_engine import KAFKA, Docker, engines, make_bases
+from harness.programs.docker_engine import KAFKA, Docker, engines, ensure_base_images
 from harness.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]  # images are built first
@@ -29,7 +29,7 @@ def docker(tmp_path_factory):
     """An engine that has the images of ``docker/``, and builds others with ``docker.building``."""
     folder = tmp_path_factory.mktemp("docker")
     with engines(folder) as (building, running):
-        make_bases(building, folder)
+        ensure_base_images(building, folder)
         build = ["build", "--network=host", "--file=docker/Dockerfile"]
         building(*build, "--tag=onceflow", ".", cwd=ROOT)
         building(*build, "--target=demo", "--tag=onceflow-demo", ".", cwd=ROOT)
@@ -101,7 +101,7 @@ def flights_committed(cluster):
     return sum(row["committed"] or 0 for row in rows if row["topic"] == "flights")
 
 
-def test_the_cluster_goes_on_when_parts_of_it_are_killed(services):
+def test_the_cluster_continues_when_parts_of_it_are_killed(services):
     cluster = services(ROOT / "docker/compose.yaml")
     cluster.wait_ready(*WORKERS)
     until(lambda: flights_committed(cluster) >= 200)

@@ -1,7 +1,7 @@
-"""Groups of real processes that are killed, frozen, cut off and run out of disk, under load.
+"""Clusters of real processes under load, with kills, freezes, network partitions and full disks.
 
-Whatever happens, what clients saw must be linearizable, what was acknowledged must be there, and
-the members must agree in the end.
+Client histories must be linearizable, acknowledged writes must survive, and the nodes must
+converge.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ import resource
 import pytest
 import pytest_asyncio
 
-from harness.consensus.history import Recorder
+from harness.consensus.history import HistoryRecorder
 from harness.consensus.links import LinkState
-from harness.consensus.process_cluster import meta_group
+from harness.consensus.process_cluster import open_process_cluster
 from onceflow_consensus.transport.codec import CODECS
 
 in_one_loop = pytest.mark.asyncio(loop_scope="module")
@@ -26,7 +26,7 @@ ENGINES = [each.value for each in CODECS]
 async def shared(request, tmp_path_factory):
     """One group for all tests of an engine: each leaves it whole."""
     options = {"engine": request.param, "snapshot-log-bytes": str(SNAPSHOT_LOG_BYTES)}
-    async with meta_group(tmp_path_factory.mktemp("group"), **options) as running:
+    async with open_process_cluster(tmp_path_factory.mktemp("group"), **options) as running:
         yield running
 
 
@@ -51,8 +51,8 @@ async def agree(group, recorder, file):
 
 
 @in_one_loop
-async def test_killed_members_lose_nothing_that_was_acknowledged(group, tmp_path):
-    async with Recorder(group, seed=1) as recorder:
+async def test_killed_nodes_lose_no_acknowledged_write(group, tmp_path):
+    async with HistoryRecorder(group, seed=1) as recorder:
         await recorder.wait_more(100)
         victim = await group.leader()
         group.kill(victim)
@@ -69,7 +69,7 @@ async def test_killed_members_lose_nothing_that_was_acknowledged(group, tmp_path
 
 @in_one_loop
 async def test_a_leader_that_was_frozen_serves_nothing_stale(group, tmp_path):
-    async with Recorder(group, seed=2) as recorder:
+    async with HistoryRecorder(group, seed=2) as recorder:
         await recorder.wait_more(80)
         frozen = await group.leader()
         group.freeze(frozen)
@@ -82,7 +82,7 @@ async def test_a_leader_that_was_frozen_serves_nothing_stale(group, tmp_path):
 @in_one_loop
 @pytest.mark.parametrize("how", [LinkState.CUT, LinkState.SILENT])
 async def test_a_leader_that_is_cut_off_serves_nothing_stale(group, tmp_path, how):
-    async with Recorder(group, seed=3) as recorder:
+    async with HistoryRecorder(group, seed=3) as recorder:
         await recorder.wait_more(80)
         cut_off = await group.leader()
         group.isolate(cut_off, how)
@@ -94,8 +94,8 @@ async def test_a_leader_that_is_cut_off_serves_nothing_stale(group, tmp_path, ho
 
 
 @in_one_loop
-async def test_a_member_without_disk_stops_and_the_others_go_on(group, tmp_path):
-    async with Recorder(group, seed=4) as recorder:
+async def test_a_node_with_a_full_disk_stops_and_the_others_continue(group, tmp_path):
+    async with HistoryRecorder(group, seed=4) as recorder:
         await recorder.wait_more(80)
         victim = await group.leader()
         process = group.processes[victim]
@@ -111,7 +111,7 @@ async def test_a_member_without_disk_stops_and_the_others_go_on(group, tmp_path)
 
 
 @in_one_loop
-async def test_a_member_that_was_away_for_long_gets_a_snapshot(group):
+async def test_a_node_that_was_down_for_long_gets_a_snapshot(group):
     away = next(iter({*group.ids} - {await group.leader()}))
     group.kill(away)
     await group.write_much()
@@ -123,7 +123,7 @@ async def test_a_member_that_was_away_for_long_gets_a_snapshot(group):
 
 
 def test_a_stale_read_in_a_history_is_found(tmp_path):
-    recorder = Recorder(None, seed=0)
+    recorder = HistoryRecorder(None, seed=0)
     recorder.lines = [
         {"process": 1, "type": kind, "op": op, "key": "x", "value": value, "time": time}
         for time, (kind, op, value) in enumerate(

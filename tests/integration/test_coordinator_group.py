@@ -1,21 +1,21 @@
-"""The record on real groups of three processes, whose members are killed."""
+"""The transaction log on real clusters of three coordinator nodes, which are killed."""
 
 from __future__ import annotations
 
 import asyncio
 
 from harness.awaiting import until
-from harness.consensus.process_cluster import HOST, READY_S, call, meta_group
+from harness.consensus.process_cluster import HOST, READY_S, open_process_cluster, run_meta_command
 from onceflow.coordinator.client import CoordinatorClient
 from onceflow.coordinator.messages import (
     Aborted,
+    ChangeBatch,
     ChangeResult,
     Committed,
-    Decision,
-    Told,
-    TxnStanding,
+    TxnCategory,
+    TxnDecision,
 )
-from onceflow.coordinator.reporter import Records, Teller
+from onceflow.coordinator.reporter import CoordinatorReporter, ReporterIdentity
 from onceflow.ids import BranchId, Incarnation, Partition
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow_consensus.client import ClientOptions
@@ -33,31 +33,31 @@ def reaching(endpoints, timeout_s=READY_S):
 
 
 def records_of(group):
-    return Records(
+    return CoordinatorReporter(
         reaching(group.endpoints.split(","), timeout_s=5.0),
-        Teller(SCOPE, APP, OWN, "w-0"),
+        ReporterIdentity(SCOPE, APP, OWN, "w-0"),
         metrics=WorkerMetrics(),
         clock_ms=lambda: 1,
     )
 
 
 def decision_of(commit_epoch):
-    return Decision.COMMIT if commit_epoch % 3 else Decision.ABORT
+    return TxnDecision.COMMIT if commit_epoch % 3 else TxnDecision.ABORT
 
 
 async def work(records, epochs):
     """Note epochs as a worker does, one after the other."""
     for commit_epoch in epochs:
         branch = BranchId(OWN, commit_epoch)
-        records.begun(branch, [Partition("t", 0)], ["pg"])
-        records.prepared(branch, [Partition("t", 0)], [("pg", f"gid-{commit_epoch}")], "m")
-        if decision_of(commit_epoch) is Decision.COMMIT:
+        records.report_begun(branch, [Partition("t", 0)], ["pg"])
+        records.report_prepared(branch, [Partition("t", 0)], [("pg", f"gid-{commit_epoch}")], "m")
+        if decision_of(commit_epoch) is TxnDecision.COMMIT:
             records.committed(branch, "m")
         else:
-            records.aborted(branch)
-        records.offsets(commit_epoch, "m", {Partition("t", 0): commit_epoch})
+            records.report_aborted(branch)
+        records.report_offsets(commit_epoch, "m", {Partition("t", 0): commit_epoch})
         if commit_epoch != EPOCHS:
-            records.ended(branch)
+            records.report_ended(branch)
         await asyncio.sleep(0.01)
 
 
@@ -65,14 +65,18 @@ async def state_of(endpoints, consistency):
     async with CoordinatorClient(reaching(endpoints)) as client:
         rows = [
             row.transaction
-            for standing in TxnStanding
+            for standing in TxnCategory
             for row in await client.transactions(SCOPE, standing, consistency)
         ]
-        return rows, await client.offsets(SCOPE, consistency), await client.alarms(consistency)
+        return (
+            rows,
+            await client.fetch_offsets(SCOPE, consistency),
+            await client.fetch_alarms(consistency),
+        )
 
 
-async def test_records_flow_on_while_the_leader_is_killed(tmp_path):
-    async with meta_group(tmp_path, **{"snapshot-log-bytes": "8000"}) as group:
+async def test_coordinator_reports_continue_while_the_leader_is_killed(tmp_path):
+    async with open_process_cluster(tmp_path, **{"snapshot-log-bytes": "8000"}) as group:
         dead = await group.leader()
         records = records_of(group)
         records.start()
@@ -83,7 +87,7 @@ async def test_records_flow_on_while_the_leader_is_killed(tmp_path):
         group.start(dead)
         await working
         await until(lambda: records.is_connected and not records.waiting)
-        assert (records.dropped, records.refused) == (0, 0)
+        assert (records.dropped, records.rejected) == (0, 0)
         rows, _offsets, _ = await state_of(group.endpoints.split(","), Consistency.LINEARIZABLE)
         assert {row.commit_epoch: row.decision for row in rows} == {
             each: decision_of(each) for each in range(1, EPOCHS + 1)
@@ -105,20 +109,22 @@ async def test_records_flow_on_while_the_leader_is_killed(tmp_path):
         async with CoordinatorClient(reaching(group.endpoints.split(","))) as client:
             opposite = [
                 Aborted(OWN, each, "v")
-                if decision_of(each) is Decision.COMMIT
+                if decision_of(each) is TxnDecision.COMMIT
                 else Committed(OWN, each, "", "v")
                 for each in (1, 3, EPOCHS)
             ]
-            outcomes = await client.tell(Told(SCOPE, APP, 1, opposite))
+            outcomes = await client.submit_changes(ChangeBatch(SCOPE, APP, 1, opposite))
             assert outcomes == [ChangeResult.CONTRADICTS] * 3
-            assert (await client.alarms())[1] == 3
-        assert (await call("kv", "put", "a", "b", f"--endpoints={group.endpoints}"))[0] == 0
+            assert (await client.fetch_alarms())[1] == 3
+        assert (await run_meta_command("kv", "put", "a", "b", f"--endpoints={group.endpoints}"))[
+            0
+        ] == 0
         await records.stop(READY_S)
         assert not records.waiting
 
 
-async def test_without_a_majority_records_wait_and_work_goes_on(tmp_path):
-    async with meta_group(tmp_path, engine="paxos") as group:
+async def test_without_a_majority_reports_are_queued_and_processing_continues(tmp_path):
+    async with open_process_cluster(tmp_path, engine="paxos") as group:
         await group.leader()
         records = records_of(group)
         # A short patience, so that the loss of the majority is noticed soon.

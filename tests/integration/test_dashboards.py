@@ -1,9 +1,9 @@
 """Dashboards, rules and alerts against a Prometheus that scrapes a running application.
 
-An application with every kind of state and sink, two workers and a group of three: each query of
-each panel and rule returns something, and the alerts for a killed worker, rows in doubt, a restore
-that stands still and a group without a leader fire when that happens. Patience (``for:``) and
-intervals of evaluation are shortened, nothing else.
+The application has every kind of state and sink, two workers and three coordinator nodes. Every
+query of every panel and rule returns data. The alerts for a killed worker, in-doubt rows, a stalled
+restore and a leaderless cluster fire when these faults occur. Only the ``for:`` durations and the
+evaluation intervals are shortened.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.consensus.process_cluster import HOST, meta_group
+from harness.consensus.process_cluster import HOST, open_process_cluster
 from harness.databases.postgres_server import PostgresServer
 from harness.monitoring.dashboards import RULE_FILES, queries, rules, selectors
 from harness.monitoring.prometheus_server import PrometheusServer
 from harness.workers.app_workers import Program, on_thread
-from onceflow.localkafka.cluster_config import free_ports
+from onceflow.localkafka.cluster_config import find_free_ports
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -117,8 +117,8 @@ class Scene:
         self.database = database
         self.withheld = folder / "withheld"
         self.program = Program(folder, SOURCE, bootstrap=bootstrap, app_id=app_id)
-        self.ports = free_ports(3)
-        self.member_ports = free_ports(3)
+        self.ports = find_free_ports(3)
+        self.member_ports = find_free_ports(3)
         self.environ = {
             "DSN": database.dsn(),
             "FILE": str(folder / "seen.db"),
@@ -210,7 +210,7 @@ def database():
 
 @pytest.fixture
 async def scene(kafka, unique, tmp_path, database):
-    async with meta_group(tmp_path / "group", running=0, cluster="watched") as group:
+    async with open_process_cluster(tmp_path / "group", running=0, cluster="watched") as group:
         made = Scene(tmp_path, kafka.bootstrap, unique("watched"), database, group)
         made.start_members()
         feeding = asyncio.create_task(made.feed())
@@ -235,7 +235,7 @@ def prometheus(prometheus_programs, scene):
         server.process.remove()
 
 
-async def test_every_query_answers_and_faults_are_alarms(scene, prometheus):
+async def test_every_query_returns_data_and_faults_fire_alerts(scene, prometheus):
     left = wanted_queries()
     about_faults = {expr for expr in left if is_about_faults(expr)}
     assert len(left) > 150

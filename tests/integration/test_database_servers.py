@@ -1,4 +1,4 @@
-"""The database servers of the tests themselves: started as nobody special, killed, and back."""
+"""The tests' own database servers: started without privileges, killed, and restarted."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Kafka deletes the offsets of an application that stood still: it goes on exactly where it was.
+"""An application resumes at its exact position after Kafka expired its committed offsets.
 
-Deleting the group is the same as waiting for a week.
+Deleting the consumer group has the same effect as a week of inactivity.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka import KafkaException
 
-from harness.commands.operated_app import OperatedApp, group_beside
+from harness.commands.operated_app import OperatedApp, running_coordinator
 from harness.waiting import until
 from harness.workers.app_workers import Program
 
@@ -138,7 +138,7 @@ def cases():
 
 
 @pytest.mark.parametrize(("shop", "reset"), list(cases()), indirect=["shop"])
-def test_an_application_that_stood_still_goes_on_where_it_was(shop, reset):
+def test_a_stopped_application_resumes_at_its_position_after_offsets_expire(shop, reset):
     worker = shop.start(reset)
     worker.wait_ready()
     shop.arrive(3)
@@ -153,7 +153,7 @@ def test_an_application_that_stood_still_goes_on_where_it_was(shop, reset):
 
 @pytest.mark.long
 @pytest.mark.parametrize("shop", KINDS, indirect=True)
-def test_an_application_that_was_killed_at_work_is_told_where_to_go_on(shop):
+def test_a_killed_application_with_expired_offsets_exits_and_suggests_a_reset(shop):
     worker = shop.start()
     worker.wait_ready()
     shop.arrive(3)
@@ -164,7 +164,7 @@ def test_an_application_that_was_killed_at_work_is_told_where_to_go_on(shop):
     assert refused.wait() == 4, refused.tail()
     assert "onceflow reset MODULE:APP --keep-tables --to kept --execute" in refused.log()
     command = ["reset", "APP", "--keep-tables", "--to", "kept", "--execute"]
-    with group_beside(shop.datadir) if shop.kind == "two_phase" else nullcontext():
+    with running_coordinator(shop.datadir) if shop.kind == "two_phase" else nullcontext():
         # Refused until the session of the worker that left has ended.
         until(lambda: shop.run(*command)[0] == 0)
     shop.start()

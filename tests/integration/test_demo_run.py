@@ -1,4 +1,4 @@
-"""The main job in small: it is verified, also under kill, and each breakage is found."""
+"""A small demo run passes verification, also with kills, and each injected fault is detected."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import asyncio
 
 import pytest
 
-from onceflow.demo.fault_injection import Breakage
-from onceflow.demo.names import POSTGRES
+from onceflow.demo.fault_injection import InjectedFault
+from onceflow.demo.names import POSTGRES_VARIABLE
 from onceflow.demo.postgres_schema import OFF
-from onceflow.demo.run import Plan, run_demo
+from onceflow.demo.run import DemoPlan, run_demo
 from onceflow.errors import ConfigError
-from onceflow.kafka.admin import Admin
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.configuration import ClientConfig
 
 pytestmark = [pytest.mark.kafka, pytest.mark.usefixtures("kafka")]
@@ -21,13 +21,13 @@ pytestmark = [pytest.mark.kafka, pytest.mark.usefixtures("kafka")]
 def _own_kafka(monkeypatch):
     monkeypatch.delenv("ONCEFLOW_BROKER", raising=False)
     # Whatever runs on this host; PostgreSQL has tests of its own.
-    monkeypatch.setenv(POSTGRES, OFF)
+    monkeypatch.setenv(POSTGRES_VARIABLE, OFF)
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("_own_kafka")
-def test_flights_are_verified_though_workers_are_killed():
-    outcome = run_demo(Plan(flights=12_000, kills=2))
+def test_flights_are_verified_although_workers_are_killed():
+    outcome = run_demo(DemoPlan(flights=12_000, kills=2))
     assert outcome.findings.examples == []
     assert outcome.verified
     assert outcome.survived == 2
@@ -44,32 +44,32 @@ def test_flights_are_verified_though_workers_are_killed():
     ("breakage", "symptom"),
     # What doubles is found with the statistics in PostgreSQL.
     [
-        (Breakage.DROP, "lost"),
-        (Breakage.STALE, "wrong"),
-        (Breakage.MISPLACE, "wrong"),
-        (Breakage.EARLY, "doubled"),
-        (Breakage.TWICE, "doubled"),
-        (Breakage.MISCOPY, "wrong"),
+        (InjectedFault.DROP, "lost"),
+        (InjectedFault.STALE, "wrong"),
+        (InjectedFault.MISPLACE, "wrong"),
+        (InjectedFault.EARLY, "doubled"),
+        (InjectedFault.TWICE, "doubled"),
+        (InjectedFault.MISCOPY, "wrong"),
     ],
 )
 def test_a_broken_run_fails_with_its_symptom(breakage, symptom):
-    outcome = run_demo(Plan(flights=2_500, kills=0, breakage=breakage))
+    outcome = run_demo(DemoPlan(flights=2_500, kills=0, breakage=breakage))
     assert not outcome.verified
     counts = {name: getattr(outcome.findings, name) for name in ("lost", "doubled", "wrong")}
     assert counts[symptom] > 0
     # A lost or doubled flight makes windows wrong as well; a stale row is wrong alone.
     others = {"lost", "doubled"} - {symptom}
     assert [counts[name] for name in others] == [0] * len(others)
-    assert outcome.verdict().startswith("FAILED")
+    assert outcome.format_verdict().startswith("FAILED")
 
 
 async def test_a_kafka_with_topics_of_these_names_is_left_alone(kafka, monkeypatch):
-    admin = Admin(ClientConfig(kafka.bootstrap))
+    admin = KafkaAdmin(ClientConfig(kafka.bootstrap))
     await admin.create_topic("weather", 1)
     monkeypatch.setenv("ONCEFLOW_BROKER", kafka.bootstrap)
     try:
         with pytest.raises(ConfigError, match=r"weather\) already exist"):
-            await asyncio.to_thread(run_demo, Plan(flights=10, kills=0))
+            await asyncio.to_thread(run_demo, DemoPlan(flights=10, kills=0))
     finally:
         await admin.delete_topics(["weather"])
         admin.close()

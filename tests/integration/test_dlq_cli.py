@@ -1,4 +1,4 @@
-"""``onceflow dlq`` on a real Kafka: what it shows, and that each letter goes back once."""
+"""``onceflow dlq`` on a real Kafka: its output, and that each dead letter is replayed once."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from collections import Counter
 import pytest
 
 from harness.commands.operated_app import OperatedApp
-from harness.kafka.topics import HISTORY, committed_values
+from harness.kafka.topics import UNLIMITED_RETENTION, committed_values
 from onceflow import limits
 from onceflow.cli import dlq
-from onceflow.decisions.commit.marker import Handover, Marker, MarkerClock
+from onceflow.decisions.commit.marker import CommitMarker, MarkerWatermark, ReleaseState
 from onceflow.ids import CommitEpoch, Incarnation, Partition
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import commit_from_outside
-from onceflow.limits import REPLAY_LETTERS_MAX
+from onceflow.kafka.offsets import commit_as_non_member
+from onceflow.limits import REPLAY_DEAD_LETTERS_MAX
 from onceflow.operate.dlq import redrive
 
 pytestmark = pytest.mark.kafka
@@ -44,7 +44,7 @@ def shop(tmp_path, kafka, unique, monkeypatch):
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.chdir(tmp_path)
     made = OperatedApp(tmp_path, kafka, unique("dlq"), SOURCE)
-    made.topic(f"{made.app_id}-in", 2, **HISTORY)
+    made.topic(f"{made.app_id}-in", 2, **UNLIMITED_RETENTION)
     made.topic(f"{made.app_id}-dead-letter")
     yield made
     made.forget()
@@ -83,10 +83,10 @@ def records(shop, number):
     ]
 
 
-def test_letters_are_listed_shown_and_sent_back_once(shop):
+def test_dead_letters_are_listed_inspected_and_replayed_once(shop):
     dead = f"{shop.app_id}-dead-letter"
     shop.send(dead, [letter(shop, 1), letter(shop, 2, 0, "KeyError: 'x'"), letter(shop, 3)])
-    found = shop.document("dlq", "list", "APP")
+    found = shop.build_document("dlq", "list", "APP")
     assert (found["topic"], found["total"]) == (dead, 3)
     first = found["letters"][0]
     assert first | {"timestamp_ms": 0} == {
@@ -107,24 +107,24 @@ def test_letters_are_listed_shown_and_sent_back_once(shop):
         "is_whole": True,
         "replayed": None,
     }
-    found = shop.document("dlq", "list", "APP", "--error", "KeyError", "--since", "1h")
+    found = shop.build_document("dlq", "list", "APP", "--error", "KeyError", "--since", "1h")
     assert [each["id"] for each in found["letters"]] == ["0:1"]
     code, out, err = shop.run("dlq", "list", "APP", "--limit", "1")
     # A time of day may look like the place of a letter.
     shown = {word for word in out.split() if word in {"0:0", "0:1", "0:2"}}
     assert (code, shown, "newest 1 of 3" in err) == (0, {"0:2"}, True)
 
-    shown = shop.document("dlq", "show", "APP", "0:1")
+    shown = shop.build_document("dlq", "show", "APP", "0:1")
     assert shown["key"] == {"text": "k2"}
     assert shown["headers"] == [{"name": "trace", "value": {"text": "t2"}}]
     assert shown["stack"] == "Traceback"
     code, _, err = shop.run("dlq", "show", "APP", "0:99")
     assert (code, "no dead-letter record 0:99" in err) == (1, True)
 
-    planned = shop.document("dlq", "replay", "APP", "0:1")
+    planned = shop.build_document("dlq", "replay", "APP", "0:1")
     assert (planned["is_executed"], planned["ready"], planned["sent"]) == (False, 1, 0)
     assert records(shop, 0) == []
-    done = shop.document("dlq", "replay", "APP", "0:1", "--execute", "--by", "me")
+    done = shop.build_document("dlq", "replay", "APP", "0:1", "--execute", "--by", "me")
     assert (done["is_executed"], done["sent"], done["refused"]) == (True, 1, 0)
     tag = f"{dead}/0/1".encode()
     readers = json.dumps([f"{shop.app_id}-in", {"app": shop.app_id}], separators=(",", ":"))
@@ -135,42 +135,45 @@ def test_letters_are_listed_shown_and_sent_back_once(shop):
     ]
     assert records(shop, 0) == [(b"k2", b"v2", 1_700_000_000_002, headers)]
 
-    done = shop.document("dlq", "replay", "APP", "--all", "--execute", "--by", "me")
+    done = shop.build_document("dlq", "replay", "APP", "--all", "--execute", "--by", "me")
     assert (done["sent"], [each["id"] for each in done["letters"]]) == (2, ["0:0", "0:2"])
-    again = shop.document("dlq", "replay", "APP", "0:1", "--execute")
+    again = shop.build_document("dlq", "replay", "APP", "0:1", "--execute")
     assert (again["sent"], again["already_replayed"]) == (0, 1)
     assert [row[1] for row in records(shop, 0)] == [b"v2"]
     assert [row[1] for row in records(shop, 1)] == [b"v1", b"v3"]
-    found = shop.document("dlq", "list", "APP")
+    found = shop.build_document("dlq", "list", "APP")
     assert {each["replayed"]["by"].partition("@")[0] for each in found["letters"]} == {"me"}
 
 
-def test_late_letters_are_told_before_and_count_with_another_time(shop):
+def test_late_dead_letters_are_flagged_before_replay_and_count_with_a_new_timestamp(shop):
     shop.topic(f"{shop.app_id}-minute-changelog", 2)
     shop.send(f"{shop.app_id}-dead-letter", [letter(shop, 1), letter(shop, 2, 0)])
     clocks_ms = {0: 1_700_000_010_000, 1: 1_700_000_090_000}
     at = {
         Partition(f"{shop.app_id}-in", number): (
             0,
-            Marker(
-                Incarnation("w"), CommitEpoch(1), released=Handover.RELEASED, clock=MarkerClock(ms)
+            CommitMarker(
+                Incarnation("w"),
+                CommitEpoch(1),
+                released=ReleaseState.RELEASED,
+                clock=MarkerWatermark(ms),
             ).encode(),
         )
         for number, ms in clocks_ms.items()
     }
-    commit_from_outside(ClientConfig(shop.bootstrap), shop.app_id, at)
-    planned = shop.document("dlq", "replay", "APP", "--all")
+    commit_as_non_member(ClientConfig(shop.bootstrap), shop.app_id, at)
+    planned = shop.build_document("dlq", "replay", "APP", "--all")
     assert [each["late_for"] for each in planned["letters"]] == [["minute"], []]
     code, _, err = shop.run("dlq", "replay", "APP", "--all")
     is_late = "1 record is late for closed windows of minute" in err
     assert (code, is_late, "--time now" in err) == (0, True, True)
     words = ("--all", "--execute", "--time", "1700000090000")
-    done = shop.document("dlq", "replay", "APP", *words)
+    done = shop.build_document("dlq", "replay", "APP", *words)
     assert (done["sent"], done["late"]) == (2, [])
     assert [row[2] for number in (0, 1) for row in records(shop, number)] == [clocks_ms[1]] * 2
 
 
-def test_what_cannot_go_back_is_said_and_stays(shop):
+def test_an_unreplayable_dead_letter_is_reported_and_stays_in_the_queue(shop):
     kept = shop.topic(f"{shop.app_id}-kept")
     shop.send(kept, [(b"big", b"whole record", 0, [("h", b"1")])])
     shop.send(
@@ -182,7 +185,7 @@ def test_what_cannot_go_back_is_said_and_stays(shop):
             letter(shop, 5, 0, topic=kept, stack=None),
         ],
     )
-    done = shop.document("dlq", "replay", "APP", "--all", "--execute", code=1)
+    done = shop.build_document("dlq", "replay", "APP", "--all", "--execute", code=1)
     standings = {each["id"]: each["standing"] for each in done["letters"]}
     assert standings == {
         "0:0": "no_origin",
@@ -201,8 +204,8 @@ def test_what_cannot_go_back_is_said_and_stays(shop):
     assert (code, "no dead-letter record 0:77" in err) == (1, True)
 
 
-def test_a_replay_that_is_killed_and_started_again_doubles_and_loses_nothing(shop, tmp_path):
-    total = REPLAY_LETTERS_MAX * 3 + 1
+def test_a_killed_and_restarted_replay_neither_duplicates_nor_loses_records(shop, tmp_path):
+    total = REPLAY_DEAD_LETTERS_MAX * 3 + 1
     shop.send(f"{shop.app_id}-dead-letter", [letter(shop, n) for n in range(total)])
     # What a replay leaves that is killed between sending and committing.
     name = f"{shop.app_id}.dead-letter-replay"
@@ -225,26 +228,26 @@ def test_a_replay_that_is_killed_and_started_again_doubles_and_loses_nothing(sho
     process.communicate()
     assert " replayed, " in said
 
-    done = shop.document("dlq", "replay", "APP", "--all", "--execute")
+    done = shop.build_document("dlq", "replay", "APP", "--all", "--execute")
     assert done["sent"] < total
     values = Counter(row[1] for row in records(shop, 1))
     assert values == Counter({b"v%d" % n: 1 for n in range(total)})
     assert json.loads(shop.run("dlq", "list", "APP", "-o", "json")[1])["total"] == total
 
 
-def test_a_replay_that_another_one_overtakes_sends_nothing_twice(shop, monkeypatch):
+def test_concurrent_replays_send_no_duplicates(shop, monkeypatch):
     # Each commit spends the producer, as one does that takes long, so that the id is taken anew.
-    monkeypatch.setattr(limits, "END_S_SLOW", 0.0)
-    monkeypatch.setattr(redrive, "REPLAY_LETTERS_MAX", 2)
+    monkeypatch.setattr(limits, "SLOW_END_TXN_S", 0.0)
+    monkeypatch.setattr(redrive, "REPLAY_DEAD_LETTERS_MAX", 2)
     shop.send(f"{shop.app_id}-dead-letter", [letter(shop, n) for n in range(5)])
     others = []
 
     def overtake(said):
         if not others:
             others.append(said)
-            others.append(shop.document("dlq", "replay", "APP", "--all", "--execute")["sent"])
+            others.append(shop.build_document("dlq", "replay", "APP", "--all", "--execute")["sent"])
 
-    monkeypatch.setattr(dlq, "say", overtake)
-    assert shop.document("dlq", "replay", "APP", "--all", "--execute")["sent"] == 2
+    monkeypatch.setattr(dlq, "print_message", overtake)
+    assert shop.build_document("dlq", "replay", "APP", "--all", "--execute")["sent"] == 2
     assert others[1] == 3
     assert sorted(row[1] for row in records(shop, 1)) == [b"v%d" % n for n in range(5)]

@@ -1,4 +1,4 @@
-"""Event time on a real Kafka: windows and timers of a quiet topic, with workers that end or die."""
+"""Event time on real Kafka: an idle topic's windows and timers, with workers that stop or crash."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.kafka.topics import HISTORY, records_of
+from harness.kafka.topics import UNLIMITED_RETENTION, read_committed_records
 from harness.waiting import until
 from harness.workers.app_workers import Program
 from onceflow.cli import main
-from onceflow.decisions.commit.marker import parse
-from onceflow.engine.execution.timestamp_propagation import HeaderTime, header_time
+from onceflow.decisions.commit.marker import parse_marker
+from onceflow.engine.execution.timestamp_propagation import EventTimeHeader, parse_time_header
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsets, Stability
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability
 
 pytestmark = pytest.mark.kafka
 
@@ -31,11 +31,11 @@ SOURCE = """
     import os
     import time
     import onceflow
-    from onceflow.engine.clients.context import context_of
-    from onceflow.engine.event_time import task_clocks
+    from onceflow.engine.clients.context import get_context
+    from onceflow.engine.event_time import task_watermarks
 
-    now_ms = task_clocks.wall_ms
-    task_clocks.wall_ms = lambda: now_ms() + int(os.environ.get("AHEAD_MS", "0"))
+    now_ms = task_watermarks.wall_ms
+    task_watermarks.wall_ms = lambda: now_ms() + int(os.environ.get("AHEAD_MS", "0"))
 
     app = onceflow.App(os.environ["APP"], broker=os.environ["BROKER"], topic_partitions=2)
 
@@ -58,7 +58,7 @@ SOURCE = """
     def die_if_told(name):
         told, _, point = os.environ.get("DIE", "").partition(":")
         if told == name and point:  # in what is left of this epoch
-            context = context_of(app)
+            context = get_context(app)
             context.settings = context.settings.model_copy(update={"crash_point": point})
         elif told == name:
             os.kill(os.getpid(), 9)
@@ -94,7 +94,7 @@ def test_one_record_closes_its_window_and_the_next_worker_knows_it(kafka, unique
     app_id = unique("clock")
     orders = f"{app_id}-orders"
     admin = AdminClient({"bootstrap.servers": kafka.bootstrap})
-    admin.create_topics([NewTopic(orders, 2, 1, config=HISTORY)])[orders].result()
+    admin.create_topics([NewTopic(orders, 2, 1, config=UNLIMITED_RETENTION)])[orders].result()
     program = Program(tmp_path, SOURCE, bootstrap=kafka.bootstrap, app_id=app_id)
     try:
         # The transaction leaves a marker behind the record, which no committed offset passes.
@@ -118,10 +118,12 @@ def test_one_record_closes_its_window_and_the_next_worker_knows_it(kafka, unique
         program.send(orders, [(b"a", b"8", 0, AT_S * 1000 + 500)])
         program.start("two", QUIET_S="1")
         program.wait_values(f"{app_id}-late", 1, partitions=2)
-        [late] = records_of(kafka.bootstrap, f"{app_id}-late", 2)
+        [late] = read_committed_records(kafka.bootstrap, f"{app_id}-late", 2)
         assert (late.key, late.value) == (b"a", b"8")
         # The late topic has Kafka's default retention, which would delete a record of that time.
-        assert header_time(f"{app_id}-late", late.headers) == HeaderTime(AT_S * 1000 + 500)
+        assert parse_time_header(f"{app_id}-late", late.headers) == EventTimeHeader(
+            AT_S * 1000 + 500
+        )
         assert late.timestamp_ms > AT_S * 1000 + 500
         assert len(program.read(f"{app_id}-totals", 2)) == 1
         # It is on time for the sliding window, which has what the first worker counted.
@@ -179,14 +181,16 @@ BY_SHOP = """
 """
 
 
-def test_a_source_partition_that_is_held_back_makes_nothing_late(kafka, unique, tmp_path):
-    """The others go on behind two `group_by`, in two workers, one of which is killed meanwhile."""
+def test_a_delayed_source_partition_causes_no_late_records(kafka, unique, tmp_path):
+    """The other partitions continue through two `group_by` steps, in two workers, one of which is
+    killed.
+    """
     app_id, go_on = unique("clock"), tmp_path / "go-on"
     orders, by_shop = f"{app_id}-orders", f"{app_id}-by-shop"
     admin = AdminClient({"bootstrap.servers": kafka.bootstrap})
-    admin.create_topics([NewTopic(orders, 2, 1, config=HISTORY)])[orders].result()
+    admin.create_topics([NewTopic(orders, 2, 1, config=UNLIMITED_RETENTION)])[orders].result()
     program = Program(tmp_path, BY_SHOP, bootstrap=kafka.bootstrap, app_id=app_id, static=True)
-    offsets = CommittedOffsets(ClientConfig(kafka.bootstrap))
+    offsets = CommittedOffsetReader(ClientConfig(kafka.bootstrap))
     sent = Counter()
 
     def send(number, *seconds, waits=False):
@@ -202,8 +206,8 @@ def test_a_source_partition_that_is_held_back_makes_nothing_late(kafka, unique, 
         """Whether all partitions behind have the clock of the slow one, with news of the other."""
         send(0, 100)
         behind = frozenset(Partition(by_shop, number) for number in (0, 1))
-        found = offsets.read(app_id, behind, Stability.LATEST)
-        markers = [parse(at.metadata) for at in found.values()]
+        found = offsets.read_blocking(app_id, behind, OffsetStability.LATEST)
+        markers = [parse_marker(at.metadata) for at in found.values()]
         clocks = {marker.clock and marker.clock.clock_ms for marker in markers if marker}
         return clocks == {(AT_S + 1) * 1000}
 
@@ -227,17 +231,19 @@ def test_a_source_partition_that_is_held_back_makes_nothing_late(kafka, unique, 
             assert (key.decode(), start_s) not in told, "told twice"
             told[key.decode(), start_s] = count
         assert told == sent
-        assert records_of(kafka.bootstrap, f"{app_id}-late", 2) == []
+        assert read_committed_records(kafka.bootstrap, f"{app_id}-late", 2) == []
     finally:
         offsets.close()
         program.stop_all()
 
 
-def test_what_is_due_after_a_downtime_is_told_once_though_workers_die(kafka, unique, tmp_path):
+def test_results_due_after_downtime_are_emitted_once_despite_worker_crashes(
+    kafka, unique, tmp_path
+):
     app_id = unique("timers")
     orders = f"{app_id}-orders"
     admin = AdminClient({"bootstrap.servers": kafka.bootstrap})
-    admin.create_topics([NewTopic(orders, 2, 1, config=HISTORY)])[orders].result()
+    admin.create_topics([NewTopic(orders, 2, 1, config=UNLIMITED_RETENTION)])[orders].result()
     program = Program(tmp_path, SOURCE, bootstrap=kafka.bootstrap, app_id=app_id, static=True)
     try:
         program.send(orders, [(b"a", b"100", 0, AT_S * 1000), (b"b", b"100", 1, AT_S * 1000)])
@@ -276,12 +282,14 @@ JOINED = """
 """
 
 
-def test_pairs_and_who_comes_alone_are_told_once_though_workers_die(kafka, unique, tmp_path):
+def test_matched_and_unmatched_join_results_are_emitted_once_despite_worker_crashes(
+    kafka, unique, tmp_path
+):
     app_id = unique("join")
     topics = [f"{app_id}-orders", f"{app_id}-payments"]
     admin = AdminClient({"bootstrap.servers": kafka.bootstrap})
     for made in admin.create_topics(
-        [NewTopic(name, 2, 1, config=HISTORY) for name in topics]
+        [NewTopic(name, 2, 1, config=UNLIMITED_RETENTION) for name in topics]
     ).values():
         made.result()
     program = Program(
@@ -297,7 +305,10 @@ def test_pairs_and_who_comes_alone_are_told_once_though_workers_die(kafka, uniqu
         rows = program.wait_values(f"{app_id}-matched", 2, partitions=2)
         assert sorted(row[1:] for row in rows) == [(b"a", b"7"), (b"b", None)]
         program.send(topics[1], [(b"b", b"8", 1, at_ms + 500)])
-        until(lambda: records_of(kafka.bootstrap, f"{app_id}-late-payments", 2), program.tails)
+        until(
+            lambda: read_committed_records(kafka.bootstrap, f"{app_id}-late-payments", 2),
+            program.tails,
+        )
         assert len(program.read(f"{app_id}-matched", 2)) == 2
     finally:
         program.stop_all()
@@ -316,12 +327,14 @@ VALUED = """
 """
 
 
-def test_sales_meet_the_price_of_their_time_though_a_worker_dies(kafka, unique, tmp_path):
+def test_a_temporal_join_uses_the_price_at_event_time_despite_a_worker_crash(
+    kafka, unique, tmp_path
+):
     app_id, chance = unique("asof"), random.Random(7)
     sales, changes = topics = [f"{app_id}-sales", f"{app_id}-changes"]
     admin = AdminClient({"bootstrap.servers": kafka.bootstrap})
     for made in admin.create_topics(
-        [NewTopic(name, 2, 1, config=HISTORY) for name in topics]
+        [NewTopic(name, 2, 1, config=UNLIMITED_RETENTION) for name in topics]
     ).values():
         made.result()
     program = Program(
@@ -390,12 +403,12 @@ PAST_DAY = """
 """
 
 
-def test_a_past_day_that_is_sent_today_counts_in_its_own_hours(kafka, unique, tmp_path):
-    """Kafka's timestamps are the present, and would put all of it into one or two hours."""
+def test_historical_records_are_counted_in_their_event_time_windows(kafka, unique, tmp_path):
+    """The Kafka timestamps are current and would put all records into one or two hourly windows."""
     app_id, chance = unique("past"), random.Random(7)
     rides, letters = f"{app_id}-rides", f"{app_id}-dead-letter"
     admin = AdminClient({"bootstrap.servers": kafka.bootstrap})
-    admin.create_topics([NewTopic(rides, 2, 1, config=HISTORY)])[rides].result()
+    admin.create_topics([NewTopic(rides, 2, 1, config=UNLIMITED_RETENTION)])[rides].result()
     program = Program(tmp_path, PAST_DAY, bootstrap=kafka.bootstrap, app_id=app_id)
     midnight = datetime(2025, 3, 30, tzinfo=ZoneInfo("Europe/Berlin")).timestamp()
     expected, rows = Counter(), []
@@ -420,7 +433,7 @@ def test_a_past_day_that_is_sent_today_counts_in_its_own_hours(kafka, unique, tm
             assert (key.decode(), start_s) not in told, "told twice"
             told[key.decode(), start_s] = metres
         assert told == expected
-        refused = records_of(kafka.bootstrap, letters)
+        refused = read_committed_records(kafka.bootstrap, letters)
         assert {each.value for each in refused} == {untimed}
         assert all(b"no event time: " in dict(each.headers)["onceflow-error"] for each in refused)
     finally:

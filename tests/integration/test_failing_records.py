@@ -1,4 +1,4 @@
-"""Records that fail: what becomes of them, and of everything around them, on a real Kafka."""
+"""Error handling on a real Kafka: the outcome for failing records and for their neighbours."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def expected(values):
 
 
 @pytest.mark.parametrize("source", [ONE_BY_ONE, BATCHES], ids=["records", "batches"])
-def test_a_poisonous_record_becomes_one_dead_letter_and_the_others_count_once(program, source):
+def test_a_poison_pill_becomes_one_dead_letter_and_other_records_count_once(program, source):
     running = program(source)
     send(running, [*VALUES[:7], "poison", *VALUES[7:]])
     running.start("w", POISON_JSON="poison", ONCEFLOW_RETRY_BACKOFF_MS="10")
@@ -183,8 +183,8 @@ KILLED = (
 DEATHS_MAX = 6
 
 
-def test_a_record_that_kills_its_process_ends_by_policy_although_nobody_saw_an_error(program):
-    """Attempts are counted in Kafka before they begin, so that no crash loop lasts for ever."""
+def test_a_record_that_crashes_its_process_gets_the_failure_action_without_an_exception(program):
+    """Attempts are recorded in Kafka before they start, so that no crash loop lasts forever."""
     running = program(KILLED)
     send(running, ["kill", *VALUES])
     environ = {"ONCEFLOW_RETRIES_MAX": "0"}

@@ -1,4 +1,4 @@
-"""The fault proxy in front of the real Kafka, and the hole in transactions that it shows."""
+"""The fault proxy in front of a real Kafka, and the transaction protocol flaw that it exposes."""
 
 from __future__ import annotations
 
@@ -86,10 +86,10 @@ def test_clients_stay_on_the_proxy_whatever_they_connect_to(proxy, kafka, produc
     assert proxied.isdisjoint(kafka.bootstrap.split(","))
 
 
-def test_a_late_duplicate_end_commits_the_open_next_transaction(
+def test_a_late_duplicate_end_txn_commits_the_next_open_transaction(
     proxy, kafka, admin, producer, topic
 ):
-    """The hole: with the first transaction protocol an EndTxn does not say which transaction."""
+    """The flaw: in the first transaction protocol, an EndTxn does not identify its transaction."""
     late = proxy.rule(Api.END_TXN, Fault.DUPLICATE_LATE)
     producer.begin_transaction()
     send(producer, topic, b"first")
@@ -112,7 +112,7 @@ def test_a_late_duplicate_end_commits_the_open_next_transaction(
     assert committed_values(kafka.bootstrap, topic)[1:] == [b"second, not committed by anybody"]
 
 
-def test_an_immediate_duplicate_end_does_no_harm(proxy, kafka, producer, topic):
+def test_an_immediate_duplicate_end_txn_is_harmless(proxy, kafka, producer, topic):
     double = proxy.rule(Api.END_TXN, Fault.DUPLICATE)
     for value in (b"a", b"b"):
         producer.begin_transaction()
@@ -123,7 +123,9 @@ def test_an_immediate_duplicate_end_does_no_harm(proxy, kafka, producer, topic):
     assert proxy.passed[Api.END_TXN] == proxy.counts[Api.END_TXN] + 1
 
 
-def test_a_held_end_blocks_the_commit_until_it_is_released(proxy, kafka, admin, producer, topic):
+def test_a_held_end_txn_blocks_the_commit_until_it_is_released(
+    proxy, kafka, admin, producer, topic
+):
     held = proxy.rule(Api.END_TXN, Fault.HOLD_REQUEST)
     producer.begin_transaction()
     send(producer, topic, b"a")
@@ -137,7 +139,7 @@ def test_a_held_end_blocks_the_commit_until_it_is_released(proxy, kafka, admin, 
     assert committed_values(kafka.bootstrap, topic) == [b"a"]
 
 
-def test_a_dropped_answer_leaves_a_commit_that_happened(proxy, kafka, producer, topic):
+def test_a_commit_takes_effect_although_its_response_is_dropped(proxy, kafka, producer, topic):
     dropped = proxy.rule(Api.END_TXN, Fault.DROP_RESPONSE)
     producer.begin_transaction()
     send(producer, topic, b"a")
@@ -160,7 +162,7 @@ def test_a_connection_cut_after_the_commit_makes_the_client_send_it_again(
     assert committed_values(kafka.bootstrap, topic) == [b"a"]
 
 
-def test_a_delay_is_felt_and_other_connections_are_not_delayed(proxy, kafka, producer, topic):
+def test_a_delay_affects_only_its_own_connection(proxy, kafka, producer, topic):
     proxy.rule(Api.ADD_PARTITIONS_TO_TXN, Fault.DELAY_REQUEST, delay_s=0.5)
     producer.begin_transaction()
     begun_s = time.monotonic()
@@ -177,7 +179,9 @@ def test_a_delay_is_felt_and_other_connections_are_not_delayed(proxy, kafka, pro
     assert proxy.passed[Api.ADD_PARTITIONS_TO_TXN] == passed
 
 
-def test_a_rule_meets_whom_it_names_after_those_it_skips(proxy, producer, topic, unique):
+def test_a_rule_applies_to_matching_requests_after_skipping_the_first_ones(
+    proxy, producer, topic, unique
+):
     stranger = proxy.rule(Api.END_TXN, Fault.COUNT, transactional_id="another-*", times=100)
     chosen = proxy.rule(Api.END_TXN, Fault.COUNT, transactional_id="tx-*", skip=1, times=1)
     aborts = proxy.rule(Api.END_TXN, Fault.COUNT, where=lambda r: not r.is_commit, times=100)
@@ -192,7 +196,7 @@ def test_a_rule_meets_whom_it_names_after_those_it_skips(proxy, producer, topic,
     assert proxy.counts[Api.END_TXN] == 4
 
 
-def test_what_is_held_goes_to_the_broker_also_when_its_client_is_gone(
+def test_a_held_request_reaches_the_broker_after_its_client_disconnects(
     proxy, kafka, admin, topic, unique
 ):
     held = proxy.rule(Api.END_TXN, Fault.HOLD_REQUEST)
@@ -230,7 +234,7 @@ def test_a_blocked_proxy_passes_nothing_on_until_it_is_unblocked(
     assert committed_values(kafka.bootstrap, topic) == [b"a"]
 
 
-def test_a_cut_is_survived_by_clients(proxy, kafka, producer, topic):
+def test_clients_survive_a_cut_connection(proxy, kafka, producer, topic):
     for value in (b"a", b"b"):
         producer.begin_transaction()
         send(producer, topic, value)

@@ -1,4 +1,4 @@
-"""What stands around a program: Faust's commands, clients, web views, aborts and rebalances."""
+"""Faust's commands, clients and web views, and programs under aborts and rebalances."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from harness.waiting import until
 from harness.workers.app_workers import Program
-from onceflow.localkafka.cluster_config import free_ports
+from onceflow.localkafka.cluster_config import find_free_ports
 
 pytestmark = pytest.mark.kafka
 
@@ -107,7 +107,7 @@ def values(program, name, wanted):
 
 
 @pytest.mark.long
-def test_commands_of_faust(program):
+def test_faust_cli_commands_work(program):
     assert "@add" in faust_command(program, "agents")
     faust_command(program, "send", "@add", '{"amount": 4}', "--key", "sent")
     faust_command(program, "place-order")
@@ -120,8 +120,8 @@ def test_commands_of_faust(program):
     assert not list(stores.glob("*-*"))
 
 
-def test_a_web_view_answers_when_its_send_is_committed_which_waits_for_no_interval(program):
-    port = free_ports(1)[0]
+def test_a_web_view_responds_when_its_send_commits_without_waiting_for_the_interval(program):
+    port = find_free_ports(1)[0]
     worker = program.start("one", WEB_PORT=str(port), ONCEFLOW_COMMIT_INTERVAL_MS="60000")
     worker.wait_log("Ready")
     offsets = []
@@ -172,7 +172,7 @@ def test_isolated_partitions_survive_workers_that_come_and_go(program):
     assert second.stop() == 0, program.tails()
 
 
-def test_a_missing_topic_is_named_where_none_may_be_made(program):
+def test_a_missing_topic_is_reported_if_topic_creation_is_disabled(program):
     worker = program.start("one", DECLARE="no")
     assert worker.wait() == 2, program.tails()
     assert f"Topic {program.app_id}-" in worker.log()

@@ -1,4 +1,4 @@
-"""Features of Faust in one ordinary program, on a real Kafka: what goes in, what comes out."""
+"""Faust features in one ordinary program on a real Kafka, checked by input and output."""
 
 from __future__ import annotations
 
@@ -365,7 +365,7 @@ def decoded(program, name, wanted):
         ("streamed", EVERY),
     ],
 )
-def test_streams_hand_on_every_value_once(program, name, expected):
+def test_streams_deliver_every_value_once(program, name, expected):
     assert sorted(decoded(program, name, len(expected))) == expected
 
 
@@ -375,7 +375,7 @@ def test_echo_forwards_to_each_of_its_channels(program, topic):
     assert sorted(int(value) for _, _, value in rows) == EVERY
 
 
-def test_events_show_their_place(program):
+def test_events_expose_their_topic_partition_and_offset(program):
     events = decoded(program, "events", NUMBERS)
     assert sorted(tuple(row[:3]) for row in events) == sorted(
         (f"{program.app_id}-numbers", n % 4, n // 4) for n in EVERY
@@ -425,7 +425,7 @@ def test_value_types_decide_what_an_agent_sees(program):
     )
 
 
-def test_nested_records_come_and_go(program):
+def test_nested_records_round_trip(program):
     drawn = decoded(program, "shapes", 1)[0]
     assert drawn["name"] == "tri!"
     assert drawn["points"][0]["x"] == 1
@@ -452,7 +452,7 @@ def test_headers_arrive_and_leave_in_all_forms(program):
     assert plain[None].key() == b"tombstone"
 
 
-def test_an_agent_of_a_channel_in_memory_goes_on_after_an_error(program):
+def test_an_agent_of_a_channel_in_memory_continues_after_an_error(program):
     assert decoded(program, "memory", 5) == [0, 1, 2, 4, 5]
 
 
@@ -470,7 +470,7 @@ def test_forwarded_events_keep_their_headers(program):
     assert messages(program, "sent", 1).keys() == {b'{"n":1}'}
 
 
-def test_waiting_for_an_answer_inside_an_agent_is_refused_unless_asked_outside(program):
+def test_awaiting_a_reply_in_an_agent_raises_unless_done_outside_the_record(program):
     every_wait = [[kind, "OutsideRecord"] for kind in ("ask", "join", "map", "kvmap")]
     refused = sorted(decoded(program, "refused", 3))
     assert refused == [[n, every_wait, n * n] for n in range(3)]
@@ -483,7 +483,7 @@ def test_casting_and_sending_to_an_agent_are_part_of_the_epoch(program):
     assert sorted(replies) == [1000, 1331, 1728]
 
 
-def test_a_task_asks_and_its_sends_tell_where_they_were_committed(program):
+def test_a_task_can_call_agents_and_its_sends_return_committed_offsets(program):
     found = decoded(program, "meta", 3)
     # An attempt that was aborted, as by a rebalance at the start, leaves offsets behind.
     offset = messages(program, "out-meta", 3)[b'"from a task"'].offset()

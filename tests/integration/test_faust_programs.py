@@ -1,8 +1,8 @@
-"""Programs as Faust's users write them, unchanged but for the URL: exactly once, also under kill.
+"""Ordinary Faust programs, with only the broker URL changed, are exactly-once despite kills.
 
-Each program gets half of its input, its worker is killed with SIGKILL while it works on the rest,
-and the next worker finishes. Outputs carry the state that they saw, so that a lost, doubled or
-stale update shows in them.
+Each program gets half of its input. Its worker is killed with SIGKILL while it processes the rest,
+and the next worker finishes. Outputs include the state that was read, so that they reveal a lost,
+duplicated or stale update.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Faust's own tests beside us, and its examples on us: ``make long FAUST_REPO=folder``.
+"""Faust's own tests with onceflow installed, and its examples on onceflow:
+``make long FAUST_REPO=folder``.
 
-`app/docs/faust.md` says what its examples do here. None of them is part of this project.
+`app/docs/faust.md` describes how the examples behave. None of them is part of this project.
 """
 
 from __future__ import annotations
@@ -21,12 +22,12 @@ from threading import Thread
 
 import pytest
 
-from harness.kafka.topics import produce, records_of
-from harness.releases.faust_repository import copied, environment, packages
+from harness.kafka.topics import produce, read_committed_records
+from harness.releases.faust_repository import copy_faust_folder, environment, packages
 from harness.waiting import until
 from harness.workers.app_workers import READ_S, Worker
 from onceflow.errors import OnceflowError
-from onceflow.localkafka.cluster_config import free_ports
+from onceflow.localkafka.cluster_config import find_free_ports
 
 pytestmark = pytest.mark.long
 
@@ -41,9 +42,9 @@ app.finalize()
 
 
 @pytest.mark.parametrize("beside", [IMPORTED, APP_MADE], ids=["imported", "app_made"])
-def test_the_functional_tests_of_faust_pass_beside_us(beside, tmp_path):
+def test_the_functional_tests_of_faust_pass_with_onceflow_installed(beside, tmp_path):
     (tmp_path / "beside.py").write_text(beside)
-    copied("tests", tmp_path)
+    copy_faust_folder("tests", tmp_path)
     # Without the options of Faust's project, which measure coverage.
     options = ["-c", os.devnull, "--rootdir", tmp_path, "-o", "asyncio_mode=auto"]
     plugins = ["-p", "no:randomly", "-p", "no:cacheprovider", "-p", "beside"]
@@ -65,7 +66,7 @@ class Examples:
     def __init__(self, place, bootstrap):
         self.bootstrap = bootstrap
         self.place = place
-        self.copy = copied("examples", place, bootstrap)
+        self.copy = copy_faust_folder("examples", place, bootstrap)
         # For those that leave the broker out.
         self.environ = {**environment(), "BROKER_URL": f"onceflow://{bootstrap}"}
         self.workers = []
@@ -97,7 +98,7 @@ class Examples:
 
     def stored(self, changelog, partitions):
         """What a table holds by its changelog: values by partition and key."""
-        rows = records_of(self.bootstrap, changelog, partitions)
+        rows = read_committed_records(self.bootstrap, changelog, partitions)
         return {(row.number, row.key): row.value and json.loads(row.value) for row in rows}
 
     def wait_stored(self, changelog, partitions, total):
@@ -150,7 +151,7 @@ def test_withdrawals_add_up(examples):
     worker = examples.start("withdrawals.py")
     worker.wait_ready()
     examples.run("withdrawals.py", "produce", "--max-latency", "0", "--max-messages", "3000")
-    sent = records_of(examples.bootstrap, "withdrawals", 4)
+    sent = read_committed_records(examples.bootstrap, "withdrawals", 4)
     amounts = [json.loads(record.value)["amount"] for record in sent]
     examples.wait_stored("faust-withdrawals-v5-user_to_total-changelog", 4, sum(amounts))
 
@@ -163,7 +164,7 @@ def test_isolated_partitions_progress(examples):
     examples.wait_stored("faust-withdrawals29-withdrawal-counts-changelog", 4, 3_000)
 
 
-def test_a_table_of_sets_has_who_joined(examples):
+def test_a_set_table_tracks_joining_and_leaving_members(examples):
     worker = examples.start("tableofset.py")
     examples.run("tableofset.py", "joining", "cafe", "ann")
     worker.wait_log("TABLE CUR: {'ann'}")
@@ -171,13 +172,13 @@ def test_a_table_of_sets_has_who_joined(examples):
     worker.wait_log(r"TABLE CUR: (set\(\)|{})")
 
 
-def test_what_an_agent_asks_within_a_record_is_refused_and_other_questions_are_answered(examples):
+def test_rpc_within_a_record_raises_and_rpc_from_a_client_succeeds(examples):
     worker = examples.start("advanced/rpc.py")
     worker.wait_log("OutsideRecord")
     assert "3 * 100 = 300.0" in examples.run("advanced/rpc.py", "x100", "3")
 
 
-def test_totals_over_partitions_are_told(examples):
+def test_totals_split_across_partitions_are_reported(examples):
     worker = examples.start("kubernetes/consumer/consumer.py")
     worker.wait_ready()
     scores = (json.dumps({"index": index, "value": 0.5}) for index in range(1_000))
@@ -211,7 +212,7 @@ def get(port, path):
 
 
 def test_fastapi_and_faust_share_a_process(examples):
-    port = str(free_ports(1)[0])
+    port = str(find_free_ports(1)[0])
     worker = examples.start("fastapi_example:api", kind=Served, PORT=port)
     worker.wait_log("Uvicorn running")
     assert get(port, "/produce") == {"success": True}
@@ -227,7 +228,7 @@ def test_a_package_with_fastapi_runs_each_way(program, kind, examples):
     # Another example has made a topic of this name, with more partitions than the global table.
     topic = examples.copy / "fastapi_project" / "my_faust" / "topic" / "my_topic.py"
     topic.write_text(topic.read_text().replace('"greetings"', '"greetings-of-project"'))
-    port = str(free_ports(1)[0])
+    port = str(find_free_ports(1)[0])
     main = examples.copy / "fastapi_project" / "worker_main.py"
     main.write_text(main.read_text().replace("port=8000", f"port={port}"))
     worker = examples.start(program, "fastapi_project", kind, PORT=port, WEB_PORT=port)
@@ -236,7 +237,9 @@ def test_a_package_with_fastapi_runs_each_way(program, kind, examples):
         assert get(port, "/produce") == {"success": True}
         until(lambda: len(get(port, "/table")) > 1, worker.tail)
     assert worker.stop() in {0, signal.SIGTERM}, worker.tail()
-    assert records_of(examples.bootstrap, "hello-world-fastapi-greetings_table-changelog")
+    assert read_committed_records(
+        examples.bootstrap, "hello-world-fastapi-greetings_table-changelog"
+    )
 
 
 def test_django_and_faust_share_models(examples):

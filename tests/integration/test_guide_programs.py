@@ -1,6 +1,6 @@
-"""Every program of the README and of the manual runs as it stands, up to its first commit.
+"""Every program in the README and the manual runs unmodified, up to its first commit.
 
-What some of them do with records is tested beside this (`test_readme_programs` and others).
+`test_readme_programs` and other modules test how some of them process records.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ async def test_a_program_of_the_guides_runs(name, tmp_path, monkeypatch):
             await driver.settle()
 
 
-def test_blocks_without_an_application_of_their_own_go_on_with_the_one_before(tmp_path):
+def test_a_code_block_without_an_app_extends_the_previous_program(tmp_path):
     guide = tmp_path / "guide.md"
     block = "```python\n{}\n```\n"
     guide.write_text(

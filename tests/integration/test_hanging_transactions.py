@@ -1,4 +1,6 @@
-"""Kafka confirms a commit, and forgets to end it where the only broker in sync was away."""
+"""Hanging transactions: Kafka confirms a commit but writes no marker on a partition whose only
+in-sync replica was down.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +15,20 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from harness.kafka.topics import produce
 from harness.waiting import until
 from harness.workers.app_workers import Program
-from onceflow.engine.clients.context import positions_topic
+from onceflow.engine.clients.context import offset_backup_topic_name
 from onceflow.engine.clients.kafka_clients import transactional_ids
-from onceflow.engine.clients.offset_backup import note_of_table
+from onceflow.engine.clients.offset_backup import encode_scattered_table_record
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.hanging_transactions import Budget, Repair, find_blocked, home
-from onceflow.kafka.producer import EndOutcome, TransactionalProducer, fence
+from onceflow.kafka.hanging_transactions import (
+    HangingTxnRepair,
+    RepairBudget,
+    coordinator_partition_for,
+    find_blocked_partitions,
+)
+from onceflow.kafka.producer import TransactionalProducer, TxnEndOutcome, fence_transactional_id
 from onceflow.localkafka import LocalKafka
 
 pytestmark = pytest.mark.kafka
@@ -100,7 +107,11 @@ def name_at(kafka, topic, names, *, is_away):
     """Return the first name whose place in an internal topic is led by the broker, or is not."""
     until(lambda: len(leaders(kafka, topic)) > 1)
     homes = leaders(kafka, topic)
-    return next(each for each in names if (homes[home(each, len(homes))] == AWAY) is is_away)
+    return next(
+        each
+        for each in names
+        if (homes[coordinator_partition_for(each, len(homes))] == AWAY) is is_away
+    )
 
 
 @pytest.fixture(scope="module")
@@ -109,7 +120,7 @@ def cluster():
     settings = {"broker.session.timeout.ms": "6000", "offsets.topic.replication.factor": "1"}
     with LocalKafka(brokers=3, settings=settings) as kafka:
         create(kafka, NewTopic("in", 1, replication_factor=2))
-        fence(ClientConfig(kafka.bootstrap), "first", 30)
+        fence_transactional_id(ClientConfig(kafka.bootstrap), "first", 30)
         reader = Consumer({"bootstrap.servers": kafka.bootstrap, "group.id": "first"})
         with closing(reader):
             until(lambda: _asked(reader))
@@ -147,19 +158,23 @@ def sums_of_a_worker(kafka, directory, app, count):
     return [int(value) for _, _, value in rows]
 
 
-def test_each_transactional_id_is_looked_for_where_the_brokers_keep_it(cluster):
+def test_each_transactional_id_maps_to_the_same_log_partition_as_on_the_broker(cluster):
     """Half of the ids have a negative hash, and "polygenelubricants" has the lowest one."""
     config, log = ClientConfig(cluster.bootstrap), "__transaction_state"
     names = ["polygenelubricants", "zahlung-é-😀", *(f"shop.{n}zzzzzzzzzzz.0" for n in range(6))]
     for name in names:
-        fence(config, name, 30)
+        fence_transactional_id(config, name, 30)
     count = len(leaders(cluster, log))
     for name in names:
-        read = read_to_end(config, Partition(log, home(name, count)), isolation="read_uncommitted")
+        read = read_to_end(
+            config,
+            Partition(log, coordinator_partition_for(name, count)),
+            isolation="read_uncommitted",
+        )
         assert name.encode() in {key[4:] for runs, _ in read for run in runs for key in run.keys}
 
 
-def test_a_worker_ends_what_kafka_has_forgotten(cluster, tmp_path):
+def test_a_worker_ends_a_hanging_transaction(cluster, tmp_path):
     create(cluster, only_at_away("out"))
     app = name_at(cluster, "__consumer_offsets", (f"app{n}" for n in range(999)), is_away=True)
     confirm(cluster, writer_of(cluster, app), "out", (b"k", b"paid"), app)
@@ -171,9 +186,11 @@ def test_a_worker_ends_what_kafka_has_forgotten(cluster, tmp_path):
     assert "__consumer_offsets" not in {each.topic for each in offsets.topic_partitions}
 
 
-def test_a_worker_ends_it_as_well_if_only_its_notes_are_held_back(cluster, tmp_path):
-    """It waited for the transaction to time out, which a forgotten one never does."""
-    topic, note = positions_topic("noted"), note_of_table("other")
+def test_a_worker_ends_a_hanging_transaction_that_blocks_only_its_metadata_records(
+    cluster, tmp_path
+):
+    """The worker used to wait for the transaction timeout, which never ends a hanging one."""
+    topic, note = offset_backup_topic_name("noted"), encode_scattered_table_record("other")
     create(cluster, only_at_away(topic, **{"cleanup.policy": "compact"}))
     confirm(cluster, writer_of(cluster, "noted"), topic, (note.key, note.value))
 
@@ -185,10 +202,10 @@ def repair(kafka, topic, ids, log_bytes=1 << 20):
 
     async def run():
         config = ClientConfig(kafka.bootstrap)
-        with closing(Admin(config)) as admin:
-            survey = await find_blocked(admin, config.group, [topic], {})
+        with closing(KafkaAdmin(config)) as admin:
+            survey = await find_blocked_partitions(admin, config.group, [topic], {})
             assert survey.blocked.keys() == {Partition(topic, 0)}
-            attempt = Repair(admin, config, re.compile(ids), Budget(60, log_bytes))
+            attempt = HangingTxnRepair(admin, config, re.compile(ids), RepairBudget(60, log_bytes))
             await attempt.run(survey.blocked)
             return attempt
 
@@ -208,8 +225,8 @@ def writing(kafka, name, topic, value):
 def test_a_partition_that_never_lost_its_leader_is_not_examined(cluster):
     create(cluster, NewTopic("steady", 1, replication_factor=2))
     producer = writing(cluster, "steady.a.0", "steady", b"open")
-    with closing(Admin(ClientConfig(cluster.bootstrap))) as admin:
-        assert not asyncio.run(find_blocked(admin, "steady", ["steady"], {})).blocked
+    with closing(KafkaAdmin(ClientConfig(cluster.bootstrap))) as admin:
+        assert not asyncio.run(find_blocked_partitions(admin, "steady", ["steady"], {})).blocked
     producer.destroy()
 
 
@@ -225,9 +242,9 @@ def test_only_our_hanging_transactions_are_ended_each_with_its_own_outcome(clust
         ]
     )
     with away(cluster, "shared"):
-        assert paid.commit_transaction(10).outcome is EndOutcome.COMMITTED
-        assert refused.abort_transaction(10).outcome is EndOutcome.ABORTED
-        assert foreign.commit_transaction(10).outcome is EndOutcome.COMMITTED
+        assert paid.commit_transaction(10).outcome is TxnEndOutcome.COMMITTED
+        assert refused.abort_transaction(10).outcome is TxnEndOutcome.ABORTED
+        assert foreign.commit_transaction(10).outcome is TxnEndOutcome.COMMITTED
     paid.begin()  # Its worker goes on in another partition.
     paid.produce("elsewhere", b"later", b"k")
     paid.flush(20)
@@ -242,23 +259,25 @@ def test_only_our_hanging_transactions_are_ended_each_with_its_own_outcome(clust
     assert (nothing_left.hanging, nothing_left.failures) == (set(), [])
 
     for producer in (paid, live):  # Neither was fenced.
-        assert producer.commit_transaction(10).outcome is EndOutcome.COMMITTED
+        assert producer.commit_transaction(10).outcome is TxnEndOutcome.COMMITTED
     assert repair(cluster, "shared", r"other\d+").ended == {shared: True}
     assert visible(cluster, "shared") == [b"paid", b"live", b"foreign"]
     for producer in (paid, refused, live, foreign):
         producer.destroy()
 
 
-def test_an_abort_takes_nothing_back_that_was_ended_before(cluster):
-    """A worker that lost a connection replaces its producer, repairs, and then goes on."""
+def test_an_abort_does_not_undo_a_previously_repaired_transaction(cluster):
+    """A worker that lost a connection replaces its producer, repairs the transaction, and
+    continues.
+    """
     create(cluster, only_at_away("paid"))
     name = writer_of(cluster, "pays")
     confirm(cluster, name, "paid", (b"k", b"paid"))
-    fence(ClientConfig(cluster.bootstrap), name, 30)
+    fence_transactional_id(ClientConfig(cluster.bootstrap), name, 30)
 
     assert repair(cluster, "paid", re.escape(name)).ended == {Partition("paid", 0): True}
     producer = writing(cluster, name, "paid", b"taken back")
-    assert producer.abort_transaction(10).outcome is EndOutcome.ABORTED
+    assert producer.abort_transaction(10).outcome is TxnEndOutcome.ABORTED
     producer.destroy()
 
     assert visible(cluster, "paid") == [b"paid"]
@@ -273,8 +292,8 @@ def test_a_running_worker_ends_its_own_transaction_before_it_writes_again(cluste
     program = Program(tmp_path, HELD_SOURCE, bootstrap=cluster.bootstrap, app_id=app)
     worker, out = program.start("w0", RELEASE=str(tmp_path / "release")), Partition("held-out", 0)
     try:
-        with closing(Admin(ClientConfig(cluster.bootstrap))) as admin:
-            until(lambda: asyncio.run(admin.end_offsets([out]))[out])
+        with closing(KafkaAdmin(ClientConfig(cluster.bootstrap))) as admin:
+            until(lambda: asyncio.run(admin.fetch_end_offsets([out]))[out])
         cluster.kill(AWAY)
         until(lambda: leaders(cluster, out.topic).get(0) == -1)
         (tmp_path / "release").touch()
@@ -310,7 +329,7 @@ def confirm(kafka, name, topic, record, app=None):
             producer.send_offsets([(Partition("in", 0), 3, "")], member.consumer_group_metadata())
     producer.flush(20)
     with away(kafka, topic):
-        assert producer.commit_transaction(10).outcome is EndOutcome.COMMITTED
+        assert producer.commit_transaction(10).outcome is TxnEndOutcome.COMMITTED
     producer.destroy()
     assert not visible(kafka, topic), "Kafka has ended it by itself: nothing is tested"
 

@@ -1,4 +1,6 @@
-"""Two workers on a real Kafka answer for each other: rows, views, a command, a page."""
+"""Interactive queries across two workers on a real Kafka: entries, web views, the CLI and a web
+page.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.programs.certificates import Authority
+from harness.programs.certificates import CertificateAuthority
 from harness.state.query_clients import HEADERS, TOKEN, free_ports
 from harness.waiting import until
 from harness.workers.app_workers import Program
@@ -56,7 +58,7 @@ class Shop:
         (directory / "token").write_text(TOKEN)
         source = (EXAMPLE / "spent.py").read_text() + VIEW
         self.program = Program(directory, source, bootstrap=kafka.bootstrap, app_id="spent")
-        files = Authority(directory, "shop").files("worker")
+        files = CertificateAuthority(directory, "shop").files("worker")
         shared = {
             "SHOP_BROKER": f"onceflow://{kafka.bootstrap}",
             "ONCEFLOW_HTTP_STATE_TOKEN_FILE": str(directory / "token"),
@@ -96,7 +98,7 @@ def shop(tmp_path_factory, kafka):
     made.program.stop_all()
 
 
-def test_a_worker_tells_rows_of_the_other_one_over_checked_tls(shop):
+def test_a_worker_serves_entries_of_another_worker_over_verified_tls(shop):
     partitions = set()
     for name in CUSTOMERS:
         for read in ("weak", "strong"):
@@ -114,7 +116,7 @@ def test_a_worker_tells_rows_of_the_other_one_over_checked_tls(shop):
     refused.value.close()
 
 
-def test_views_are_routed_and_look_up(shop):
+def test_web_views_are_routed_and_can_look_up_entries(shop):
     answered = set()
     for name in CUSTOMERS:
         path = name.replace(" ", "%20")
@@ -126,7 +128,7 @@ def test_views_are_routed_and_look_up(shop):
     assert len(answered) == 4, "each worker passes requests on, and answers them"
 
 
-def test_the_command_asks_workers_or_reads_kafka(shop):
+def test_the_command_queries_workers_or_reads_kafka(shop):
     def told(*options):
         done = subprocess.run(
             [
@@ -146,7 +148,7 @@ def test_the_command_asks_workers_or_reads_kafka(shop):
     assert "reading" in said or said == ""
 
 
-def test_the_guides_page_shows_an_order_at_once(shop):
+def test_the_web_page_of_the_guide_reads_its_own_write(shop):
     environ = shop.environ | {"SHOP_WORKER": f"http://127.0.0.1:{shop.http}"}
     command = [sys.executable, "-m", "uvicorn", "page:app", "--port", str(shop.page)]
     with subprocess.Popen(command, cwd=EXAMPLE, env=environ) as page:
@@ -162,8 +164,10 @@ def test_the_guides_page_shows_an_order_at_once(shop):
             page.terminate()
 
 
-def test_a_worker_that_is_back_is_found_for_each_of_its_partitions(shop):
-    """What one question learns of its new start must not hide it from questions for the others."""
+def test_a_restarted_worker_is_found_for_each_of_its_partitions(shop):
+    """Detecting the restart in one query must not hide the worker from queries for other
+    partitions.
+    """
     keys = {}
     for name in CUSTOMERS:
         path = f"spent/{name.replace(' ', '%20')}"

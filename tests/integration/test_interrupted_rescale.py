@@ -1,4 +1,6 @@
-"""Rows that were deleted stay deleted if a rescale is interrupted until Kafka forgot about them."""
+"""Deleted entries stay deleted if a rescale is interrupted until Kafka has removed their
+tombstones.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +9,14 @@ from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 import onceflow
-from onceflow.engine.tables.row_layouts import shape_of
+from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.ids import Partition
+from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.producer import Outgoing, ToolWriter
-from onceflow.operate.rescale.row_migration import FORMS, Mover
+from onceflow.operate.rescale.row_migration import PLAIN_KEY_FORMS, RowPartitionMover
 from onceflow.operate.state import changelog_rows
-from onceflow.operate.state.changelog_rows import TableRows
+from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 
 pytestmark = pytest.mark.kafka
 
@@ -30,26 +32,26 @@ class Log:
         self.admin = AdminClient({"bootstrap.servers": kafka.bootstrap})
         self.admin.create_topics([NewTopic(topic, 2, 1)])[topic].result(FAR_S)
         table = onceflow.App("shop", broker="onceflow://localhost:1").Table("totals")
-        rows = TableRows("totals", topic, shape_of(table), FORMS)
-        self.mover = Mover(self.config, rows, "text", 1, 2)
+        rows = ChangelogRowAccessor("totals", topic, create_row_decoder(table), PLAIN_KEY_FORMS)
+        self.mover = RowPartitionMover(self.config, rows, "text", 1, 2)
 
     def fill(self, number):
         """Write rows in several pieces, and delete the first one."""
         for key, value in [(GONE, b"1"), *((key, b"1") for key in KEPT), (GONE, None)]:
-            self.writer.write([Outgoing(self.topic, number, b'"%b"' % key.encode(), value)])
+            self.writer.write([OutgoingRecord(self.topic, number, b'"%b"' % key.encode(), value)])
 
     def forget(self, number):
         """Forget everything, and write the rows that there are again, as compaction leaves them."""
         self.admin.delete_records([TopicPartition(self.topic, number, -1)], request_timeout=FAR_S)[
             TopicPartition(self.topic, number)
         ].result(FAR_S)
-        rows = [Outgoing(self.topic, number, b'"%b"' % key.encode(), b"1") for key in KEPT]
+        rows = [OutgoingRecord(self.topic, number, b'"%b"' % key.encode(), b"1") for key in KEPT]
         self.writer.write(rows)
 
     def keys(self, number):
         found = {}
-        for piece in changelog_rows.pieces(self.config, Partition(self.topic, number)):
-            found |= self.mover.rows.latest(piece.runs)[1]
+        for piece in changelog_rows.read_log_chunks(self.config, Partition(self.topic, number)):
+            found |= self.mover.rows.collect_latest_values(piece.runs)[1]
         return sorted(key.decode()[1:-1] for key, value in found.items() if value is not None)
 
 
@@ -57,27 +59,27 @@ class Log:
 def log(kafka, unique, monkeypatch):
     monkeypatch.setattr(changelog_rows, "RESCALE_PIECE_RECORDS", 1)
     topic = unique("log")
-    with ToolWriter(ClientConfig(kafka.bootstrap), topic) as writer:
+    with CommandTxnWriter(ClientConfig(kafka.bootstrap), topic) as writer:
         writer.take_over()
         yield Log(kafka, topic, writer)
 
 
-def test_a_row_that_was_deleted_does_not_come_back_in_its_new_partition(log):
+def test_a_deleted_entry_does_not_reappear_in_its_new_partition(log):
     log.fill(0)
-    first = next(log.mover.copies(0, None))
+    first = next(log.mover.iter_copy_batches(0, None))
     log.writer.write(first.written)
     assert (log.keys(1), first.copied.position < first.copied.end) == ([GONE], True)
     log.forget(0)
-    for copies in log.mover.copies(0, first.copied):
+    for copies in log.mover.iter_copy_batches(0, first.copied):
         log.writer.write(copies.written)
     assert log.keys(1) == sorted(KEPT)
 
 
-def test_a_row_that_was_deleted_does_not_come_back_when_rows_return(log):
+def test_a_deleted_entry_does_not_reappear_when_the_rescale_is_undone(log):
     log.fill(1)
-    log.writer.write([next(log.mover.back(0, was_interrupted=False))])
+    log.writer.write([next(log.mover.iter_undo_writes(0, was_interrupted=False))])
     assert log.keys(0) == [GONE]
     log.forget(1)
-    for rows in log.mover.back(0, was_interrupted=True):
+    for rows in log.mover.iter_undo_writes(0, was_interrupted=True):
         log.writer.write([rows])
     assert log.keys(0) == sorted(KEPT)

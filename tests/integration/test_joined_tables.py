@@ -17,9 +17,9 @@ pytestmark = pytest.mark.kafka
 SOURCE = """
     import os
     import onceflow
-    from onceflow.engine.joins import foreign_join
+    from onceflow.engine.joins import foreign_key_join
 
-    foreign_join.TOLD_BYTES_MAX = 2_000
+    foreign_key_join.RESPONSE_BYTES_MAX = 2_000
 
     app = onceflow.App(os.environ["APP"], broker=os.environ["BROKER"], topic_partitions=3)
 
@@ -38,7 +38,7 @@ SOURCE = """
 ORDERS, CUSTOMERS = [f"o{n}" for n in range(60)], ["c1", "c2", "c3", "c4"]
 
 
-def test_the_last_results_are_the_join_of_the_last_rows_though_a_worker_dies(
+def test_the_last_results_are_the_join_of_the_last_rows_although_a_worker_dies(
     kafka, unique, tmp_path
 ):
     app_id, drawn = unique("tables"), random.Random(7)

@@ -1,4 +1,4 @@
-"""Administration of a real broker, with its bounds."""
+"""The admin client on a real broker, including its timeouts."""
 
 from __future__ import annotations
 
@@ -13,37 +13,33 @@ from harness.kafka.topics import produce
 from harness.kafka.wire_format import Api
 from onceflow.errors import NameRefused, TopologyError, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin, Watermarks
-from onceflow.kafka.configuration import ClientConfig, Hooks, producer_config
-from onceflow.kafka.offsets import CommittedOffsets
+from onceflow.kafka.admin import KafkaAdmin, LogOffsets
+from onceflow.kafka.configuration import ClientConfig, ClientHooks, build_producer_config
+from onceflow.kafka.offsets import CommittedOffsetReader
 from onceflow.kafka.producer import TransactionalProducer
-from onceflow.observe.rdkafka_metrics import StatisticsCollector
+from onceflow.observe.rdkafka_metrics import RdkafkaStatisticsCollector
 
 pytestmark = pytest.mark.kafka
 
 
-async def test_a_created_topic_is_there_with_its_config_and_a_second_creation_is_fine(
-    admin, unique
-):
+async def test_a_topic_is_created_with_its_config_and_creation_is_idempotent(admin, unique):
     topic = unique("topic")
     made = await admin.create_topic(topic, 3, config={"cleanup.policy": "compact"})
     assert (made.name, made.partition_count, made.replication_factor) == (topic, 3, 1)
     assert await admin.create_topic(topic, 3) == made
-    described = await admin.topics([topic, unique("absent")])
+    described = await admin.describe_topics([topic, unique("absent")])
     assert described == {topic: made}
     assert made.topic_id
-    config = (await admin.topic_configs([topic]))[topic]
+    config = (await admin.fetch_topic_configs([topic]))[topic]
     assert config["cleanup.policy"] == "compact"
 
 
-async def test_a_config_is_asked_for_again_while_a_broker_has_not_heard_of_the_topic(
-    kafka, admin, unique
-):
+async def test_a_config_request_is_retried_until_the_broker_knows_the_topic(kafka, admin, unique):
     topic = unique("topic")
     with KafkaProxy(kafka.bootstrap) as proxy:
         rule = proxy.rule(Api.DESCRIBE_CONFIGS, Fault.COUNT, times=2)
-        asking = Admin(ClientConfig(proxy.bootstrap))
-        asked = asyncio.ensure_future(asking.topic_configs([topic]))
+        asking = KafkaAdmin(ClientConfig(proxy.bootstrap))
+        asked = asyncio.ensure_future(asking.fetch_topic_configs([topic]))
         await asyncio.to_thread(rule.wait_hit, 2)
         await admin.create_topic(topic, 1, config={"cleanup.policy": "compact"})
         assert (await asked)[topic]["cleanup.policy"] == "compact"
@@ -51,17 +47,19 @@ async def test_a_config_is_asked_for_again_while_a_broker_has_not_heard_of_the_t
     absent = unique("absent")
     with pytest.raises(Unreachable, match=r"report the topic .* as unknown"):
         # Only the repeating ends soon: the last answer may take as long as it needs.
-        await admin.ask("configs", lambda client, _: admin._configs(client, [absent], 30.0), 0.0)
+        await admin.run_request(
+            "configs", lambda client, _: admin._describe_configs(client, [absent], 30.0), 0.0
+        )
 
 
-async def test_an_existing_topic_of_another_size_is_refused(admin, unique):
+async def test_an_existing_topic_with_another_partition_count_is_rejected(admin, unique):
     topic = unique("topic")
     await admin.create_topic(topic, 2)
     with pytest.raises(TopologyError, match="count of 2, but the application needs 5"):
         await admin.create_topic(topic, 5)
 
 
-async def test_a_name_that_differs_from_another_in_a_dot_only_is_refused(admin, unique):
+async def test_a_name_that_differs_from_another_in_a_dot_only_is_rejected(admin, unique):
     topic = unique("topic")
     await admin.create_topic(f"{topic}.a", 1)
     with pytest.raises(NameRefused, match=rf"{topic}\.a: nothing was created.* Rename the topic"):
@@ -82,15 +80,18 @@ async def test_watermarks_times_and_deleted_records(kafka, admin, unique):
     zero, one = Partition(topic, 0), Partition(topic, 1)
     rows = [{"value": b"v", "partition": 0, "timestamp": 1_000 * (i + 1)} for i in range(10)]
     await asyncio.to_thread(produce, kafka.bootstrap, topic, rows)
-    assert await admin.watermarks([zero, one]) == {zero: Watermarks(0, 10), one: Watermarks(0, 0)}
+    assert await admin.fetch_watermarks([zero, one]) == {
+        zero: LogOffsets(0, 10),
+        one: LogOffsets(0, 0),
+    }
     found = await admin.offsets_for_times({zero: 4_500, one: 4_500})
     assert found == {zero: 4, one: None}
     assert await admin.delete_records({zero: 3}) == {zero: 3}
-    assert await admin.earliest([zero]) == {zero: 3}
-    assert await admin.end_offsets([zero]) == {zero: 10}
+    assert await admin.fetch_start_offsets([zero]) == {zero: 3}
+    assert await admin.fetch_end_offsets([zero]) == {zero: 10}
 
 
-async def test_the_end_counts_an_open_transaction(kafka, admin, unique):
+async def test_the_end_offset_includes_an_open_transaction(kafka, admin, unique):
     topic = unique("topic")
     await admin.create_topic(topic, 1)
     producer = TransactionalProducer(ClientConfig(kafka.bootstrap), unique("txn"))
@@ -98,35 +99,37 @@ async def test_the_end_counts_an_open_transaction(kafka, admin, unique):
     producer.begin()
     producer.produce(topic, b"open", None)
     await asyncio.to_thread(producer.flush, 600.0)
-    assert await admin.end_offsets([Partition(topic, 0)]) == {Partition(topic, 0): 1}
+    assert await admin.fetch_end_offsets([Partition(topic, 0)]) == {Partition(topic, 0): 1}
     await asyncio.to_thread(producer.abort_transaction, 600.0)
     await asyncio.to_thread(producer.destroy)
 
 
 async def test_the_cluster_has_an_id(admin):
-    assert len(await admin.cluster_id()) > 5
+    assert len(await admin.fetch_cluster_id()) > 5
 
 
-async def test_an_unknown_topic_is_named_when_its_offsets_are_asked(admin, unique):
+async def test_an_offset_request_for_an_unknown_topic_names_the_topic(admin, unique):
     with pytest.raises(TopologyError):
-        await admin.watermarks([Partition(unique("absent"), 0)])
+        await admin.fetch_watermarks([Partition(unique("absent"), 0)])
 
 
-async def test_without_brokers_everything_ends_within_its_bound_and_says_what_to_check():
+async def test_without_brokers_every_call_times_out_with_a_hint():
     config = ClientConfig("127.0.0.1:1")
-    client, offsets = Admin(config, 0.2), CommittedOffsets(config)
-    for call in (client.cluster_id(), client.topics(["t"])):
+    client, offsets = KafkaAdmin(config, 0.2), CommittedOffsetReader(config)
+    for call in (client.fetch_cluster_id(), client.describe_topics(["t"])):
         with pytest.raises(Unreachable, match=r"within 0\.2 s.*brokers"):
             await call
     with pytest.raises(Unreachable, match="brokers"):
-        await offsets.committed("g", [Partition("t", 0)], timeout_s=0.2)
+        await offsets.fetch_committed("g", [Partition("t", 0)], timeout_s=0.2)
     offsets.close()
     client.close()
 
 
 async def test_statistics_of_a_producer_are_understood(kafka, unique):
-    shown = StatisticsCollector()
-    hooks = Hooks(on_statistics=lambda text: shown.update("p", text), statistics_interval_ms=100)
+    shown = RdkafkaStatisticsCollector()
+    hooks = ClientHooks(
+        on_statistics=lambda text: shown.update("p", text), statistics_interval_ms=100
+    )
     producer = TransactionalProducer(ClientConfig(kafka.bootstrap), unique("txn"), hooks=hooks)
     await asyncio.to_thread(producer.init, 600.0)
     producer.begin()
@@ -139,4 +142,4 @@ async def test_statistics_of_a_producer_are_understood(kafka, unique):
 
     await until(lambda: producer.poll() >= 0 and state() == "InTransaction")
     await asyncio.to_thread(producer.destroy)
-    assert "stats_cb" in producer_config(ClientConfig(kafka.bootstrap), "t", hooks=hooks)
+    assert "stats_cb" in build_producer_config(ClientConfig(kafka.bootstrap), "t", hooks=hooks)

@@ -10,8 +10,8 @@ import pytest
 
 from harness.kafka.topics import fill, produce
 from onceflow import limits
-from onceflow.engine.execution.input_partition import Inputs
-from onceflow.engine.tasks.table_backfill import Earlier, Lack
+from onceflow.engine.execution.input_partition import InputPartitions
+from onceflow.engine.tasks.table_backfill import BackfillRange, TableBackfill
 from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_END, LOG_START, ChangelogReader, LogStartJump
@@ -61,7 +61,7 @@ def writer(kafka):
 async def drain(reader, left=0):
     """Read until no more than so many offsets are left."""
     runs = []
-    while reader.remaining() > left:
+    while reader.count_remaining() > left:
         runs += await asyncio.to_thread(reader.poll, 1_000, 0.1)
     return runs
 
@@ -72,7 +72,7 @@ class Seen:
     def __init__(self):
         self.seen, self.parts = [], {0: None}
 
-    def bring(self, _, batch):
+    def apply_changes(self, _, batch):
         """Take a batch."""
         self.seen += batch.values
 
@@ -105,9 +105,9 @@ async def test_control_records_at_the_end_do_not_hide_that_it_has_caught_up(
     assert reader.high_watermarks[partition] == 41
     for until, wanted in ((41, 30), (15, 14), (11, 10)):
         table = Seen()
-        earlier = Earlier(partial(ChangelogReader, config), {}, "app", Inputs())
-        await earlier.read({partition: Lack([table], 0, until)})
-        await earlier.write()
+        earlier = TableBackfill(partial(ChangelogReader, config), {}, "app", InputPartitions())
+        await earlier.read_missed_records({partition: BackfillRange([table], 0, until)})
+        await earlier.write_to_tables()
         assert table.seen == values(runs)[:wanted]
     assert reader.position(partition) == 41
     reader.close()
@@ -128,7 +128,7 @@ async def test_an_open_transaction_holds_the_restore_back_until_it_ends(
     for _ in range(3):
         seen += values(await asyncio.to_thread(reader.poll, 100, 0.1))
     assert seen == [b"first"]
-    assert reader.remaining() == 1
+    assert reader.count_remaining() == 1
     await writer.commit()
     assert values(await drain(reader)) == [b"second"]
     reader.close()
@@ -138,13 +138,13 @@ async def test_empty_partitions_have_caught_up_at_once(config, admin, unique):
     topic = unique("log")
     await admin.create_topic(topic, 3)
     reader = await opened(config, {Partition(topic, n): LOG_START for n in range(3)})
-    assert reader.remaining() == 0
+    assert reader.count_remaining() == 0
     reader.close()
 
 
-async def test_a_reader_of_nothing_is_done(config):
+async def test_a_reader_without_partitions_is_caught_up(config):
     reader = await opened(config, {})
-    assert reader.remaining() == 0
+    assert reader.count_remaining() == 0
     assert reader.poll(10, 0.01) == []
     reader.close()
 
@@ -160,7 +160,7 @@ async def test_a_start_in_the_middle_reads_only_the_difference(kafka, config, ad
     reader.close()
 
 
-async def test_a_start_below_the_log_is_reported_and_one_beyond_it_refused(
+async def test_a_start_offset_below_the_log_is_reported_and_one_beyond_it_is_rejected(
     kafka, config, admin, unique
 ):
     topic = unique("log")
@@ -176,14 +176,14 @@ async def test_a_start_below_the_log_is_reported_and_one_beyond_it_refused(
         await opened(config, {partition: 101})
 
 
-async def test_a_log_without_records_ends_where_it_was_cut(kafka, config, admin, unique):
+async def test_a_fully_truncated_log_ends_at_its_log_start_offset(kafka, config, admin, unique):
     topic = unique("log")
     await admin.create_topic(topic, 1)
     partition = Partition(topic, 0)
     await fill(kafka.bootstrap, topic, 50, 1)
     await admin.delete_records({partition: 50})
     reader = await opened(config, {partition: LOG_START})
-    assert reader.remaining() == 0
+    assert reader.count_remaining() == 0
     assert reader.position(partition) == 50
     reader.close()
 
@@ -214,12 +214,12 @@ async def test_a_compacted_log_is_read_over_its_gaps(kafka, config, admin, uniqu
         count = len(seen)
 
 
-async def test_a_tail_starts_at_the_end_and_goes_on(kafka, config, admin, unique):
+async def test_a_tail_starts_at_the_end_and_continues(kafka, config, admin, unique):
     topic = unique("log")
     await admin.create_topic(topic, 1)
     await fill(kafka.bootstrap, topic, 100, 1)
     reader = await opened(config, {Partition(topic, 0): LOG_END})
-    assert reader.remaining() == 0
+    assert reader.count_remaining() == 0
     await fill(kafka.bootstrap, topic, 5, 1, start=500)
     seen = []
     while len(seen) < 5:
@@ -228,7 +228,7 @@ async def test_a_tail_starts_at_the_end_and_goes_on(kafka, config, admin, unique
     reader.close()
 
 
-async def test_without_brokers_it_ends_within_its_bound(monkeypatch):
+async def test_without_brokers_the_reader_times_out(monkeypatch):
     monkeypatch.setattr(limits, "ADMIN_S_MAX", 0.2)
     with pytest.raises(Unreachable, match=r"within 0\.2 s"):
         await asyncio.to_thread(

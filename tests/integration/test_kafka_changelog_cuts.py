@@ -1,4 +1,4 @@
-"""A changelog is read whole, whatever becomes of the connection meanwhile."""
+"""A changelog is read completely despite connection failures."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from harness.kafka.topics import fill
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import commit_from_outside
+from onceflow.kafka.offsets import commit_as_non_member
 
 pytestmark = pytest.mark.kafka
 
@@ -35,7 +35,7 @@ def read_while_cut(proxy, group, topic, requests):
         while proxy.counts.total() < last:
             time.sleep(0.0005)
         proxy.cut()
-        while reader.remaining():
+        while reader.count_remaining():
             read(0.1)
         return offsets
     finally:
@@ -48,7 +48,7 @@ async def test_a_connection_cut_at_any_request_of_the_start_costs_no_record(kafk
     await fill(kafka.bootstrap, topic, 400, 4)
     # A reader names the group of its application, whose offsets are not its own.
     committed = {Partition(topic, number): (50, "") for number in range(4)}
-    await asyncio.to_thread(commit_from_outside, ClientConfig(kafka.bootstrap), topic, committed)
+    await asyncio.to_thread(commit_as_non_member, ClientConfig(kafka.bootstrap), topic, committed)
     whole = {number: list(range(100)) for number in range(4)}
     with KafkaProxy(kafka.bootstrap) as proxy:
         for requests in range(12):

@@ -1,4 +1,4 @@
-"""Committed offsets on a real broker: open transactions, silence, and many threads."""
+"""Committed offsets on a real broker: open transactions, an unresponsive broker, many threads."""
 
 from __future__ import annotations
 
@@ -15,12 +15,17 @@ import onceflow
 from harness.kafka.fault_rules import Fault
 from harness.kafka.proxy import KafkaProxy
 from harness.kafka.wire_format import Api
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.topology_description import warn_of_left
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.topology_description import warn_of_orphaned_records
 from onceflow.errors import Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import Committed, CommittedOffsets, Pending, Stability
+from onceflow.kafka.offsets import (
+    CommittedOffsetReader,
+    OffsetAndMetadata,
+    OffsetsPending,
+    OffsetStability,
+)
 
 pytestmark = pytest.mark.kafka
 
@@ -76,7 +81,7 @@ class Group:
         self._producer.abort_transaction(FAR_S)
 
     def expected(self, offset):
-        return {self.partition: Committed(offset, f"at {offset}")}
+        return {self.partition: OffsetAndMetadata(offset, f"at {offset}")}
 
     def close(self):
         self._member.close()
@@ -97,7 +102,7 @@ def proxy(kafka):
 
 @pytest.fixture
 def offsets(proxy):
-    reader = CommittedOffsets(ClientConfig(proxy.bootstrap))
+    reader = CommittedOffsetReader(ClientConfig(proxy.bootstrap))
     yield reader
     reader.close()
 
@@ -105,8 +110,12 @@ def offsets(proxy):
 def test_a_reader_is_no_member_of_the_group_it_reads(clients, group, offsets):
     group.send(3)
     group.commit()
-    assert offsets.read(group.name, group.wanted, Stability.STABLE, FAR_S) == group.expected(3)
-    assert offsets.read(group.name, group.wanted, Stability.LATEST, FAR_S) == group.expected(3)
+    assert offsets.read_blocking(
+        group.name, group.wanted, OffsetStability.STABLE, FAR_S
+    ) == group.expected(3)
+    assert offsets.read_blocking(
+        group.name, group.wanted, OffsetStability.LATEST, FAR_S
+    ) == group.expected(3)
     described = clients.admin.describe_consumer_groups([group.name])[group.name].result(FAR_S)
     assert described.members == []
 
@@ -120,7 +129,7 @@ def test_a_stable_reading_takes_the_offset_as_soon_as_the_transaction_has_ended(
         group.send(2)
         asked = proxy.rule(Api.OFFSET_FETCH, Fault.COUNT, times=100)
         with ThreadPoolExecutor(1) as pool:
-            waiting = pool.submit(offsets.read, group.name, group.wanted, timeout_s=FAR_S)
+            waiting = pool.submit(offsets.read_blocking, group.name, group.wanted, timeout_s=FAR_S)
             # Once refused it is asked again, and again.
             asked.wait_hit(3)
             assert not waiting.done()
@@ -130,32 +139,36 @@ def test_a_stable_reading_takes_the_offset_as_soon_as_the_transaction_has_ended(
         proxy.clear()
 
 
-def test_pending_is_told_within_the_bound_and_reading_goes_on_afterwards(group, offsets):
+def test_pending_offsets_are_reported_within_the_timeout_and_later_reads_work(group, offsets):
     group.send(1)
     for _ in range(2):
-        with pytest.raises(Pending, match=r"are still pending after 0\.5 s") as pending:
-            offsets.read(group.name, group.wanted, Stability.STABLE, 0.5, FAR_S)
+        with pytest.raises(OffsetsPending, match=r"are still pending after 0\.5 s") as pending:
+            offsets.read_blocking(group.name, group.wanted, OffsetStability.STABLE, 0.5, FAR_S)
         assert pending.value.partitions == group.wanted
-    empty = {group.partition: Committed(None, "")}
-    assert offsets.read(group.name, group.wanted, Stability.LATEST, FAR_S) == empty
+    empty = {group.partition: OffsetAndMetadata(None, "")}
+    assert offsets.read_blocking(group.name, group.wanted, OffsetStability.LATEST, FAR_S) == empty
     group.commit()
-    assert offsets.read(group.name, group.wanted, Stability.STABLE, FAR_S) == group.expected(1)
+    assert offsets.read_blocking(
+        group.name, group.wanted, OffsetStability.STABLE, FAR_S
+    ) == group.expected(1)
 
 
-def test_a_silent_broker_is_unreachable_and_not_pending(proxy, group, offsets):
+def test_an_unresponsive_broker_is_unreachable_not_pending(proxy, group, offsets):
     group.send(1)
-    assert offsets.read(group.name, group.wanted, Stability.LATEST, FAR_S)
+    assert offsets.read_blocking(group.name, group.wanted, OffsetStability.LATEST, FAR_S)
     proxy.block()
-    for stability in Stability:
+    for stability in OffsetStability:
         with pytest.raises(Unreachable, match="no response within"):
-            offsets.read(group.name, group.wanted, stability, 0.5)
+            offsets.read_blocking(group.name, group.wanted, stability, 0.5)
     proxy.unblock()
     group.commit()
-    assert offsets.read(group.name, group.wanted, Stability.STABLE, FAR_S) == group.expected(1)
+    assert offsets.read_blocking(
+        group.name, group.wanted, OffsetStability.STABLE, FAR_S
+    ) == group.expected(1)
 
 
-def test_many_threads_read_while_others_give_up_and_while_it_is_closed(group, offsets):
-    """A consumer that one thread gives up is in use by others, and must live until they leave."""
+def test_threads_keep_reading_while_others_time_out_and_while_the_reader_closes(group, offsets):
+    """A consumer that one thread abandons must stay open until the other threads stop using it."""
     group.send(1)
     stopping, turned = threading.Event(), threading.Condition()
     turns = Counter()
@@ -165,9 +178,9 @@ def test_many_threads_read_while_others_give_up_and_while_it_is_closed(group, of
         # The last two never give up, so that something is read however slow the broker is.
         bound_s = 0.2 + number / 20 if number < 6 else FAR_S
         while not stopping.is_set():
-            stability = list(Stability)[number % 2]
-            with suppress(Pending, Unreachable):
-                found.append(offsets.read(group.name, group.wanted, stability, bound_s))
+            stability = list(OffsetStability)[number % 2]
+            with suppress(OffsetsPending, Unreachable):
+                found.append(offsets.read_blocking(group.name, group.wanted, stability, bound_s))
             with turned:
                 turns[number] += 1
                 turned.notify_all()
@@ -187,17 +200,15 @@ def test_many_threads_read_while_others_give_up_and_while_it_is_closed(group, of
             wait_turns(lambda enough=enough: turns.total() >= enough)
         stopping.set()
         seen = [each for reader in readers for each in reader.result()]
-    allowed = [{group.partition: Committed(None, "")}, group.expected(1)]
+    allowed = [{group.partition: OffsetAndMetadata(None, "")}, group.expected(1)]
     assert seen
     assert all(each in allowed for each in seen)
 
 
-async def test_records_without_a_reader_are_told_apart_from_marks_of_transactions(
-    clients, unique, caplog
-):
-    """Of an application whose agent `count`, around a `group_by()`, has another name now."""
+async def test_orphaned_records_are_distinguished_from_transaction_markers(clients, unique, caplog):
+    """The application's agent `count`, which uses `group_by()`, has been renamed."""
     app = onceflow.App(unique("renamed"), broker=clients.bootstrap)
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     topic = f"count-{app.conf.id}-letter-repartition"
     clients.admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(FAR_S)
     member = Consumer({"bootstrap.servers": clients.bootstrap, "group.id": app.conf.id})
@@ -211,9 +222,9 @@ async def test_records_without_a_reader_are_told_apart_from_marks_of_transaction
             clients.producer.send_offsets_to_transaction([place], metadata)
             clients.producer.commit_transaction(FAR_S)
             # The commit has returned before its offset can be read.
-            await runtime.clients.read_stable([Partition(topic, 0)])
+            await runtime.clients.read_stable_offsets([Partition(topic, 0)])
             caplog.clear()
-            await warn_of_left(runtime)
+            await warn_of_orphaned_records(runtime.context, runtime.clients)
             assert (topic in caplog.text) == is_told
     finally:
         member.close()

@@ -1,4 +1,4 @@
-"""The poll thread on a real broker: exact positions, bounded flight, rebalances."""
+"""The poll thread on a real broker: exact positions, backpressure, and rebalances."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from confluent_kafka.admin import AdminClient, NewPartitions
 
 from harness.awaiting import until
 from harness.kafka.fault_rules import Fault
-from harness.kafka.poll_recorder import Recorder
+from harness.kafka.poll_recorder import PollRecorder
 from harness.kafka.proxy import KafkaProxy
 from harness.kafka.topics import fill, produce
 from harness.kafka.wire_format import Api
 from onceflow.errors import DataAtRisk, Fenced, TransactionAborted, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.backpressure import Flow
-from onceflow.kafka.configuration import GroupProtocol, Hooks
-from onceflow.kafka.poll_thread import Bounds
+from onceflow.kafka.backpressure import BackpressureState
+from onceflow.kafka.configuration import ClientHooks, GroupProtocol
+from onceflow.kafka.poll_thread import PollLimits
 from onceflow.kafka.records import UNREADABLE_NAME
-from onceflow.kafka.statistics import parse
+from onceflow.kafka.statistics import parse_consumer_stats
 
 pytestmark = pytest.mark.kafka
 
@@ -34,15 +34,15 @@ PROTOCOLS = [GroupProtocol.CLASSIC, GroupProtocol.CONSUMER]
 async def turns(reader, count=5):
     """Wait until the thread has turned its loop so often."""
     for _ in range(count):
-        turned_s = reader.thread._turned
-        await until(lambda turned_s=turned_s: reader.thread._turned != turned_s)
+        turned_s = reader.thread._last_iteration_s
+        await until(lambda turned_s=turned_s: reader.thread._last_iteration_s != turned_s)
 
 
 async def test_every_record_arrives_once_and_in_order(kafka, admin, unique):
     topic = unique("in")
     await admin.create_topic(topic, 4)
     await fill(kafka.bootstrap, topic, 20_000, 4)
-    async with Recorder(kafka.bootstrap, unique("group")) as reader:
+    async with PollRecorder(kafka.bootstrap, unique("group")) as reader:
         await reader.thread.subscribe([topic])
         await until(lambda: reader.delivered >= 20_000)
         await fill(kafka.bootstrap, topic, 4, 4, start=5_000)
@@ -56,17 +56,19 @@ async def test_every_record_arrives_once_and_in_order(kafka, admin, unique):
 
 
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.long)])
-async def test_fifty_random_seeks_under_load_neither_skip_nor_double(kafka, admin, unique, seed):
+async def test_fifty_random_seeks_under_load_neither_skip_nor_duplicate(kafka, admin, unique, seed):
     topic = unique("in")
     await admin.create_topic(topic, 4)
     await fill(kafka.bootstrap, topic, 40_000, 4)
     draw = random.Random(seed)
     partitions = [Partition(topic, number) for number in range(4)]
-    reader = Recorder(
+    reader = PollRecorder(
         kafka.bootstrap,
         unique("group"),
         start=False,
-        bounds=Bounds(poll_records_max=draw.choice([50, 700, 4_000]), flight_records_max=20_000),
+        bounds=PollLimits(
+            poll_records_max=draw.choice([50, 700, 4_000]), flight_records_max=20_000
+        ),
     )
     expected = {}
 
@@ -103,17 +105,15 @@ async def test_fifty_random_seeks_under_load_neither_skip_nor_double(kafka, admi
     assert not reader.of("failure")
 
 
-async def test_a_client_that_is_replaced_takes_no_assignment_that_comes_at_its_end(
-    kafka, admin, unique
-):
-    """While it closes, it answers no question about its group."""
+async def test_a_consumer_being_replaced_ignores_a_late_assignment(kafka, admin, unique):
+    """A closing consumer cannot provide its group metadata."""
     topic, group = unique("in"), unique("group")
     await admin.create_topic(topic, 1)
-    reader = Recorder(kafka.bootstrap, group)
+    reader = PollRecorder(kafka.bootstrap, group)
     thread = reader.thread
     thread._subscribed = [topic]
     refused = Consumer(thread._settings)
-    thread._join(refused)
+    thread._join_group(refused)
     client = AdminClient({"bootstrap.servers": kafka.bootstrap})
 
     def is_assigned():
@@ -122,7 +122,7 @@ async def test_a_client_that_is_replaced_takes_no_assignment_that_comes_at_its_e
 
     await until(is_assigned)
     await asyncio.sleep(0.5)
-    consumer = await asyncio.to_thread(thread._join_again, refused)
+    consumer = await asyncio.to_thread(thread._rejoin_with_new_client, refused)
     assert thread.assignment is None
     while thread.assignment is None:
         await asyncio.to_thread(consumer.consume, 1, 0.05)
@@ -134,34 +134,36 @@ async def test_a_pause_right_after_a_start_keeps_the_position(kafka, admin, uniq
     await admin.create_topic(topic, 1)
     await fill(kafka.bootstrap, topic, 30_000, 1)
     partition = Partition(topic, 0)
-    bounds = Bounds(flight_records_max=500, poll_records_max=500, hold_s=0.02)
-    reader = Recorder(kafka.bootstrap, unique("group"), start=False, account=False, bounds=bounds)
+    bounds = PollLimits(flight_records_max=500, poll_records_max=500, hold_s=0.02)
+    reader = PollRecorder(
+        kafka.bootstrap, unique("group"), start=False, account=False, bounds=bounds
+    )
     async with reader:
         await reader.thread.subscribe([topic])
         await until(lambda: reader.of("assigned"))
         await reader.thread.start_at({partition: 0})
-        await until(lambda: reader.thread.flow is Flow.PAUSED)
+        await until(lambda: reader.thread.flow is BackpressureState.PAUSED)
         reader.records.clear()
         await reader.thread.start_at({partition: 12_345})
-        assert reader.thread.flow is Flow.PAUSED
-        reader.thread.account(partition, *reader.thread.flight.of(partition))
+        assert reader.thread.flow is BackpressureState.PAUSED
+        reader.thread.mark_finished(partition, *reader.thread.flight.get_in_flight(partition))
         await until(lambda: reader.records.get(partition))
         assert reader.records[partition][0][0] == 12_345
 
 
-async def test_the_flight_stays_bounded_while_the_loop_finishes_nothing(kafka, admin, unique):
+async def test_in_flight_records_stay_bounded_while_the_loop_finishes_none(kafka, admin, unique):
     topic = unique("in")
     await admin.create_topic(topic, 4)
     await fill(kafka.bootstrap, topic, 40_000, 4)
-    bounds = Bounds(flight_records_max=3_000, poll_records_max=1_000, hold_s=0.05)
-    reader = Recorder(kafka.bootstrap, unique("group"), account=False, bounds=bounds)
+    bounds = PollLimits(flight_records_max=3_000, poll_records_max=1_000, hold_s=0.05)
+    reader = PollRecorder(kafka.bootstrap, unique("group"), account=False, bounds=bounds)
     # While it holds back, it looks four times whether a rebalance waits, and takes a record each.
     # Partitions of which little is in flight are read on, up to half as much more and a poll each.
     above = 3_000 + 1_000 + 4 + 1_500 + 3 * 1_000
     highest = 0
     async with reader:
         await reader.thread.subscribe([topic])
-        await until(lambda: reader.thread.flow is Flow.PAUSED)
+        await until(lambda: reader.thread.flow is BackpressureState.PAUSED)
         await turns(reader)
         flight = reader.thread.flight
         assert 3_000 <= flight.records < above
@@ -169,8 +171,8 @@ async def test_the_flight_stays_bounded_while_the_loop_finishes_nothing(kafka, a
         while reader.delivered < 40_000:
             highest = max(highest, flight.records)
             for number in range(4):
-                reader.thread.account(
-                    Partition(topic, number), *flight.of(Partition(topic, number))
+                reader.thread.mark_finished(
+                    Partition(topic, number), *flight.get_in_flight(Partition(topic, number))
                 )
             await asyncio.sleep(0.002)
     assert highest < above
@@ -179,7 +181,7 @@ async def test_the_flight_stays_bounded_while_the_loop_finishes_nothing(kafka, a
         assert offsets == list(range(10_000))
 
 
-async def test_partitions_with_little_in_flight_are_read_while_others_are_held(
+async def test_partitions_with_few_in_flight_records_are_read_while_others_are_paused(
     kafka, admin, unique
 ):
     behind, quick = unique("behind"), unique("quick")
@@ -187,36 +189,38 @@ async def test_partitions_with_little_in_flight_are_read_while_others_are_held(
         await admin.create_topic(topic, 1)
     await fill(kafka.bootstrap, behind, 40_000, 1)
     first, second = Partition(behind, 0), Partition(quick, 0)
-    bounds = Bounds(flight_records_max=3_000, poll_records_max=1_000, hold_others_s=0.05)
-    reader = Recorder(kafka.bootstrap, unique("group"), account=False, bounds=bounds)
+    bounds = PollLimits(flight_records_max=3_000, poll_records_max=1_000, hold_others_s=0.05)
+    reader = PollRecorder(kafka.bootstrap, unique("group"), account=False, bounds=bounds)
     async with reader:
         await reader.thread.subscribe([behind, quick])
-        await until(lambda: reader.thread.flow is Flow.PAUSED)
+        await until(lambda: reader.thread.flow is BackpressureState.PAUSED)
         assert reader.thread.held_back == {first}
         for number in range(1, 4):
             await fill(kafka.bootstrap, quick, 100, 1)
             await until(lambda number=number: len(reader.records.get(second, ())) == number * 100)
-        assert reader.thread.flow is Flow.PAUSED
+        assert reader.thread.flow is BackpressureState.PAUSED
         await fill(kafka.bootstrap, quick, 5_000, 1)
         await until(lambda: reader.thread.held_back == {first, second})
-        assert reader.thread.flight.of(second)[0] < 3_000 / 4 + 1_000
+        assert reader.thread.flight.get_in_flight(second)[0] < 3_000 / 4 + 1_000
         while reader.delivered < 45_300:
             for partition in (first, second):
-                reader.thread.account(partition, *reader.thread.flight.of(partition))
+                reader.thread.mark_finished(
+                    partition, *reader.thread.flight.get_in_flight(partition)
+                )
             await asyncio.sleep(0.002)
     for partition, count in {first: 40_000, second: 5_300}.items():
         assert [offset for offset, _ in reader.records[partition]] == list(range(count))
 
 
-async def test_a_start_after_a_pause_wakes_the_fetching_of_its_partition(kafka, admin, unique):
-    """A thread of librdkafka that had nothing to fetch sleeps for a second if nobody asks it."""
+async def test_resuming_a_paused_partition_wakes_its_fetcher(kafka, admin, unique):
+    """An idle librdkafka fetcher thread sleeps for a second unless it is woken."""
     topic = unique("in")
     await admin.create_topic(topic, 1)
     await fill(kafka.bootstrap, topic, 1_000, 1)
     partition = Partition(topic, 0)
     no_record_s_time = (2**62).to_bytes(8, "big")
     with KafkaProxy(kafka.bootstrap) as proxy:
-        async with Recorder(proxy.bootstrap, unique("group")) as reader:
+        async with PollRecorder(proxy.bootstrap, unique("group")) as reader:
             await reader.thread.subscribe([topic])
             await until(lambda: reader.delivered == 1_000)
             reader.thread.pause([partition])
@@ -229,34 +233,34 @@ async def test_a_start_after_a_pause_wakes_the_fetching_of_its_partition(kafka, 
             await until(lambda: reader.delivered == 2_000)
 
 
-async def test_a_flight_that_is_held_still_serves_a_rebalance(kafka, admin, unique):
+async def test_a_rebalance_is_served_during_backpressure(kafka, admin, unique):
     topic, group = unique("in"), unique("group")
     await admin.create_topic(topic, 4)
     await fill(kafka.bootstrap, topic, 40_000, 4)
-    bounds = Bounds(
+    bounds = PollLimits(
         flight_records_max=3_000, poll_records_max=1_000, hold_s=60.0, hold_others_s=60.0
     )
-    first = Recorder(kafka.bootstrap, group, account=False, bounds=bounds)
-    second = Recorder(kafka.bootstrap, group)
+    first = PollRecorder(kafka.bootstrap, group, account=False, bounds=bounds)
+    second = PollRecorder(kafka.bootstrap, group)
     async with first:
         await first.thread.subscribe([topic])
-        await until(lambda: first.thread.flow is Flow.HELD)
+        await until(lambda: first.thread.flow is BackpressureState.HELD)
         async with second:
             await second.thread.subscribe([topic])
             await until(lambda: second.of("assigned"))
-            assert first.thread.flow is Flow.HELD
+            assert first.thread.flow is BackpressureState.HELD
         # A record each tenth of a second is what serving the rebalance costs.
         assert first.thread.flight.records < 3_000 + 1_000 + 300
 
 
-async def test_an_assignment_that_comes_while_the_group_is_left_is_nobodys(kafka, admin, unique):
+async def test_an_assignment_that_arrives_while_leaving_the_group_is_ignored(kafka, admin, unique):
     topic, group = unique("in"), unique("group")
     await admin.create_topic(topic, 4)
     with KafkaProxy(kafka.bootstrap) as proxy:
-        first, second = Recorder(proxy.bootstrap, group), Recorder(kafka.bootstrap, group)
+        first, second = PollRecorder(proxy.bootstrap, group), PollRecorder(kafka.bootstrap, group)
         # Else one look may take both the revocation and the assignment after it.
         following = proxy.rule(Api.SYNC_GROUP, Fault.HOLD_RESPONSE, skip=1)
-        turn = first.thread._turn
+        turn = first.thread._run_iteration
 
         def stand_still_before_the_next_assignment(consumer):
             if not first.of("released"):
@@ -266,7 +270,7 @@ async def test_an_assignment_that_comes_while_the_group_is_left_is_nobodys(kafka
                 time.sleep(0.2)  # it waits to be served by ``close`` then
                 first.thread._stopping = True
 
-        first.thread._turn = stand_still_before_the_next_assignment
+        first.thread._run_iteration = stand_still_before_the_next_assignment
         async with first:
             await first.thread.subscribe([topic])
             await until(lambda: first.of("assigned"))
@@ -280,11 +284,11 @@ async def test_a_large_record_counts_by_its_bytes(kafka, admin, unique):
     topic = unique("in")
     await admin.create_topic(topic, 1)
     await fill(kafka.bootstrap, topic, 200, 1, padding=50_000)
-    bounds = Bounds(flight_bytes_max=1_000_000, poll_records_max=10, hold_s=0.05)
-    reader = Recorder(kafka.bootstrap, unique("group"), account=False, bounds=bounds)
+    bounds = PollLimits(flight_bytes_max=1_000_000, poll_records_max=10, hold_s=0.05)
+    reader = PollRecorder(kafka.bootstrap, unique("group"), account=False, bounds=bounds)
     async with reader:
         await reader.thread.subscribe([topic])
-        await until(lambda: reader.thread.flow is Flow.PAUSED)
+        await until(lambda: reader.thread.flow is BackpressureState.PAUSED)
         assert 1_000_000 <= reader.thread.flight.size_bytes < 1_000_000 + 15 * 51_000
         assert reader.delivered < 40
 
@@ -295,8 +299,8 @@ async def test_a_second_member_takes_half_and_gives_it_back(kafka, admin, unique
     group = unique("group")
     await admin.create_topic(topic, 4)
     await fill(kafka.bootstrap, topic, 4_000, 4)
-    first = Recorder(kafka.bootstrap, group, protocol=protocol)
-    second = Recorder(kafka.bootstrap, group, protocol=protocol)
+    first = PollRecorder(kafka.bootstrap, group, protocol=protocol)
+    second = PollRecorder(kafka.bootstrap, group, protocol=protocol)
     everything = frozenset(Partition(topic, number) for number in range(4))
     async with first:
         await first.thread.subscribe([topic])
@@ -336,17 +340,15 @@ async def test_a_second_member_takes_half_and_gives_it_back(kafka, admin, unique
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-async def test_a_revocation_that_takes_too_long_is_given_up_and_told(
-    kafka, admin, unique, protocol
-):
+async def test_a_slow_revocation_times_out_and_is_reported(kafka, admin, unique, protocol):
     topic, group = unique("in"), unique("group")
     await admin.create_topic(topic, 2)
-    first = Recorder(kafka.bootstrap, group, protocol=protocol, bounds=Bounds(revoke_s=0.1))
+    first = PollRecorder(kafka.bootstrap, group, protocol=protocol, bounds=PollLimits(revoke_s=0.1))
     first.revoke_s = 3_600.0
     async with first:
         await first.thread.subscribe([topic])
         await until(lambda: first.of("assigned"))
-        async with Recorder(kafka.bootstrap, group, protocol=protocol) as second:
+        async with PollRecorder(kafka.bootstrap, group, protocol=protocol) as second:
             await second.thread.subscribe([topic])
             await until(lambda: second.thread.assignment and second.thread.assignment.partitions)
             await until(lambda: first.of("failure"))
@@ -357,13 +359,13 @@ async def test_a_revocation_that_takes_too_long_is_given_up_and_told(
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)
-async def test_partitions_that_change_owner_under_load_go_on_without_gap(
+async def test_partitions_that_change_owner_under_load_continue_without_gap(
     kafka, admin, unique, protocol
 ):
     topic, group = unique("in"), unique("group")
     await admin.create_topic(topic, 4)
-    bounds = Bounds(poll_records_max=200, flight_records_max=400)
-    first = Recorder(kafka.bootstrap, group, protocol=protocol, bounds=bounds)
+    bounds = PollLimits(poll_records_max=200, flight_records_max=400)
+    first = PollRecorder(kafka.bootstrap, group, protocol=protocol, bounds=bounds)
     is_over = asyncio.Event()
 
     async def load():
@@ -375,7 +377,7 @@ async def test_partitions_that_change_owner_under_load_go_on_without_gap(
         return count
 
     async def join_for_a_moment():
-        second = Recorder(kafka.bootstrap, group, protocol=protocol, bounds=bounds)
+        second = PollRecorder(kafka.bootstrap, group, protocol=protocol, bounds=bounds)
         # Both know what either has read, as if it were the committed offset.
         second.records = first.records
         async with second:
@@ -402,10 +404,10 @@ async def test_a_second_worker_of_the_same_name_takes_over_and_the_first_is_fenc
 ):
     topic, group = unique("in"), unique("group")
     await admin.create_topic(topic, 1)
-    async with Recorder(kafka.bootstrap, group, worker_id="w") as first:
+    async with PollRecorder(kafka.bootstrap, group, worker_id="w") as first:
         await first.thread.subscribe([topic])
         await until(lambda: first.of("assigned"))
-        async with Recorder(kafka.bootstrap, group, worker_id="w") as second:
+        async with PollRecorder(kafka.bootstrap, group, worker_id="w") as second:
             await second.thread.subscribe([topic])
             await until(lambda: second.of("assigned"))
             await until(lambda: first.of("failure"))
@@ -418,31 +420,27 @@ def held(reader):
     return [len(each.partitions) for each in reader.of("assigned")[-1:]]
 
 
-async def test_the_protocol_of_kip_848_tells_a_member_that_nothing_is_left_for_it(
-    kafka, admin, unique
-):
+async def test_a_kip_848_member_learns_that_it_has_no_partitions(kafka, admin, unique):
     topic, group = unique("in"), unique("group")
     await admin.create_topic(topic, 1)
-    async with Recorder(kafka.bootstrap, group, protocol=GroupProtocol.CONSUMER) as first:
+    async with PollRecorder(kafka.bootstrap, group, protocol=GroupProtocol.CONSUMER) as first:
         await first.thread.subscribe([topic])
         await until(lambda: first.of("assigned"))
-        async with Recorder(kafka.bootstrap, group, protocol=GroupProtocol.CONSUMER) as second:
+        async with PollRecorder(kafka.bootstrap, group, protocol=GroupProtocol.CONSUMER) as second:
             await second.thread.subscribe([topic])
             # Who keeps the partition is the assignor's choice.
             await until(lambda: held(first) + held(second) in ([1, 0], [0, 1]))
 
 
-async def test_a_name_that_the_group_still_holds_is_asked_for_until_it_is_free(
-    kafka, admin, unique
-):
-    """As after a kill, when the session of the last process has not ended yet."""
+async def test_an_instance_id_still_in_use_is_retried_until_it_is_free(kafka, admin, unique):
+    """This happens after a kill, until the session of the previous process expires."""
     topic, group = unique("in"), unique("group")
     await admin.create_topic(topic, 1)
     named = {"worker_id": "w", "protocol": GroupProtocol.CONSUMER}
-    async with Recorder(kafka.bootstrap, group, **named) as first:
+    async with PollRecorder(kafka.bootstrap, group, **named) as first:
         await first.thread.subscribe([topic])
         await until(lambda: first.of("assigned"))
-        second = Recorder(kafka.bootstrap, group, **named)
+        second = PollRecorder(kafka.bootstrap, group, **named)
         second.thread.start()
         await second.thread.subscribe([topic])
         await until(lambda: second.of("failure"))
@@ -454,11 +452,13 @@ async def test_a_name_that_the_group_still_holds_is_asked_for_until_it_is_free(
 
 
 async def test_the_group_is_left_when_stopped(kafka, admin, unique):
-    """A member that only fell silent would keep its partitions to the end of its session."""
+    """A member that only stopped sending heartbeats would keep its partitions until its session
+    expires.
+    """
     topic = unique("in")
     await admin.create_topic(topic, 2)
     with KafkaProxy(kafka.bootstrap) as proxy:
-        async with Recorder(proxy.bootstrap, unique("group")) as member:
+        async with PollRecorder(proxy.bootstrap, unique("group")) as member:
             await member.thread.subscribe([topic])
             await until(lambda: member.of("assigned"))
             assert proxy.counts[Api.LEAVE_GROUP] == 0
@@ -466,25 +466,29 @@ async def test_the_group_is_left_when_stopped(kafka, admin, unique):
     assert member.kinds() == ["assigned", "revoked", "released"]
 
 
-async def test_a_member_with_a_name_leaves_only_if_told_to(kafka, admin, unique):
+async def test_a_static_member_leaves_the_group_only_on_request(kafka, admin, unique):
     topic, group = unique("in"), unique("group")
     await admin.create_topic(topic, 1)
     with KafkaProxy(kafka.bootstrap) as proxy:
-        async with Recorder(proxy.bootstrap, group, worker_id="w") as first:
+        async with PollRecorder(proxy.bootstrap, group, worker_id="w") as first:
             await first.thread.subscribe([topic])
             await until(lambda: first.of("assigned"))
         assert proxy.counts[Api.LEAVE_GROUP] == 0
-        async with Recorder(proxy.bootstrap, group, worker_id="w") as second:
+        async with PollRecorder(proxy.bootstrap, group, worker_id="w") as second:
             await second.thread.subscribe([topic])
             await until(lambda: second.of("assigned"))
-            await second.thread.leave()
+            await second.thread.leave_group()
             assert second.kinds() == ["assigned", "revoked", "released"]
             assert proxy.counts[Api.LEAVE_GROUP] == 1
 
 
 @pytest.mark.parametrize("change", ["more", "fewer", "grown"])
-async def test_a_member_that_is_back_for_other_topics_gets_those(kafka, admin, unique, change):
-    """By itself the group would give it what the last process of its name read."""
+async def test_a_static_member_that_rejoins_with_other_topics_is_assigned_those(
+    kafka, admin, unique, change
+):
+    """By default the group would assign it the partitions of the previous process with its instance
+    id.
+    """
     topics, group = [unique("in"), unique("in")], unique("group")
     for topic in topics:
         await admin.create_topic(topic, 1)
@@ -494,14 +498,14 @@ async def test_a_member_that_is_back_for_other_topics_gets_those(kafka, admin, u
         "grown": (topics, topics),
     }[change]
     wanted = {Partition(topic, 0) for topic in now}
-    async with Recorder(kafka.bootstrap, group, worker_id="w") as first:
+    async with PollRecorder(kafka.bootstrap, group, worker_id="w") as first:
         await first.thread.subscribe(before)
         await until(lambda: first.of("assigned"))
     if change == "grown":
         grown = AdminClient({"bootstrap.servers": kafka.bootstrap})
         await asyncio.to_thread(grown.create_partitions([NewPartitions(now[0], 2)])[now[0]].result)
         wanted.add(Partition(now[0], 1))
-    second = Recorder(kafka.bootstrap, group, worker_id="w")
+    second = PollRecorder(kafka.bootstrap, group, worker_id="w")
     # Topics that are gone show by themselves.
     second.thread.is_outdated = lambda assigned: change != "fewer" and assigned != wanted
     async with second:
@@ -511,8 +515,8 @@ async def test_a_member_that_is_back_for_other_topics_gets_those(kafka, admin, u
     assert second.of("assigned")[0].subscribed == sorted(now)
 
 
-async def test_commands_after_the_end_are_refused_not_waited_for(kafka, unique):
-    async with Recorder(kafka.bootstrap, unique("group")) as reader:
+async def test_commands_after_shutdown_are_rejected_instead_of_blocking(kafka, unique):
+    async with PollRecorder(kafka.bootstrap, unique("group")) as reader:
         pass
     with pytest.raises(Exception, match="poll thread has exited"):
         await reader.thread.subscribe(["any"])
@@ -523,7 +527,7 @@ async def test_a_position_that_the_log_no_longer_has_is_data_at_risk(kafka, admi
     await admin.create_topic(topic, 1)
     await fill(kafka.bootstrap, topic, 100, 1)
     await admin.delete_records({Partition(topic, 0): 60})
-    async with Recorder(kafka.bootstrap, unique("group"), start=False) as reader:
+    async with PollRecorder(kafka.bootstrap, unique("group"), start=False) as reader:
         await reader.thread.subscribe([topic])
         await until(lambda: reader.of("assigned"))
         await reader.thread.start_at({Partition(topic, 0): 10})
@@ -533,7 +537,7 @@ async def test_a_position_that_the_log_no_longer_has_is_data_at_risk(kafka, admi
 
 
 @pytest.mark.parametrize("protocol", list(GroupProtocol))
-async def test_a_partition_whose_position_was_refused_can_be_started_elsewhere(
+async def test_a_partition_with_a_rejected_position_can_start_at_another_offset(
     kafka, admin, unique, protocol
 ):
     topic = unique("in")
@@ -541,7 +545,7 @@ async def test_a_partition_whose_position_was_refused_can_be_started_elsewhere(
     await fill(kafka.bootstrap, topic, 200, 2)
     await admin.delete_records({Partition(topic, 0): 60})
     group = unique("group")
-    async with Recorder(kafka.bootstrap, group, start=False, protocol=protocol) as reader:
+    async with PollRecorder(kafka.bootstrap, group, start=False, protocol=protocol) as reader:
         await reader.thread.subscribe([topic])
         await until(lambda: reader.of("assigned"))
         await reader.thread.start_at({Partition(topic, 0): 10, Partition(topic, 1): 90})
@@ -554,16 +558,14 @@ async def test_a_partition_whose_position_was_refused_can_be_started_elsewhere(
     assert [offset for offset, _ in reader.records[Partition(topic, 1)]] == list(range(90, 101))
 
 
-async def test_a_late_answer_about_the_beginning_does_not_move_a_started_partition(
-    kafka, admin, unique
-):
+async def test_a_late_log_start_response_does_not_move_a_started_partition(kafka, admin, unique):
     topic = unique("in")
     await admin.create_topic(topic, 1)
     await fill(kafka.bootstrap, topic, 1_000, 1)
     with KafkaProxy(kafka.bootstrap) as proxy:
         asked = proxy.rule(Api.LIST_OFFSETS, Fault.HOLD_RESPONSE)
         again = proxy.rule(Api.LIST_OFFSETS, Fault.COUNT, times=9)
-        async with Recorder(proxy.bootstrap, unique("group"), start=False) as reader:
+        async with PollRecorder(proxy.bootstrap, unique("group"), start=False) as reader:
             await reader.thread.subscribe([topic])
             await asyncio.to_thread(asked.wait_hit)
             await until(lambda: reader.of("assigned"))
@@ -580,9 +582,7 @@ async def test_a_late_answer_about_the_beginning_does_not_move_a_started_partiti
     assert offsets == list(range(900, 1_051))
 
 
-async def test_a_late_answer_about_the_beginning_does_not_hide_deleted_records(
-    kafka, admin, unique
-):
+async def test_a_late_log_start_response_does_not_hide_deleted_records(kafka, admin, unique):
     topic = unique("in")
     await admin.create_topic(topic, 1)
     await fill(kafka.bootstrap, topic, 100, 1)
@@ -591,7 +591,7 @@ async def test_a_late_answer_about_the_beginning_does_not_hide_deleted_records(
         asked = proxy.rule(Api.LIST_OFFSETS, Fault.HOLD_RESPONSE)
         again = proxy.rule(Api.LIST_OFFSETS, Fault.COUNT, times=9)
         fetched = proxy.rule(Api.FETCH, Fault.HOLD_RESPONSE)
-        async with Recorder(proxy.bootstrap, unique("group"), start=False) as reader:
+        async with PollRecorder(proxy.bootstrap, unique("group"), start=False) as reader:
             await reader.thread.subscribe([topic])
             await asyncio.to_thread(asked.wait_hit)
             await until(lambda: reader.of("assigned"))
@@ -614,7 +614,7 @@ async def test_headers_timestamps_and_tombstones_arrive_as_sent(kafka, admin, un
         {"key": b"", "value": b"", "timestamp": 3_000, "headers": [("h", b"1"), ("h", None)]},
     ]
     await asyncio.to_thread(produce, kafka.bootstrap, topic, rows)
-    async with Recorder(kafka.bootstrap, unique("group")) as reader:
+    async with PollRecorder(kafka.bootstrap, unique("group")) as reader:
         reader.on_run = runs.append
         await reader.thread.subscribe([topic])
         await until(lambda: reader.delivered == 3)
@@ -646,7 +646,7 @@ async def test_a_header_whose_name_is_not_utf8_arrives_under_another_name(
     async with AIOKafkaProducer(bootstrap_servers=kafka.bootstrap) as producer:
         for headers in ([("a", b"1")], [("b", b"2"), (OddName("c"), b"3")], [("d", None)]):
             await producer.send_and_wait(topic, b"v", headers=headers)
-    async with Recorder(kafka.bootstrap, unique("group")) as reader:
+    async with PollRecorder(kafka.bootstrap, unique("group")) as reader:
         reader.on_run = runs.append
         await reader.thread.subscribe([topic])
         await until(lambda: reader.delivered == 3)
@@ -657,31 +657,31 @@ async def test_a_header_whose_name_is_not_utf8_arrives_under_another_name(
     ]
 
 
-async def test_what_the_client_tells_of_an_end_comes_behind_the_records_before_it(
-    kafka, admin, unique
-):
+async def test_end_of_partition_is_delivered_after_the_preceding_records(kafka, admin, unique):
     topic, told = unique("in"), []
     await admin.create_topic(topic, 1)
     await fill(kafka.bootstrap, topic, 20_000, 1)
 
     def tell(document):
-        for behind in parse(document).values():
+        for behind in parse_consumer_stats(document).values():
             position = behind.last_stable_offset - behind.offset_lag
             if behind.offset_lag >= 0:
-                reader.thread.post_behind(lambda at: told.append((at, reader.delivered)), position)
+                reader.thread.post_after_records(
+                    lambda at: told.append((at, reader.delivered)), position
+                )
 
-    hooks = Hooks(on_statistics=tell, statistics_interval_ms=1)
-    async with Recorder(kafka.bootstrap, unique("group"), hooks=hooks) as reader:
+    hooks = ClientHooks(on_statistics=tell, statistics_interval_ms=1)
+    async with PollRecorder(kafka.bootstrap, unique("group"), hooks=hooks) as reader:
         await reader.thread.subscribe([topic])
         await until(lambda: told and told[-1][0] == 20_000)
     assert all(delivered >= position for position, delivered in told)
 
 
-async def test_an_error_in_taking_records_in_is_told_as_a_failure(kafka, admin, unique):
+async def test_an_error_in_the_record_callback_is_reported_as_a_failure(kafka, admin, unique):
     topic = unique("in")
     await admin.create_topic(topic, 1)
     await fill(kafka.bootstrap, topic, 10, 1)
-    reader = Recorder(kafka.bootstrap, unique("group"))
+    reader = PollRecorder(kafka.bootstrap, unique("group"))
 
     def refuse(_):
         raise ValueError("not taken in")
@@ -693,13 +693,13 @@ async def test_an_error_in_taking_records_in_is_told_as_a_failure(kafka, admin, 
     assert str(reader.of("failure")[0]) == "not taken in"
 
 
-async def test_what_a_broker_fails_to_read_is_read_again(kafka, admin, unique):
+async def test_a_fetch_that_fails_on_the_broker_is_retried(kafka, admin, unique):
     topic = unique("in")
     await admin.create_topic(topic, 1)
     await fill(kafka.bootstrap, topic, 100, 1)
     with KafkaProxy(kafka.bootstrap) as proxy:
         failing = proxy.rule(Api.FETCH, Fault.FAIL_READ, times=2)
-        async with Recorder(proxy.bootstrap, unique("group")) as reader:
+        async with PollRecorder(proxy.bootstrap, unique("group")) as reader:
             await reader.thread.subscribe([topic])
             await until(lambda: reader.delivered >= 100)
         assert failing.hits == 2

@@ -1,4 +1,4 @@
-"""The transactional producer on a real broker: visibility, fencing, ends of unknown outcome."""
+"""The transactional producer on a real broker: visibility, fencing, and unknown outcomes."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from confluent_kafka import Consumer
 
 from harness.awaiting import until
 from harness.kafka.fault_rules import Fault
-from harness.kafka.poll_recorder import Recorder
+from harness.kafka.poll_recorder import PollRecorder
 from harness.kafka.proxy import KafkaProxy
-from harness.kafka.topics import committed_values, records_of
+from harness.kafka.topics import committed_values, read_committed_records
 from harness.kafka.wire_format import Api
 from onceflow import limits
 from onceflow.errors import (
@@ -28,18 +28,22 @@ from onceflow.errors import (
     Unreachable,
 )
 from onceflow.ids import Partition
+from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig, GroupProtocol
-from onceflow.kafka.offsets import Committed, CommittedOffsets, Pending, Stability
+from onceflow.kafka.offsets import (
+    CommittedOffsetReader,
+    OffsetAndMetadata,
+    OffsetsPending,
+    OffsetStability,
+)
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.producer import (
-    CallThread,
-    EndOutcome,
-    Outgoing,
+    BlockingCallThread,
     PlainProducer,
     ProducerFull,
-    ToolWriter,
     TransactionalProducer,
-    fence,
+    TxnEndOutcome,
+    fence_transactional_id,
 )
 
 pytestmark = pytest.mark.kafka
@@ -51,7 +55,7 @@ FAR_S = 600.0
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch):
     """A machine that stands still spends no producer, and what is queued is still sent."""
-    monkeypatch.setattr(limits, "END_S_SLOW", FAR_S)
+    monkeypatch.setattr(limits, "SLOW_END_TXN_S", FAR_S)
     for bound in ("ABORT_FLUSH_S", "ABORT_STEP_S"):
         monkeypatch.setattr(limits, bound, 60.0)
 
@@ -70,7 +74,7 @@ def proxy(kafka):
 @pytest.fixture
 async def blocking():
     """Runs a call on the thread of transactions."""
-    thread = CallThread()
+    thread = BlockingCallThread()
 
     async def run(call, *arguments):
         return await thread.run(call, *arguments, timeout_s=FAR_S)
@@ -81,7 +85,7 @@ async def blocking():
 
 @pytest.fixture
 def offsets(config):
-    reader = CommittedOffsets(config)
+    reader = CommittedOffsetReader(config)
     yield reader
     reader.close()
 
@@ -112,19 +116,23 @@ async def test_an_epoch_becomes_visible_with_its_commit_and_an_aborted_one_never
     producer.produce(topic, b"a", b"k")
     await blocking(producer.flush, FAR_S)
     partition = Partition(topic, 0)
-    assert await admin.end_offsets([partition]) == {partition: 1}
+    assert await admin.fetch_end_offsets([partition]) == {partition: 1}
     assert await admin.last_stable_offsets([partition]) == {partition: 0}
     end = await blocking(producer.commit_transaction, FAR_S)
-    assert (end.outcome, end.spent, end.error) == (EndOutcome.COMMITTED, False, None)
+    assert (end.outcome, end.is_producer_unusable, end.error) == (
+        TxnEndOutcome.COMMITTED,
+        False,
+        None,
+    )
     assert await blocking(committed_values, kafka.bootstrap, topic) == [b"a"]
     producer.begin()
     producer.produce(topic, b"b", b"k")
     end = await blocking(producer.abort_transaction, FAR_S)
-    assert (end.outcome, end.spent) == (EndOutcome.ABORTED, False)
+    assert (end.outcome, end.is_producer_unusable) == (TxnEndOutcome.ABORTED, False)
     producer.begin()
     assert producer.produce_many(topic, 0, [b"k"] * 3, [b"c", b"d", b"e"]) == 3
     end = await blocking(producer.commit_transaction, FAR_S)
-    assert end.outcome is EndOutcome.COMMITTED
+    assert end.outcome is TxnEndOutcome.COMMITTED
     assert await blocking(committed_values, kafka.bootstrap, topic) == [
         b"a",
         b"c",
@@ -143,18 +151,18 @@ async def test_aborts_right_after_a_first_produce_leave_the_producer_usable(
         producer.begin()
         producer.produce_many(topic, turn % 4, [b"k"] * 50, [b"x"] * 50)
         end = await blocking(producer.abort_transaction, FAR_S)
-        assert (end.outcome, end.spent) == (EndOutcome.ABORTED, False), end
+        assert (end.outcome, end.is_producer_unusable) == (TxnEndOutcome.ABORTED, False), end
     producer.begin()
     end = await blocking(producer.abort_transaction, FAR_S)
-    assert end.outcome is EndOutcome.ABORTED
+    assert end.outcome is TxnEndOutcome.ABORTED
     producer.begin()
     producer.produce(topic, b"kept", None, 0)
     end = await blocking(producer.commit_transaction, FAR_S)
-    assert end.outcome is EndOutcome.COMMITTED
+    assert end.outcome is TxnEndOutcome.COMMITTED
     assert await blocking(committed_values, kafka.bootstrap, topic, 4) == [b"kept"]
 
 
-async def test_fencing_ends_the_rights_and_the_transaction_of_the_former_owner(
+async def test_fencing_stops_the_former_owner_and_aborts_its_transaction(
     kafka, config, admin, make, blocking, unique
 ):
     topic, name = unique("out"), unique("txn")
@@ -163,9 +171,9 @@ async def test_fencing_ends_the_rights_and_the_transaction_of_the_former_owner(
     zombie.begin()
     zombie.produce(topic, b"zombie", None)
     await blocking(zombie.flush, FAR_S)
-    await blocking(fence, config, name, FAR_S)
+    await blocking(fence_transactional_id, config, name, FAR_S)
     end = await blocking(zombie.commit_transaction, FAR_S)
-    assert (end.outcome, end.spent) == (EndOutcome.FENCED, True)
+    assert (end.outcome, end.is_producer_unusable) == (TxnEndOutcome.FENCED, True)
     assert isinstance(end.error, Fenced)
     with pytest.raises((Fenced, OutcomeUnknown)):
         zombie.produce(topic, b"again", None)
@@ -178,7 +186,7 @@ async def test_offsets_and_marker_commit_with_the_epoch_and_hold_stable_reads_ba
     topic, group = unique("in"), unique("group")
     await admin.create_topic(topic, 2)
     both = [Partition(topic, 0), Partition(topic, 1)]
-    async with Recorder(kafka.bootstrap, group) as member:
+    async with PollRecorder(kafka.bootstrap, group) as member:
         await member.thread.subscribe([topic])
         await until(lambda: member.of("assigned"))
         metadata = member.of("assigned")[0].group_metadata
@@ -187,19 +195,19 @@ async def test_offsets_and_marker_commit_with_the_epoch_and_hold_stable_reads_ba
         rows = [(both[0], 0, "m1"), (both[1], 0, "m1")]
         await blocking(producer.send_offsets, rows, metadata)
         assert (await blocking(producer.commit_transaction, FAR_S)).error is None
-        stable = await offsets.committed(group, both, Stability.STABLE, FAR_S)
-        assert stable == {p: Committed(0, "m1") for p in both}
+        stable = await offsets.fetch_committed(group, both, OffsetStability.STABLE, FAR_S)
+        assert stable == {p: OffsetAndMetadata(0, "m1") for p in both}
         producer.begin()
         rows = [(both[0], 7, "m2"), (both[1], 0, "m2")]
         await blocking(producer.send_offsets, rows, metadata)
-        latest = await offsets.committed(group, both, Stability.LATEST, FAR_S)
-        assert latest == {p: Committed(0, "m1") for p in both}
-        with pytest.raises(Pending) as pending:
-            await offsets.committed(group, both, Stability.STABLE, 0.5, FAR_S)
+        latest = await offsets.fetch_committed(group, both, OffsetStability.LATEST, FAR_S)
+        assert latest == {p: OffsetAndMetadata(0, "m1") for p in both}
+        with pytest.raises(OffsetsPending) as pending:
+            await offsets.fetch_committed(group, both, OffsetStability.STABLE, 0.5, FAR_S)
         assert pending.value.partitions == frozenset(both)
         await blocking(producer.commit_transaction, FAR_S)
-        found = await offsets.committed(group, both, Stability.STABLE, FAR_S)
-        assert found == {both[0]: Committed(7, "m2"), both[1]: Committed(0, "m2")}
+        found = await offsets.fetch_committed(group, both, OffsetStability.STABLE, FAR_S)
+        assert found == {both[0]: OffsetAndMetadata(7, "m2"), both[1]: OffsetAndMetadata(0, "m2")}
 
 
 @pytest.fixture
@@ -226,17 +234,17 @@ async def test_a_commit_takes_one_request_per_partition_and_none_waits_for_the_o
         producer.send_offsets([(Partition(topic, 0), 1, "")], group_metadata)
         return producer.commit_transaction(FAR_S).outcome
 
-    assert await blocking(commit_transaction) is EndOutcome.COMMITTED  # finds leaders
+    assert await blocking(commit_transaction) is TxnEndOutcome.COMMITTED  # finds leaders
     offsets = proxy.rule(Api.TXN_OFFSET_COMMIT, Fault.HOLD_RESPONSE)
     records = proxy.rule(Api.PRODUCE, Fault.COUNT, times=1_000)
     committing = asyncio.ensure_future(blocking(commit_transaction))
     await asyncio.to_thread(records.wait_hit, in_flight - 1)
     offsets.release()
-    assert await committing is EndOutcome.COMMITTED
+    assert await committing is TxnEndOutcome.COMMITTED
     assert records.hits == partitions
 
 
-async def test_a_record_that_is_refused_while_offsets_are_sent_is_reported_as_the_cause(
+async def test_a_record_that_is_rejected_while_offsets_are_sent_is_reported_as_the_cause(
     proxy, admin, make, blocking, group_metadata, unique
 ):
     topic = unique("out")
@@ -261,22 +269,24 @@ async def test_partitions_without_a_commit_have_no_offset(admin, offsets, unique
     topic = unique("in")
     await admin.create_topic(topic, 1)
     partition = Partition(topic, 0)
-    found = await offsets.committed(unique("group"), [partition], Stability.STABLE, FAR_S)
-    assert found == {partition: Committed(None, "")}
+    found = await offsets.fetch_committed(
+        unique("group"), [partition], OffsetStability.STABLE, FAR_S
+    )
+    assert found == {partition: OffsetAndMetadata(None, "")}
 
 
 @pytest.mark.parametrize("protocol", [GroupProtocol.CLASSIC, GroupProtocol.CONSUMER])
-async def test_metadata_of_a_former_assignment_is_refused_for_what_moved(
+async def test_stale_group_metadata_is_rejected_for_moved_partitions(
     kafka, admin, make, blocking, unique, protocol
 ):
     topic, group = unique("in"), unique("group")
     await admin.create_topic(topic, 2)
     producer = await make()
-    async with Recorder(kafka.bootstrap, group, protocol=protocol) as first:
+    async with PollRecorder(kafka.bootstrap, group, protocol=protocol) as first:
         await first.thread.subscribe([topic])
         await until(lambda: first.of("assigned"))
         stale = first.of("assigned")[0].group_metadata
-        async with Recorder(kafka.bootstrap, group, protocol=protocol) as second:
+        async with PollRecorder(kafka.bootstrap, group, protocol=protocol) as second:
             await second.thread.subscribe([topic])
             await until(lambda: second.thread.assignment and second.thread.assignment.partitions)
             (moved,) = second.thread.assignment.partitions
@@ -284,20 +294,20 @@ async def test_metadata_of_a_former_assignment_is_refused_for_what_moved(
             with pytest.raises(TransactionAborted):
                 await blocking(producer.send_offsets, [(moved, 3, "stale")], stale)
             end = await blocking(producer.abort_transaction, FAR_S)
-            assert end.outcome is EndOutcome.ABORTED
+            assert end.outcome is TxnEndOutcome.ABORTED
             await until(lambda: first.thread.assignment and first.thread.assignment.number == 2)
             fresh = first.thread.assignment
             producer.begin()
             rows = [(partition, 1, "mine") for partition in fresh.partitions]
             await blocking(producer.send_offsets, rows, fresh.group_metadata)
             end = await blocking(producer.commit_transaction, FAR_S)
-            assert end.outcome is EndOutcome.COMMITTED
+            assert end.outcome is TxnEndOutcome.COMMITTED
 
 
-async def test_a_slow_commit_succeeds_and_spends_the_producer(
+async def test_a_slow_commit_succeeds_and_makes_the_producer_unusable(
     kafka, proxy, admin, make, blocking, unique, monkeypatch
 ):
-    monkeypatch.setattr(limits, "END_S_SLOW", 0.0)
+    monkeypatch.setattr(limits, "SLOW_END_TXN_S", 0.0)
     topic = unique("out")
     await admin.create_topic(topic, 1)
     producer = await make(bootstrap=proxy.bootstrap)
@@ -308,11 +318,11 @@ async def test_a_slow_commit_succeeds_and_spends_the_producer(
     await asyncio.to_thread(late.wait_hit)
     late.release()
     end = await ending
-    assert (end.outcome, end.spent) == (EndOutcome.COMMITTED, True)
+    assert (end.outcome, end.is_producer_unusable) == (TxnEndOutcome.COMMITTED, True)
     assert await blocking(committed_values, kafka.bootstrap, topic) == [b"a"]
 
 
-async def test_a_lost_connection_spends_the_producer_even_if_the_commit_is_quick(
+async def test_a_lost_connection_makes_the_producer_unusable_even_if_the_commit_is_quick(
     kafka, proxy, admin, make, blocking, unique
 ):
     topic = unique("out")
@@ -324,12 +334,12 @@ async def test_a_lost_connection_spends_the_producer_even_if_the_commit_is_quick
     proxy.cut()
     await until(lambda: producer.poll() >= 0 and producer._connection.count)
     end = await blocking(producer.commit_transaction, FAR_S)
-    assert (end.outcome, end.spent) == (EndOutcome.COMMITTED, True)
+    assert (end.outcome, end.is_producer_unusable) == (TxnEndOutcome.COMMITTED, True)
     assert await blocking(committed_values, kafka.bootstrap, topic) == [b"a"]
 
 
 @pytest.mark.parametrize("options", [{}, {"log.connection.close": "false", "log_level": "0"}])
-async def test_a_commit_that_was_sent_twice_spends_the_producer_though_a_broker_is_left(
+async def test_a_resent_commit_makes_the_producer_unusable_although_a_broker_is_reachable(
     kafka, proxy, admin, make, blocking, unique, options
 ):
     topic = unique("out")
@@ -340,7 +350,7 @@ async def test_a_commit_that_was_sent_twice_spends_the_producer_though_a_broker_
     await blocking(producer.flush, FAR_S)
     proxy.rule(Api.END_TXN, Fault.CUT_AFTER)  # closes the connection with the coordinator only
     end = await blocking(producer.commit_transaction, FAR_S)
-    assert (end.outcome, end.spent) == (EndOutcome.COMMITTED, True)
+    assert (end.outcome, end.is_producer_unusable) == (TxnEndOutcome.COMMITTED, True)
     assert producer._connection.count == 0, "the client tells nobody"
     assert await blocking(committed_values, kafka.bootstrap, topic) == [b"a"]
 
@@ -360,7 +370,7 @@ async def test_a_late_request_of_an_aborted_transaction_has_no_part_in_the_next(
     proxy.cut()
     await flushing
     end = await blocking(producer.abort_transaction, FAR_S)
-    assert (end.outcome, end.spent) == (EndOutcome.ABORTED, True)
+    assert (end.outcome, end.is_producer_unusable) == (TxnEndOutcome.ABORTED, True)
     await blocking(producer.destroy)
     successor = await make(name, bootstrap=proxy.bootstrap)
     successor.begin()
@@ -368,14 +378,14 @@ async def test_a_late_request_of_an_aborted_transaction_has_no_part_in_the_next(
     await blocking(successor.flush, FAR_S)
     late.release()
     await asyncio.to_thread(late.wait_answer)
-    assert (await blocking(successor.commit_transaction, FAR_S)).outcome is EndOutcome.COMMITTED
+    assert (await blocking(successor.commit_transaction, FAR_S)).outcome is TxnEndOutcome.COMMITTED
     assert await blocking(committed_values, kafka.bootstrap, topic) == [b"next"]
 
 
-async def test_a_transaction_without_records_that_a_new_partition_refused_does_not_commit(
+async def test_a_transaction_does_not_commit_if_a_new_partition_rejected_its_first_records(
     kafka, proxy, admin, make, blocking, unique
 ):
-    """The client says that all have arrived, once the broker has taken those behind them."""
+    """The client reports all records as delivered once the broker has accepted the later ones."""
     topic, name = unique("out"), unique("txn")
     await admin.create_topic(topic, 1)
     producer = await make(name, bootstrap=proxy.bootstrap)
@@ -390,16 +400,16 @@ async def test_a_transaction_without_records_that_a_new_partition_refused_does_n
     refused.release()
     await flushing
     end = await blocking(producer.commit_transaction, FAR_S)
-    assert (end.outcome, end.spent) == (EndOutcome.ABORTABLE, True)
+    assert (end.outcome, end.is_producer_unusable) == (TxnEndOutcome.ABORTABLE, True)
     assert f"{topic} [0] 1 message(s)" in str(end.error)
-    assert str(producer.explain()) == str(end.error)
+    assert str(producer.diagnose_failure()) == str(end.error)
     end = await blocking(producer.abort_transaction, FAR_S)
-    assert (end.outcome, end.spent) == (EndOutcome.ABORTED, True)
+    assert (end.outcome, end.is_producer_unusable) == (TxnEndOutcome.ABORTED, True)
     assert await blocking(committed_values, kafka.bootstrap, topic) == []
 
 
 async def test_a_plain_producer_serves_each_event_loop(kafka, admin, unique):
-    """Web servers without ASGI have one for each request."""
+    """Web servers without ASGI use one event loop per request."""
     topic = unique("out")
     await admin.create_topic(topic, 1)
     producer = PlainProducer(ClientConfig(kafka.bootstrap))
@@ -415,7 +425,7 @@ async def test_a_plain_producer_serves_each_event_loop(kafka, admin, unique):
     await producer.stop()
 
 
-async def test_a_plain_producer_sends_nothing_behind_what_a_new_partition_may_refuse(
+async def test_a_plain_producer_waits_for_the_first_write_to_a_new_partition(
     kafka, proxy, admin, blocking, unique
 ):
     topic = unique("out")
@@ -435,7 +445,7 @@ async def test_a_plain_producer_sends_nothing_behind_what_a_new_partition_may_re
 @pytest.mark.parametrize(
     ("fault", "kept"), [(Fault.DROP_REQUEST, []), (Fault.DROP_RESPONSE, [b"a"])]
 )
-async def test_a_commit_without_answer_is_unknown_and_spent_and_a_fence_settles_it(
+async def test_a_commit_without_a_response_has_an_unknown_outcome_until_fencing(
     kafka, proxy, admin, make, blocking, unique, fault, kept
 ):
     topic, name = unique("out"), unique("txn")
@@ -451,10 +461,10 @@ async def test_a_commit_without_answer_is_unknown_and_spent_and_a_fence_settles_
     if fault is Fault.DROP_RESPONSE:
         await asyncio.to_thread(lost.wait_answer)
     end = await ending
-    assert (end.outcome, end.spent) == (EndOutcome.UNKNOWN, True)
+    assert (end.outcome, end.is_producer_unusable) == (TxnEndOutcome.UNKNOWN, True)
     assert end.error is not None
     await blocking(producer.destroy)
-    await blocking(fence, ClientConfig(kafka.bootstrap), name, FAR_S)
+    await blocking(fence_transactional_id, ClientConfig(kafka.bootstrap), name, FAR_S)
     assert await blocking(committed_values, kafka.bootstrap, topic) == kept
     successor = await make(name)
     successor.begin()
@@ -475,11 +485,13 @@ async def test_a_transaction_that_outlives_its_timeout_does_not_commit(
     producer.produce(topic, b"late", None)
     await blocking(producer.flush, FAR_S)
     partition = Partition(topic, 0)
-    assert await admin.end_offsets([partition]) == {partition: 1}
+    assert await admin.fetch_end_offsets([partition]) == {partition: 1}
     while await admin.last_stable_offsets([partition]) == {partition: 0}:  # noqa: ASYNC110 - the broker tells nobody
         await asyncio.sleep(0.1)
     end = await blocking(producer.commit_transaction, FAR_S)
-    assert end.outcome in (EndOutcome.FENCED, EndOutcome.UNKNOWN, EndOutcome.ABORTABLE), end
+    assert end.outcome in (TxnEndOutcome.FENCED, TxnEndOutcome.UNKNOWN, TxnEndOutcome.ABORTABLE), (
+        end
+    )
     assert end.error is not None
     assert await blocking(committed_values, kafka.bootstrap, topic) == []
 
@@ -504,7 +516,7 @@ async def test_a_full_queue_takes_a_batch_in_parts_and_loses_nothing(
         producer.produce(topic, b"extra", None, 0)
     await blocking(producer.flush, FAR_S)
     end = await blocking(producer.commit_transaction, FAR_S)
-    assert end.outcome is EndOutcome.COMMITTED
+    assert end.outcome is TxnEndOutcome.COMMITTED
     seen = await blocking(committed_values, kafka.bootstrap, topic)
     assert [value for value in seen if value != b"extra"] == values
 
@@ -522,19 +534,21 @@ async def test_keys_land_where_the_partitioner_says_also_in_batches_with_times(
     for key in keys:
         producer.produce(topic, key, key)
     await blocking(producer.commit_transaction, FAR_S)
-    async with Recorder(kafka.bootstrap, unique("group")) as reader:
+    async with PollRecorder(kafka.bootstrap, unique("group")) as reader:
         await reader.thread.subscribe([topic])
         await until(lambda: reader.delivered == 2 * len(keys))
     for partition, rows in reader.records.items():
         for _, key in rows:
             assert partition_for(key, 7) == partition.number, key
-    records = await asyncio.to_thread(records_of, kafka.bootstrap, topic, 7)
+    records = await asyncio.to_thread(read_committed_records, kafka.bootstrap, topic, 7)
     found_ms = {record.key: record.timestamp_ms for record in reversed(records)}
     assert [found_ms[key] for key in keys[:-1]] == times_ms[:-1]
     assert found_ms[b""] > 1_750_000_000_000, "the present time"
 
 
-async def test_a_record_too_large_is_blamed_and_the_rest_commits(admin, make, blocking, unique):
+async def test_an_oversized_record_is_identified_and_the_rest_commits(
+    admin, make, blocking, unique
+):
     topic = unique("out")
     await admin.create_topic(topic, 1)
     producer = await make()
@@ -545,10 +559,10 @@ async def test_a_record_too_large_is_blamed_and_the_rest_commits(admin, make, bl
     with pytest.raises(SerializationError):
         producer.produce_many(topic, 0, [None, None], [b"fine", b"x" * 2_000_000])
     end = await blocking(producer.commit_transaction, FAR_S)
-    assert end.outcome is EndOutcome.COMMITTED
+    assert end.outcome is TxnEndOutcome.COMMITTED
 
 
-async def test_a_record_near_a_small_bound_is_refused_at_its_own_send(
+async def test_a_record_near_a_small_size_limit_is_rejected_by_its_own_send(
     admin, make, blocking, unique
 ):
     topic = unique("out")
@@ -561,10 +575,10 @@ async def test_a_record_near_a_small_bound_is_refused_at_its_own_send(
     with pytest.raises(SerializationError):
         producer.produce(topic, b"x" * 1_000, None)
     await blocking(producer.flush, FAR_S)
-    assert (await blocking(producer.commit_transaction, FAR_S)).outcome is EndOutcome.COMMITTED
+    assert (await blocking(producer.commit_transaction, FAR_S)).outcome is TxnEndOutcome.COMMITTED
 
 
-async def test_a_savepoint_takes_back_what_is_not_with_the_client(
+async def test_a_savepoint_rolls_back_only_records_not_yet_handed_to_the_client(
     kafka, admin, make, blocking, unique
 ):
     topic = unique("out")
@@ -590,11 +604,11 @@ async def test_a_savepoint_takes_back_what_is_not_with_the_client(
         assert not roll_back()
         kept += values
     await blocking(producer.flush, FAR_S)
-    assert (await blocking(producer.commit_transaction, FAR_S)).outcome is EndOutcome.COMMITTED
+    assert (await blocking(producer.commit_transaction, FAR_S)).outcome is TxnEndOutcome.COMMITTED
     assert await blocking(committed_values, kafka.bootstrap, topic) == kept
 
 
-async def test_a_refused_timestamp_makes_the_epoch_abortable_and_names_the_record(
+async def test_a_rejected_timestamp_makes_the_epoch_abortable_and_names_the_record(
     admin, make, blocking, unique
 ):
     topic = unique("out")
@@ -603,12 +617,14 @@ async def test_a_refused_timestamp_makes_the_epoch_abortable_and_names_the_recor
     producer.begin()
     producer.produce(topic, b"far", None, timestamp_ms=time.time_ns() // 1_000_000 + 7_200_000)
     end = await blocking(producer.commit_transaction, FAR_S)
-    assert end.outcome is EndOutcome.ABORTABLE
+    assert end.outcome is TxnEndOutcome.ABORTABLE
     assert isinstance(end.error, SerializationError)
-    assert topic in str(await blocking(producer.explain))
+    assert topic in str(await blocking(producer.diagnose_failure))
     end = await blocking(producer.abort_transaction, FAR_S)
-    assert end.outcome is EndOutcome.ABORTED
-    assert end.spent, "the next transaction of this client would fail on a gap in its numbers"
+    assert end.outcome is TxnEndOutcome.ABORTED
+    assert end.is_producer_unusable, (
+        "the next transaction of this client would fail on a gap in its numbers"
+    )
 
 
 async def test_an_unknown_partition_is_a_topology_error(admin, make, blocking, unique):
@@ -634,7 +650,7 @@ async def test_invariants_of_offsets_are_checked_before_anything_is_sent(make, u
         producer.send_offsets([(partition, 0, "m" * 257)], None)
 
 
-async def test_a_destroyed_producer_refuses_everything(make, blocking):
+async def test_a_destroyed_producer_rejects_everything(make, blocking):
     producer = await make()
     await blocking(producer.destroy)
     await blocking(producer.destroy)
@@ -642,9 +658,9 @@ async def test_a_destroyed_producer_refuses_everything(make, blocking):
         producer.begin()
 
 
-async def test_fencing_without_a_broker_ends_within_its_bound(blocking):
+async def test_fencing_without_a_broker_times_out(blocking):
     with pytest.raises(Unreachable, match=r"within 0\.5 s.*advertised"):
-        await blocking(fence, ClientConfig("127.0.0.1:1"), "any", 0.5)
+        await blocking(fence_transactional_id, ClientConfig("127.0.0.1:1"), "any", 0.5)
 
 
 async def test_a_plain_producer_completes_futures_on_the_loop(
@@ -665,25 +681,25 @@ async def test_a_plain_producer_completes_futures_on_the_loop(
     assert len(await blocking(committed_values, kafka.bootstrap, topic)) == 500
 
 
-async def test_a_tool_fits_its_batches_and_says_which_record_is_refused(
+async def test_the_tool_writer_limits_batch_sizes_and_reports_a_rejected_record(
     kafka, admin, config, blocking, unique
 ):
     topic = unique("small")
     await admin.create_topic(topic, 1, config={"max.message.bytes": "20000"})
-    with ToolWriter(config, unique("tool")) as writer:
+    with CommandTxnWriter(config, unique("tool")) as writer:
         await blocking(writer.take_over)
-        many = [Outgoing(topic, 0, b"k", os.urandom(1_000)) for _ in range(100)]
+        many = [OutgoingRecord(topic, 0, b"k", os.urandom(1_000)) for _ in range(100)]
         await blocking(writer.write, many)
         # The marker of the transaction comes a moment after the answer.
         assert len(await blocking(committed_values, kafka.bootstrap, topic)) == len(many)
-        [end] = (await admin.end_offsets([Partition(topic, 0)])).values()
+        [end] = (await admin.fetch_end_offsets([Partition(topic, 0)])).values()
         assert end == len(many) + 1
         with pytest.raises(SerializationError, match=topic):
-            await blocking(writer.write, [Outgoing(topic, 0, b"k", os.urandom(30_000))])
+            await blocking(writer.write, [OutgoingRecord(topic, 0, b"k", os.urandom(30_000))])
 
 
-def test_a_producer_finds_its_coordinator_at_the_first_look(kafka, unique, caplog):
-    """The client would look again after half a second, and with it each start and takeover."""
+def test_a_producer_finds_its_coordinator_on_the_first_lookup(kafka, unique, caplog):
+    """The client would retry only after half a second, delaying each start and takeover."""
     config = ClientConfig(kafka.bootstrap, {"debug": "eos", "log_level": "7"})
     with caplog.at_level(logging.DEBUG, config.logger.name):
         for number in range(40):

@@ -1,4 +1,4 @@
-"""Offsets committed from outside a group, and a writer of tools, on a real broker."""
+"""Offset commits from outside a consumer group, and the writer used by tools, on a real broker."""
 
 from __future__ import annotations
 
@@ -11,11 +11,16 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from onceflow import limits
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin, describe_group
+from onceflow.kafka.admin import KafkaAdmin, describe_group
 from onceflow.kafka.changelog_reader import read_to_end
+from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import Committed, CommittedOffsets, Stability, commit_from_outside
-from onceflow.kafka.producer import Outgoing, ToolWriter
+from onceflow.kafka.offsets import (
+    CommittedOffsetReader,
+    OffsetAndMetadata,
+    OffsetStability,
+    commit_as_non_member,
+)
 
 pytestmark = pytest.mark.kafka
 
@@ -27,12 +32,12 @@ def topic_of(kafka, name, partitions=1):
 
 
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
-def test_offsets_are_taken_from_outside_only_while_the_group_has_no_member(kafka, unique, protocol):
+def test_external_offset_commits_succeed_only_while_the_group_is_empty(kafka, unique, protocol):
     config = ClientConfig(kafka.bootstrap)
     topic, group = topic_of(kafka, unique("in"), 2), unique("group")
     wanted = {Partition(topic, 0): (3, "first"), Partition(topic, 1): (0, "first")}
-    commit_from_outside(config, group, {})
-    commit_from_outside(config, group, wanted)
+    commit_as_non_member(config, group, {})
+    commit_as_non_member(config, group, wanted)
     consumer = Consumer(
         {
             "bootstrap.servers": kafka.bootstrap,
@@ -47,7 +52,7 @@ def test_offsets_are_taken_from_outside_only_while_the_group_has_no_member(kafka
         consumer.poll(0.1)
 
     async def members():
-        admin = Admin(config)
+        admin = KafkaAdmin(config)
         try:
             return (await describe_group(admin, group)).members
         finally:
@@ -55,31 +60,31 @@ def test_offsets_are_taken_from_outside_only_while_the_group_has_no_member(kafka
 
     assert len(asyncio.run(members())) == 1
     with pytest.raises(DataAtRisk, match="Stop all workers") as refused:
-        commit_from_outside(config, group, {Partition(topic, 0): (9, "late")})
+        commit_as_non_member(config, group, {Partition(topic, 0): (9, "late")})
     assert refused.value.exit_code == 4
     consumer.close()
     assert asyncio.run(members()) == ()
-    commit_from_outside(config, group, {Partition(topic, 0): (1, "again")})
-    offsets = CommittedOffsets(config)
-    assert offsets.read(group, frozenset(wanted), Stability.STABLE, 30.0) == {
-        Partition(topic, 0): Committed(1, "again"),
-        Partition(topic, 1): Committed(0, "first"),
+    commit_as_non_member(config, group, {Partition(topic, 0): (1, "again")})
+    offsets = CommittedOffsetReader(config)
+    assert offsets.read_blocking(group, frozenset(wanted), OffsetStability.STABLE, 30.0) == {
+        Partition(topic, 0): OffsetAndMetadata(1, "again"),
+        Partition(topic, 1): OffsetAndMetadata(0, "first"),
     }
     offsets.close()
 
 
-def test_of_two_writers_with_one_id_the_later_one_ends_the_earlier_one(kafka, unique, monkeypatch):
+def test_a_second_writer_with_the_same_id_fences_the_first(kafka, unique, monkeypatch):
     # A slow commit spends the producer, and the id would have to be taken over anew.
-    monkeypatch.setattr(limits, "END_S_SLOW", 60.0)
+    monkeypatch.setattr(limits, "SLOW_END_TXN_S", 60.0)
     config = ClientConfig(kafka.bootstrap)
     topic, name = topic_of(kafka, unique("out")), unique("tool")
-    with ToolWriter(config, name) as earlier, ToolWriter(config, name) as later:
+    with CommandTxnWriter(config, name) as earlier, CommandTxnWriter(config, name) as later:
         earlier.take_over()
-        earlier.write([Outgoing(topic, 0, b"k", b"1")])
+        earlier.write([OutgoingRecord(topic, 0, b"k", b"1")])
         later.take_over()
-        later.write([Outgoing(topic, 0, b"k", b"2"), Outgoing(topic, 0, b"k", None)])
+        later.write([OutgoingRecord(topic, 0, b"k", b"2"), OutgoingRecord(topic, 0, b"k", None)])
         with pytest.raises(DataAtRisk, match="has fenced this one"):
-            earlier.write([Outgoing(topic, 0, b"k", b"3")])
-        later.write([Outgoing(topic, 0, b"k", b"4")])
+            earlier.write([OutgoingRecord(topic, 0, b"k", b"3")])
+        later.write([OutgoingRecord(topic, 0, b"k", b"4")])
     runs = [run for runs, _ in read_to_end(config, Partition(topic, 0)) for run in runs]
     assert [value for run in runs for value in run.values] == [b"1", b"2", None, b"4"]

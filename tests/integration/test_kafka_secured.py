@@ -1,4 +1,4 @@
-"""A worker on a real Kafka that lets nobody in without a certificate and a password."""
+"""A worker on a real Kafka that requires a certificate and a password."""
 
 from __future__ import annotations
 
@@ -31,11 +31,16 @@ from confluent_kafka.admin import (
 )
 
 from harness.commands.operated_app import OperatedApp
-from harness.kafka.topics import records_of
+from harness.kafka.topics import read_committed_records
 from harness.waiting import until
-from harness.workers.app_workers import FAR, Program, Worker
+from harness.workers.app_workers import LONG_TIMEOUTS, Program, Worker
 from onceflow.localkafka import LocalKafka
-from onceflow.localkafka.cluster_config import Node, Plan, free_ports, save_plan
+from onceflow.localkafka.cluster_config import (
+    BrokerNode,
+    ClusterLayout,
+    find_free_ports,
+    save_cluster_layout,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -70,9 +75,11 @@ SOURCE = """
 
 def secured(folder: Path) -> tuple[LocalKafka, int]:
     """A Kafka whose second listener needs mutual TLS, and SCRAM or OAuth; and that port."""
-    plain, secure, controller = free_ports(3)
+    plain, secure, controller = find_free_ports(3)
     folder.mkdir()
-    save_plan(folder, Plan("kAAAAAAAAAAAAAAAAAAAAA", (Node(1, plain, controller),)))
+    save_cluster_layout(
+        folder, ClusterLayout("kAAAAAAAAAAAAAAAAAAAAA", (BrokerNode(1, plain, controller),))
+    )
     # Java reads keys of this form only.
     key = subprocess.run(
         ["openssl", "pkcs8", "-topk8", "-nocrypt", "-in", CERTIFICATES / "tls.key"],
@@ -235,7 +242,7 @@ def settled_document(worker) -> dict:
         time.sleep(0.2)
 
 
-def test_a_wrong_password_ends_the_worker_and_is_not_shown(place, program):
+def test_a_wrong_password_stops_the_worker_and_is_not_logged(place, program):
     worker = start(program, place[1], "a wrong one")
     assert worker.wait() == 2
     assert "uthenticat" in worker.log()
@@ -311,7 +318,7 @@ def test_a_worker_with_oauth_outlives_a_token_outage_and_rejected_logins(
 
 @pytest.mark.long
 @pytest.mark.parametrize("operation", [AclOperation.READ, AclOperation.WRITE])
-def test_a_running_worker_outlives_a_short_denial_but_not_a_lasting_one(
+def test_a_running_worker_survives_a_short_denial_but_not_a_permanent_one(
     place, program, unique, operation
 ):
     source, sums = unique("orders"), unique("sums")
@@ -343,7 +350,7 @@ def test_a_running_worker_outlives_a_short_denial_but_not_a_lasting_one(
 
 
 @pytest.mark.long
-def test_a_missing_right_to_write_ends_the_worker_and_names_the_topic(place, program, unique):
+def test_a_missing_write_acl_stops_the_worker_and_names_the_topic(place, program, unique):
     source, topic = unique("allowed"), unique("forbidden")
     admin = new_topics(place, source, topic)
     how = ("User:shop", "*", AclOperation.WRITE, AclPermissionType.DENY)
@@ -425,13 +432,13 @@ def live(busy: OperatedApp, name: str, sums: int, end: Callable[[Worker], object
     records = [(b"a", b"1", 0, None), (b"a", b"-1", 0, None), (b"a", b"2", 0, None)]
     busy.send(f"from-others-{busy.app_id}", records)
     # Only the end of its session tells that a killed worker is gone.
-    bounds = {**FAR, "ONCEFLOW_SESSION_TIMEOUT_MS": "6000", "ONCEFLOW_RETRIES_MAX": "0"}
+    bounds = {**LONG_TIMEOUTS, "ONCEFLOW_SESSION_TIMEOUT_MS": "6000", "ONCEFLOW_RETRIES_MAX": "0"}
     place = busy.datadir.parent
     worker = Worker(name, place, bounds, program=busy.module, place=place)
 
     def has_sent():
         assert worker.running, worker.tail()
-        if len(records_of(busy.bootstrap, f"for-others-{busy.app_id}")) < sums:
+        if len(read_committed_records(busy.bootstrap, f"for-others-{busy.app_id}")) < sums:
             return False
         with closing(sqlite3.connect(place / "rows.db")) as file:
             [[written]] = file.execute("SELECT count(*) FROM rows")
@@ -446,7 +453,7 @@ def live(busy: OperatedApp, name: str, sums: int, end: Callable[[Worker], object
 
 def test_a_strong_read_needs_no_acl_for_the_internal_topics_of_kafka(busy, monkeypatch):
     monkeypatch.setenv("ASKS", "yes")
-    needed = busy.document("topology", "APP", "--resources", "--rules", "literal")
+    needed = busy.build_document("topology", "APP", "--resources", "--rules", "literal")
     allow(busy.admin, "clerk", needed["rights"])
     for topic in needed["topics"]:
         busy.topic(topic["name"], topic["partitions"], **topic["config"])
@@ -454,11 +461,11 @@ def test_a_strong_read_needs_no_acl_for_the_internal_topics_of_kafka(busy, monke
 
 
 @pytest.mark.parametrize("rules", ["literal", pytest.param("prefixed", marks=pytest.mark.long)])
-def test_the_printed_rights_suffice_for_every_start_and_every_command(
+def test_the_printed_acls_suffice_for_every_start_and_every_command(
     place, busy, rules, monkeypatch
 ):
     monkeypatch.setenv("ONCEFLOW_KEEP_PAST", "1h")
-    needed = busy.document("topology", "APP", "--resources", "--rules", rules)
+    needed = busy.build_document("topology", "APP", "--resources", "--rules", rules)
     allow(busy.admin, "clerk", needed["rights"])
     for topic in needed["topics"]:
         topic["config"].pop("min.compaction.lag.ms", None)  # A worker has to raise it.
@@ -469,7 +476,7 @@ def test_the_printed_rights_suffice_for_every_start_and_every_command(
     # It restores the table, takes over what the other one held, and keeps the past from now on.
     monkeypatch.setenv("ONCEFLOW_KEEP_PAST", "1h")
     live(busy, "two", 4, Worker.stop)
-    found = records_of(busy.bootstrap, f"for-others-{busy.app_id}")
+    found = read_committed_records(busy.bootstrap, f"for-others-{busy.app_id}")
     assert [int(each.value) for each in found] == [1, 3, 4, 6]
 
     for words in (

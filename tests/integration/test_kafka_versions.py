@@ -1,4 +1,4 @@
-"""The main job with a killed worker, on each Kafka that companies run."""
+"""The demo with a killed worker, on each widely used Kafka version."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from onceflow.demo.names import POSTGRES
+from onceflow.demo.names import POSTGRES_VARIABLE
 from onceflow.demo.postgres_schema import OFF
-from onceflow.demo.run import Plan, run_demo
-from onceflow.kafka.broker_probe import supported_requests
+from onceflow.demo.run import DemoPlan, run_demo
+from onceflow.kafka.broker_probe import fetch_api_versions
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.membership import lets_others_join
+from onceflow.kafka.membership import supports_consumer_protocol
 from onceflow.localkafka.cluster import LocalKafka
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long]
@@ -45,25 +45,25 @@ def distribution(version):
         ("4.4.0", "consumer"),
     ],
 )
-def test_the_main_job_is_verified_on_a_kafka_of_this_version(monkeypatch, version, protocol):
+def test_the_demo_is_verified_on_this_kafka_version(monkeypatch, version, protocol):
     monkeypatch.delenv("ONCEFLOW_BROKER", raising=False)
     monkeypatch.setenv("KAFKA_HOME", str(distribution(version)))
     monkeypatch.setenv("ONCEFLOW_GROUP_PROTOCOL", protocol)
-    monkeypatch.setenv(POSTGRES, OFF)
-    outcome = run_demo(Plan(flights=12_000, kills=1))
-    assert outcome.verified, outcome.verdict()
+    monkeypatch.setenv(POSTGRES_VARIABLE, OFF)
+    outcome = run_demo(DemoPlan(flights=12_000, kills=1))
+    assert outcome.verified, outcome.format_verdict()
     assert outcome.survived == 1
 
 
 @pytest.mark.parametrize(
     ("version", "is_right"), [("4.2.2", False), ("4.3.2", True), ("4.4.0", True)]
 )
-def test_brokers_tell_whether_the_consumer_protocol_is_right_with_them(
+def test_api_versions_reveal_whether_the_consumer_protocol_is_safe_to_use(
     monkeypatch, tmp_path, version, is_right
 ):
     monkeypatch.delenv("ONCEFLOW_BROKER", raising=False)
     monkeypatch.setenv("KAFKA_HOME", str(distribution(version)))
     with LocalKafka(tmp_path) as kafka:
-        versions = supported_requests(ClientConfig(kafka.bootstrap), 30.0)
+        versions = fetch_api_versions(ClientConfig(kafka.bootstrap), 30.0)
     assert versions
-    assert lets_others_join(versions) is is_right
+    assert supports_consumer_protocol(versions) is is_right

@@ -1,7 +1,9 @@
-"""Data that an earlier version stored opens whole: stores, changelogs, offsets, sinks, the group.
+"""Data from an earlier version is fully readable: stores, changelogs, offsets, sinks and
+coordinator.
 
-``kept/6570caa.tar.xz`` has the files of a broker and of a stopped worker, written at that commit by
-the program below. A format that gets a new version gets an archive of the commit before it.
+``kept/6570caa.tar.xz`` contains the files of a broker and of a stopped worker, written at that
+commit by the program below. When a format gets a new version, add an archive of the preceding
+commit.
 """
 
 from __future__ import annotations
@@ -14,9 +16,12 @@ from contextlib import closing
 
 import pytest
 
-from harness.releases.stored_data import kept_kafka, unpack
+from harness.releases.stored_data import archived_kafka, unpack
 from harness.workers.app_workers import Program
-from onceflow.supervisor.embedded_coordinator import hosted_group, in_directory
+from onceflow.supervisor.embedded_coordinator import (
+    build_directory_arguments,
+    run_embedded_coordinator,
+)
 
 pytestmark = pytest.mark.kafka
 
@@ -102,11 +107,13 @@ def place(tmp_path):
 @pytest.mark.parametrize(
     "has_stores", [True, pytest.param(False, marks=pytest.mark.long)], ids=["stores", "changelogs"]
 )
-def test_a_worker_goes_on_with_what_an_earlier_version_stored(place, has_stores):
+def test_a_worker_resumes_from_data_stored_by_an_earlier_version(place, has_stores):
     if not has_stores:
         shutil.rmtree(place / "kept-data" / "v1")
-    coordinator = hosted_group(in_directory(place / "kept-data" / "coordinator"))
-    with kept_kafka(place) as kafka, coordinator as address:
+    coordinator = run_embedded_coordinator(
+        build_directory_arguments(place / "kept-data" / "coordinator")
+    )
+    with archived_kafka(place) as kafka, coordinator as address:
         program = Program(place, SOURCE, bootstrap=kafka.bootstrap, app_id="kept", static=True)
         try:
             worker = program.start("kept-data", ONCEFLOW_COORDINATOR=address)

@@ -1,7 +1,7 @@
-"""An application that got more partitions in an earlier version goes on with what it counted.
+"""An application that was rescaled by an earlier version resumes with its counts.
 
-``kept/280f37f3.tar.xz`` has the files of a broker and of workers that were killed at that commit.
-The program below is one of them: `onceflow rescale` had given it 4 partitions in place of 2.
+``kept/280f37f3.tar.xz`` contains the files of a broker and of workers that were killed at that
+commit. The program below is one of them: `onceflow rescale` had taken it from 2 to 4 partitions.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections import Counter, defaultdict
 
 import pytest
 
-from harness.releases.stored_data import kept_kafka, unpack
+from harness.releases.stored_data import archived_kafka, unpack
 from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
@@ -93,9 +93,9 @@ def results(begin_s):
     return told, closed, sums, areas
 
 
-def test_tables_that_got_more_partitions_go_on(tmp_path):
+def test_tables_rescaled_by_an_earlier_version_keep_their_state(tmp_path):
     unpack("280f37f3", tmp_path)
-    with kept_kafka(tmp_path) as kafka:
+    with archived_kafka(tmp_path) as kafka:
         program = Program(tmp_path, SOURCE, bootstrap=kafka.bootstrap, app_id="keep-grown")
         try:
             worker = program.run("grown")

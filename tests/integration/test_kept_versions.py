@@ -18,8 +18,8 @@ from decimal import Decimal
 
 import pytest
 
-from harness.kafka.topics import produce, records_of
-from harness.releases.stored_data import ARCHIVES, kept_kafka, unpack
+from harness.kafka.topics import produce, read_committed_records
+from harness.releases.stored_data import ARCHIVES, archived_kafka, unpack
 from harness.waiting import until
 from harness.workers.app_workers import Worker
 from harness.workers.fork_server import script
@@ -85,7 +85,10 @@ class Archive:
         produce(self.bootstrap, topic, records)
 
     def values(self, topic, partitions=2):
-        return [json.loads(each.value) for each in records_of(self.bootstrap, topic, partitions)]
+        return [
+            json.loads(each.value)
+            for each in read_committed_records(self.bootstrap, topic, partitions)
+        ]
 
     def wait_for(self, topic, count, workers):
         def has_all():
@@ -102,7 +105,7 @@ def archive(request, tmp_path):
     if request.param == "changelogs":
         for folder in (tmp_path / "store", *tmp_path.glob("keep-*")):
             shutil.rmtree(folder)
-    with kept_kafka(tmp_path) as kafka:
+    with archived_kafka(tmp_path) as kafka:
         opened = Archive(tmp_path, kafka.bootstrap)
         yield opened
         for process in opened.processes:

@@ -1,8 +1,8 @@
-"""Windows, sessions, timers, joins and histories that earlier versions stored go on.
+"""Windows, sessions, timers, joins and histories stored by earlier versions keep working.
 
-``kept/9f9b64b.tar.xz`` and ``kept/280f37f3.tar.xz`` have the files of a broker and of a worker that
-were killed while the program below ran at these commits. What was done before and what is done now
-add up to what plain Python makes of the input.
+``kept/9f9b64b.tar.xz`` and ``kept/280f37f3.tar.xz`` contain the files of a broker and of a worker
+that were killed while the program below ran at these commits. The results from before and after the
+upgrade add up to what plain Python computes from the input.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 import pytest
 
-from harness.kafka.topics import records_of
-from harness.releases.stored_data import kept_kafka, unpack
+from harness.kafka.topics import read_committed_records
+from harness.releases.stored_data import archived_kafka, unpack
 from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
@@ -272,7 +272,7 @@ def differences(rows):
     "has_stores", [True, pytest.param(False, marks=pytest.mark.long)], ids=["stores", "changelogs"]
 )
 @pytest.mark.parametrize("version", CHANGES)
-def test_windows_and_joins_of_an_earlier_version_go_on(tmp_path, version, has_stores):
+def test_windows_and_joins_of_an_earlier_version_continue(tmp_path, version, has_stores):
     unpack(version, tmp_path)
     if not has_stores:
         shutil.rmtree(tmp_path / "data")
@@ -280,10 +280,10 @@ def test_windows_and_joins_of_an_earlier_version_go_on(tmp_path, version, has_st
     def rows(name):
         return [
             Row(record.key.decode(), json.loads(record.value), record.timestamp_ms // 1000)
-            for record in records_of(kafka.bootstrap, name, 2)
+            for record in read_committed_records(kafka.bootstrap, name, 2)
         ]
 
-    with kept_kafka(tmp_path) as kafka:
+    with archived_kafka(tmp_path) as kafka:
         program = Program(tmp_path, SOURCE, bootstrap=kafka.bootstrap, app_id="keep-new")
         try:
             worker = program.run("data")

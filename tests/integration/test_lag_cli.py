@@ -1,4 +1,6 @@
-"""``onceflow lag`` on a real Kafka: what is committed, pending, in open transactions, and gone."""
+"""``onceflow lag`` on a real Kafka: committed and pending offsets, open transactions, and deleted
+records.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +14,14 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from onceflow.cli import main
-from onceflow.decisions.commit.marker import Marker
+from onceflow.decisions.commit.marker import CommitMarker
 from onceflow.ids import CommitEpoch, Incarnation, Partition
-from onceflow.kafka.changelog_reader import next_timestamps
+from onceflow.kafka.changelog_reader import fetch_next_timestamps
 from onceflow.kafka.configuration import ClientConfig
 
 pytestmark = pytest.mark.kafka
 
-HELD = Marker(Incarnation("w1"), CommitEpoch(3)).encode()
+HELD = CommitMarker(Incarnation("w1"), CommitEpoch(3)).encode()
 
 
 class Shop:
@@ -139,7 +141,7 @@ def test_an_owner_is_named_while_it_is_in_the_group(shop, capsys):
     assert (code, document["group_state"], owner["client_id"]) == (0, "stable", "worker-7")
 
 
-def test_records_that_are_gone_unread_end_with_the_code_of_data_at_risk(shop, capsys):
+def test_records_deleted_before_being_read_exit_with_data_at_risk(shop, capsys):
     shop.produce(0, b"a", b"b", b"c")
     shop.commit(1, 0)
     gone = shop.admin.delete_records([TopicPartition(shop.orders, 0, 2)])
@@ -155,22 +157,24 @@ def test_records_that_are_gone_unread_end_with_the_code_of_data_at_risk(shop, ca
     assert "another program" in said
 
 
-def test_what_a_worker_read_and_deleted_meanwhile_does_not_wait(shop):
-    """Workers trim repartition topics, also between the two questions of the command."""
+def test_records_consumed_and_deleted_meanwhile_have_no_pending_timestamp(shop):
+    """Workers trim repartition topics, even between the command's two requests."""
     shop.produce(0, b"a", b"b", b"c")
     for each in shop.admin.delete_records([TopicPartition(shop.orders, 0, 2)]).values():
         each.result()
     partition = Partition(shop.orders, 0)
-    assert next_timestamps(ClientConfig(shop.bootstrap), {partition: 0}, 60) == {partition: None}
+    assert fetch_next_timestamps(ClientConfig(shop.bootstrap), {partition: 0}, 60) == {
+        partition: None
+    }
 
 
-def test_a_kafka_that_does_not_run_ends_with_its_own_code(capsys):
+def test_an_unreachable_kafka_has_its_own_exit_code(capsys):
     code, document, said = lag(capsys, "--app", "x", "--broker", "127.0.0.1:1", "--timeout", "1")
     assert (code, document) == (3, None)
     assert "No Kafka broker is running at 127.0.0.1:1. Nothing was changed." in said
     assert "onceflow kafka start --port 1" in said
 
 
-def test_an_application_is_named_once(capsys):
+def test_the_application_must_be_specified_exactly_once(capsys):
     assert lag(capsys)[0] == 2
     assert lag(capsys, "harness.driver.shop_app:app", "--app", "x")[0] == 2

@@ -26,7 +26,11 @@ from onceflow.localkafka import (
     status,
     stop_detached,
 )
-from onceflow.localkafka.readiness import Address, answers, wait_ready
+from onceflow.localkafka.readiness import (
+    ListenerAddress,
+    is_broker_responding,
+    wait_for_cluster_ready,
+)
 
 pytestmark = [pytest.mark.kafka, pytest.mark.usefixtures("kafka")]
 
@@ -37,18 +41,18 @@ def _own_brokers(monkeypatch):
     monkeypatch.delenv("ONCEFLOW_BROKER", raising=False)
 
 
-def _addresses(bootstrap: str) -> list[Address]:
+def _addresses(bootstrap: str) -> list[ListenerAddress]:
     pairs = (each.split(":") for each in bootstrap.split(","))
-    return [Address(host, int(port)) for host, port in pairs]
+    return [ListenerAddress(host, int(port)) for host, port in pairs]
 
 
 def _wait_gone(pid: int) -> None:
     until(lambda: not is_alive(pid))
 
 
-def _ready(addresses: list[Address]) -> str:
+def _ready(addresses: list[ListenerAddress]) -> str:
     """The cluster's id, once it serves transactions."""
-    return wait_ready(addresses, 600.0, lambda: None)
+    return wait_for_cluster_ready(addresses, 600.0, lambda: None)
 
 
 def test_started_kafka_serves_transactions(kafka):
@@ -56,7 +60,7 @@ def test_started_kafka_serves_transactions(kafka):
 
 
 @pytest.mark.usefixtures("_own_brokers")
-def test_a_killed_broker_comes_back_a_paused_one_is_silent_and_one_without_guard_dies(
+def test_brokers_restart_after_a_kill_hang_when_paused_and_exit_without_their_guard(
     monkeypatch,
 ):
     with LocalKafka() as cluster:
@@ -65,14 +69,14 @@ def test_a_killed_broker_comes_back_a_paused_one_is_silent_and_one_without_guard
         cluster_id = _ready([address])
         cluster.kill()
         assert cluster.pid() is None
-        assert not answers(address)
+        assert not is_broker_responding(address)
         cluster.start_broker()
         assert cluster.bootstrap == bootstrap
         assert _ready([address]) == cluster_id
 
         cluster.pause()
-        monkeypatch.setattr(readiness, "_PATIENCE_S", 0.2)
-        assert not answers(address)
+        monkeypatch.setattr(readiness, "_LIVENESS_TIMEOUT_S", 0.2)
+        assert not is_broker_responding(address)
         cluster.resume()
         cluster.wait_ready()
 
@@ -91,7 +95,7 @@ def test_three_brokers_survive_the_kill_of_one():
         assert len(addresses) == 3
         cluster.kill(2)
         survivors = [addresses[0], addresses[2]]
-        wait_ready(survivors, 600.0, lambda: None)
+        wait_for_cluster_ready(survivors, 600.0, lambda: None)
         assert cluster.pid(2) is None
         cluster.start_broker(2)
         cluster.wait_ready()
@@ -134,7 +138,7 @@ def test_brokers_die_with_a_parent_that_is_killed_but_not_with_its_thread():
 
 
 @pytest.mark.usefixtures("_own_brokers")
-def test_the_command_starts_once_and_tells_its_status_by_exit_codes(tmp_path):
+def test_the_command_starts_once_and_reports_its_status_by_exit_code(tmp_path):
     place = ["--dir", str(tmp_path / "kafka")]
     run = CliRunner().invoke
     assert run(app, ["status", *place]).exit_code == EXIT_NOT_RUNNING

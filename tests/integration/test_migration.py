@@ -204,14 +204,14 @@ def hand_back(program):
     return done.stdout
 
 
-def test_a_changelog_with_another_partition_count_is_refused(program):
+def test_a_changelog_with_another_partition_count_is_rejected(program):
     make_topics(program.bootstrap, {f"{program.app_id}-plain-changelog": 3})
     worker = program.start("w")
     assert worker.wait() != 0
     assert "Table plain has 3 partitions, but the topics" in worker.log(), worker.tail()
 
 
-def test_a_compacted_log_of_set_operations_is_refused(program):
+def test_a_compacted_log_of_set_operations_is_rejected(program):
     config = {"cleanup.policy": "compact"}
     make_topics(program.bootstrap, {f"{program.app_id}-members-changelog": 2}, **config)
     worker = program.start("w")

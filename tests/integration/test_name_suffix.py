@@ -1,4 +1,4 @@
-"""``--into``: an application reads everything again, and writes beside the one that runs."""
+"""``--into``: a copy of an application reprocesses all input and writes to separate outputs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Somebody changes topics while no worker runs, and the next one has a new data directory."""
+"""Topics are changed while no worker runs, and the next worker has a new data directory."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from harness.commands.operated_app import WorkedApp, operated_in
+from harness.commands.operated_app import AppWithWorkers, apps_in_folder
 from harness.waiting import until
 from onceflow.kafka.partitioner import partition_for
 
@@ -27,7 +27,7 @@ COUNTS = """
 KEYS = [f"key-{number}" for number in range(30)]
 
 
-class Counted(WorkedApp):
+class Counted(AppWithWorkers):
     """An application whose workers have a new data directory at each start."""
 
     def __init__(self, folder, kafka, app_id):
@@ -67,7 +67,7 @@ class Counted(WorkedApp):
 
 @pytest.fixture
 def counted(tmp_path, kafka, unique):
-    with operated_in(tmp_path) as made:
+    with apps_in_folder(tmp_path) as made:
         made.append(Counted(tmp_path, kafka, unique("counted")))
         made[0].send_all(2)
         assert made[0].work()[0] == 0, made[0].program.tails()
@@ -87,7 +87,7 @@ def test_rows_follow_their_keys_when_topics_and_changelogs_got_partitions(counte
 
 
 @pytest.mark.long
-def test_a_topic_that_was_made_again_is_no_topic_to_go_on_with(counted):
+def test_a_worker_does_not_resume_on_a_recreated_topic(counted):
     counted.refuse(counted.source)
     code, _, said = counted.run("reset", "APP", "--keep-tables", "--to", "kept")
     assert (code, "Specify the start with --offset" in said) == (2, True), said
@@ -98,7 +98,7 @@ def test_a_topic_that_was_made_again_is_no_topic_to_go_on_with(counted):
 
 
 @pytest.mark.long
-def test_a_changelog_that_was_made_again_is_noticed_and_a_reset_counts_anew(counted):
+def test_a_recreated_changelog_is_detected_and_a_reset_rebuilds_the_counts(counted):
     counted.refuse(counted.changelog)
     counted.advised("reset", "APP")
     assert counted.work()[0] == 0, counted.program.tails()

@@ -1,6 +1,6 @@
-"""The package with the newest versions of everything that ``pyproject.toml`` allows.
+"""The package with the newest dependency versions that ``pyproject.toml`` allows.
 
-All other tests run with the lock. What a user installs later has none.
+All other tests use the lock file, but a user's installation does not.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Nexmark's queries in small: one worker runs them all, and DuckDB judges what each has put out."""
+"""Nexmark at small scale: one worker runs all queries, and DuckDB verifies each output."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import duckdb
 import pytest
 
 from bench.topics import PARTITIONS
-from harness.kafka.topics import records_of
+from harness.kafka.topics import read_committed_records
 from nexmark_check.generator import Flow
 from nexmark_check.judge import JOINS, QUERIES, Judge
 from nexmark_check.publishing import publish
@@ -39,7 +39,7 @@ def judge(place):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_query_comes_to_what_duckdb_computes(judge, place, name):
+def test_a_query_matches_the_duckdb_result(judge, place, name):
     verdict = judged(judge, name, place)
     assert verdict.rows
     assert verdict.is_equal, "\n".join([str(verdict), *verdict.examples])
@@ -48,7 +48,7 @@ def test_a_query_comes_to_what_duckdb_computes(judge, place, name):
 def test_the_file_of_bids_says_where_each_record_is(place):
     bids = place.directory / "bid.parquet"
     rows = duckdb.sql(f"select partition, pos, auction, date_time from '{bids}'").fetchall()
-    found = records_of(place.bootstrap, place.bids, PARTITIONS)
+    found = read_committed_records(place.bootstrap, place.bids, PARTITIONS)
     assert sorted(rows) == [
         (each.number, each.offset, int(each.key), each.timestamp_ms) for each in found
     ]

@@ -1,8 +1,8 @@
-"""One application with everything in it, killed again and again: exact in all that it left behind.
+"""An application that uses every feature is killed repeatedly, and all its results are exact.
 
-Its worker dies at three points of its epochs, then of a record that kills it each time, and is
-started again by the same name. All input is over before the first test looks; each test reads the
-topics or the stores, and proves one thing.
+Its worker crashes at three points of its epochs, then repeatedly on a poison pill, and is restarted
+with the same name. All input is processed before the first test runs. Each test reads the topics or
+the stores and checks one property.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections import Counter, defaultdict
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.kafka.topics import records_of
+from harness.kafka.topics import read_committed_records
 from harness.workers.app_workers import Program
 from onceflow.decisions.commit.crash_points import CrashPoint
 
@@ -194,7 +194,9 @@ class Life:
         return [json.loads(value) for _, _, value in rows]
 
     def records(self, topic, partitions=1):
-        return records_of(self.program.bootstrap, f"{self.program.app_id}-{topic}", partitions)
+        return read_committed_records(
+            self.program.bootstrap, f"{self.program.app_id}-{topic}", partitions
+        )
 
 
 @pytest.fixture(scope="module")
@@ -221,7 +223,7 @@ def second_of(value):
     return BEGUN_S + value["n"] // 3
 
 
-def test_each_record_saw_the_state_of_all_before_it_and_of_no_other(life):
+def test_each_record_sees_the_state_of_exactly_the_preceding_records(life):
     """Plain, tumbling and hopping tables, in the outputs of the records themselves."""
     totals, windows, expected = Counter(), Counter(), defaultdict(list)
     for value in INPUT:
@@ -239,7 +241,7 @@ def test_changelogs_end_with_the_last_state(life):
     assert rows == {b'"%s"' % key.encode(): b"%d" % n for key, n in counts.items()}
 
 
-def test_regrouped_records_arrive_once_and_count_in_order(life):
+def test_repartitioned_records_arrive_once_and_count_in_order(life):
     found = by_first(life.values("grouped"))
     for group, rows in found.items():
         due = [value["n"] for value in INPUT if value["g"] == group]
@@ -289,7 +291,7 @@ def test_aggregated_windows_hold_every_record_of_the_batches_once(life):
     assert found == expected
 
 
-def test_sets_and_a_global_table_have_what_was_done_to_them(life):
+def test_sets_and_a_global_table_reflect_all_updates(life):
     answers = [row for row in life.values("told") if isinstance(row, dict)]
     members, known = {key: [] for key in KEYS}, dict.fromkeys(KEYS)
     for value in INPUT:
@@ -303,12 +305,12 @@ def test_sets_and_a_global_table_have_what_was_done_to_them(life):
     assert len(operations) == len({*operations}), "an operation is twice in the log"
 
 
-def test_a_record_that_is_none_of_its_type_is_left_out_by_the_agents_own_policy(life):
+def test_a_record_of_the_wrong_type_is_skipped_by_the_agents_own_policy(life):
     assert sorted(row["amount"] for row in life.values("sizes")) == list(range(20))
 
 
 def test_records_that_fail_or_kill_leave_no_trace_but_a_dead_letter(life):
-    """Attempts are counted in Kafka before they begin, so that no crash loop lasts for ever."""
+    """Attempts are recorded in Kafka before they start, so that no crash loop lasts forever."""
     assert [row for row in life.values("told") if isinstance(row, list)] == OUTLIVED
     assert life.deaths > 0
     poison, deadly = life.records("dead-letter")
@@ -322,7 +324,7 @@ def test_records_that_fail_or_kill_leave_no_trace_but_a_dead_letter(life):
     assert dict(deadly.headers)["onceflow-error"] == b"the process died while processing it"
 
 
-def test_nobody_complained(life):
+def test_logs_contain_no_invariant_violation_or_store_rebuild(life):
     logs = "".join(worker.log() for worker in life.program.workers)
     assert "INV-" not in logs
     assert "store_rebuilt" not in logs

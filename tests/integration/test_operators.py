@@ -1,4 +1,4 @@
-"""People do what they do while an application runs under load: no silent difference comes of it."""
+"""Operator actions on an application under load never change its results silently."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import random
 import pytest
 
 from harness.workers.operator_actions import (
-    ACTS,
+    OPERATOR_ACTIONS,
+    check_operator_action,
     lose_disk,
-    operated,
     restore_disk,
     set_offsets_back,
 )
@@ -18,12 +18,19 @@ pytestmark = pytest.mark.kafka
 
 
 @pytest.mark.parametrize("act", [lose_disk, restore_disk, set_offsets_back])
-def test_an_act_ends_rightly_or_with_a_cause(tmp_path, kafka, unique, act):
-    assert operated(tmp_path / "one", kafka.bootstrap, unique("operated"), 1, act) == ""
+def test_an_operator_action_gives_correct_results_or_a_clear_error(tmp_path, kafka, unique, act):
+    assert (
+        check_operator_action(tmp_path / "one", kafka.bootstrap, unique("operated"), 1, act) == ""
+    )
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(200))
-def test_two_hundred_acts_end_rightly_or_with_a_cause(tmp_path, kafka, unique, seed):
-    act = random.Random(seed).choice(ACTS)
-    assert operated(tmp_path / "one", kafka.bootstrap, unique("operated"), seed, act) == ""
+def test_two_hundred_operator_actions_give_correct_results_or_a_clear_error(
+    tmp_path, kafka, unique, seed
+):
+    act = random.Random(seed).choice(OPERATOR_ACTIONS)
+    assert (
+        check_operator_action(tmp_path / "one", kafka.bootstrap, unique("operated"), seed, act)
+        == ""
+    )

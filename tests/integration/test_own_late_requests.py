@@ -1,4 +1,4 @@
-"""A member with a name goes on when Kafka takes a request of its own for another process's."""
+"""A static member continues when Kafka mistakes its own late request for another process's."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from confluent_kafka import TopicPartition
 
 from harness.awaiting import until
 from harness.kafka.fault_rules import Fault
-from harness.kafka.poll_recorder import Recorder
+from harness.kafka.poll_recorder import PollRecorder
 from harness.kafka.proxy import KafkaProxy
 from harness.kafka.topics import produce
 from harness.kafka.wire_format import Api
@@ -29,12 +29,12 @@ async def reads_on_after_a_fence(reader, bootstrap, topic):
     assert len(reader.of("lost")) == len(reader.of("assigned")) - 1
 
 
-async def test_a_request_to_join_arrives_after_the_one_that_repeated_it(kafka, admin, unique):
+async def test_a_member_survives_a_join_request_that_arrives_after_its_retry(kafka, admin, unique):
     topic = unique("in")
     await admin.create_topic(topic, 1)
     with KafkaProxy(kafka.bootstrap) as proxy:
         late = proxy.rule(Api.JOIN_GROUP, Fault.HOLD_REQUEST)
-        async with Recorder(proxy.bootstrap, unique("group"), worker_id="w") as reader:
+        async with PollRecorder(proxy.bootstrap, unique("group"), worker_id="w") as reader:
             await reader.thread.subscribe([topic])
             await asyncio.to_thread(late.wait_hit)
             proxy.cut()
@@ -43,13 +43,17 @@ async def test_a_request_to_join_arrives_after_the_one_that_repeated_it(kafka, a
             await reads_on_after_a_fence(reader, kafka.bootstrap, topic)
 
 
-async def test_a_commit_arrives_after_the_member_has_got_a_new_id(kafka, admin, unique):
-    """The session ends while the broker is silent, with the note of a strong question under way."""
+async def test_a_member_survives_a_commit_that_arrives_after_it_got_a_new_member_id(
+    kafka, admin, unique
+):
+    """The session expires while the broker is unresponsive and the commit of a strong read is in
+    flight.
+    """
     topic = unique("in")
     await admin.create_topic(topic, 1)
     with KafkaProxy(kafka.bootstrap) as proxy:
         named = {"worker_id": "w", "session_timeout_ms": 6000}
-        async with Recorder(proxy.bootstrap, unique("group"), **named) as reader:
+        async with PollRecorder(proxy.bootstrap, unique("group"), **named) as reader:
             await reader.thread.subscribe([topic])
             await until(lambda: reader.of("assigned"))
             proxy.block()
@@ -60,25 +64,25 @@ async def test_a_commit_arrives_after_the_member_has_got_a_new_id(kafka, admin, 
             # As a note does that passed the thread's check just before the session ended.
             place = TopicPartition(topic, 0, 0)
             commits = proxy.rule(Api.OFFSET_COMMIT, Fault.COUNT)
-            reader.thread._commands.add(lambda it: it.commit(offsets=[place]), "note")
+            reader.thread._commands.submit(lambda it: it.commit(offsets=[place]), "note")
             await asyncio.to_thread(commits.wait_hit)
             joining.release()
             await reads_on_after_a_fence(reader, kafka.bootstrap, topic)
 
 
-async def test_no_note_is_committed_before_the_member_has_its_id(kafka, admin, unique):
-    """A worker that is back is asked a strong question while the group knows its last process."""
+async def test_a_strong_read_commits_nothing_before_the_member_has_its_id(kafka, admin, unique):
+    """A restarted worker gets a strong read while the group still lists its previous process."""
     topic, group = unique("in"), unique("group")
     await admin.create_topic(topic, 1)
-    async with Recorder(kafka.bootstrap, group, worker_id="w") as last:
+    async with PollRecorder(kafka.bootstrap, group, worker_id="w") as last:
         await last.thread.subscribe([topic])
         await until(lambda: last.of("assigned"))
     with KafkaProxy(kafka.bootstrap) as proxy:
         commits = proxy.rule(Api.OFFSET_COMMIT, Fault.COUNT, times=2)
-        async with Recorder(proxy.bootstrap, group, worker_id="w") as reader:
-            reader.thread.commit_beside(TopicPartition(topic, 0, 1))
+        async with PollRecorder(proxy.bootstrap, group, worker_id="w") as reader:
+            reader.thread.commit_probe(TopicPartition(topic, 0, 1))
             await reader.thread.subscribe([topic])
             await until(lambda: reader.of("assigned") or reader.of("failure"))
             assert (commits.hits, reader.of("failure")) == (0, [])
-            reader.thread.commit_beside(TopicPartition(topic, 0, 2))
+            reader.thread.commit_probe(TopicPartition(topic, 0, 2))
             await until(lambda: commits.hits)

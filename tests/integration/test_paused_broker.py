@@ -1,4 +1,4 @@
-"""A worker starts although the only broker stands still meanwhile, for longer than its session."""
+"""A worker starts although the only broker is paused for longer than the session timeout."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def own_kafka():
 
 
 @pytest.mark.parametrize(("moment", "seconds"), list(cases()))
-def test_a_worker_survives_a_broker_that_stands_still(own_kafka, unique, tmp_path, moment, seconds):
+def test_a_worker_survives_a_paused_broker(own_kafka, unique, tmp_path, moment, seconds):
     name = unique("still")
     program = Program(tmp_path, SOURCE, bootstrap=own_kafka.bootstrap, app_id=name)
     api, skip = MOMENTS[moment]

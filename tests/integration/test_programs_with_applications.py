@@ -47,7 +47,7 @@ asyncio.run(main())
 @pytest.mark.parametrize(
     ("how", "partitions", "code"), [("program", 3, 2), ("program", 1, 1), ("worker", 3, 2)]
 )
-def test_a_program_tidies_up_and_has_the_exit_code_of_a_worker(
+def test_a_program_cleans_up_and_has_the_exit_code_of_a_worker(
     how, partitions, code, kafka, tmp_path, unique
 ):
     given = [how, str(partitions), kafka.bootstrap, str(tmp_path), unique("ended")]

@@ -1,4 +1,4 @@
-"""Strong reads of rows are linearizable while workers are killed, stand still and join."""
+"""Strong reads are linearizable while workers are killed, stall and join."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from harness.state.query_clients import TOKEN, RowClients, free_ports
+from harness.state.query_clients import TOKEN, QueryClients, free_ports
 from harness.waiting import until
 from harness.workers.app_workers import Program, on_thread
 
@@ -32,7 +32,7 @@ SOURCE = """
     if "DEAF" in os.environ:  # while that file exists, nobody tells it that its partitions are gone
         from onceflow.kafka.poll_thread import PollThread
 
-        turn = PollThread._turn
+        turn = PollThread._run_iteration
 
         def turn_later(self, consumer):
             while os.path.exists(os.environ["DEAF"]):
@@ -40,18 +40,19 @@ SOURCE = """
                 time.sleep(0.01)
             return turn(self, consumer)
 
-        PollThread._turn = turn_later
+        PollThread._run_iteration = turn_later
 
     if "BELIEVES" in os.environ:  # that a partition which is open is still its own
-        from onceflow.decisions.query_routing import Proof
-        from onceflow.engine.clients.kafka_clients import Clients
-        from onceflow.engine.runtime.query_service import Queries
-        from onceflow.kafka.offsets import Stability
+        from onceflow.decisions.query_routing import OwnershipProof
+        from onceflow.engine.clients.kafka_clients import KafkaClients
+        from onceflow.engine.runtime.query_service import QueryService
+        from onceflow.kafka.offsets import OffsetStability
 
-        Queries.judge = lambda *_: Proof.OURS
-        read = Clients.read_offsets
-        unproven = {Stability.PROVEN: Stability.STABLE}
-        Clients.read_offsets = lambda self, which, how: read(self, which, unproven.get(how, how))
+        QueryService.evaluate_marker = lambda *_: OwnershipProof.OURS
+        read = KafkaClients.read_offsets
+        unproven = {OffsetStability.PROVEN: OffsetStability.STABLE}
+        KafkaClients.read_offsets = lambda self, which, how: \
+read(self, which, unproven.get(how, how))
 """
 
 
@@ -79,7 +80,7 @@ class Shop:
     def clients(self, **options):
         """Clients of the program's table."""
         topic = f"{self.program.app_id}-writes"
-        return RowClients(self.program.bootstrap, topic, "kept", self.ports, **options)
+        return QueryClients(self.program.bootstrap, topic, "kept", self.ports, **options)
 
 
 @pytest.fixture
@@ -107,7 +108,7 @@ async def stand_still(shop, clients, frozen, other):
 
 
 @pytest.mark.parametrize("is_broken", [False, True])
-async def test_a_worker_that_stood_still_gives_no_old_row(program, tmp_path, is_broken):
+async def test_a_worker_that_was_stalled_serves_no_stale_entry(program, tmp_path, is_broken):
     shop = Shop(program, tmp_path, 2, **({"BELIEVES": "1"} if is_broken else {}))
     workers = [shop.start(0), shop.start(1)]
     for each in workers:
@@ -131,7 +132,7 @@ REBALANCES = 100
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-async def test_many_clients_see_no_old_row_during_kills_and_rebalances(program, tmp_path):
+async def test_many_clients_see_no_stale_entry_during_kills_and_rebalances(program, tmp_path):
     shop = Shop(program, tmp_path, 3)
     chance = random.Random(7)
     workers = [shop.start(number) for number in range(3)]

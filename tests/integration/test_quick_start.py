@@ -1,4 +1,4 @@
-"""The quick start, done as it is written: its files, its commands, what it says one will see."""
+"""The quick start, followed as written: its files, commands and documented output."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.databases.server_process import family, is_alive
+from harness.databases.server_process import is_alive, list_process_tree
 from harness.waiting import until
 
 GUIDE = (Path(__file__).parents[2] / "app/docs/quick-start.md").read_text("utf-8")
@@ -80,7 +80,7 @@ class Desk:
         assert self.workers is not None
         found = [
             pid
-            for pid in family(self.workers.pid)
+            for pid in list_process_tree(self.workers.pid)
             if b"onceflow.supervisor.worker_process" in Path(f"/proc/{pid}/cmdline").read_bytes()
         ]
         for pid in found:
@@ -118,7 +118,7 @@ def desk(tmp_path, kafka, unique):
         made.workers.wait()
 
 
-def test_the_quick_start_ends_as_it_says(desk):
+def test_the_quick_start_gives_the_documented_result(desk):
     for command in COMMANDS[COMMANDS.index("onceflow --version") + 1 :][:2]:
         desk.run(command)
     tried = desk.run("onceflow try shop:app few.jsonl --key customer")

@@ -1,4 +1,4 @@
-"""Results are there once, also if the broker had not heard of their topic when the first came."""
+"""Results are written once, even if the broker did not yet know their topic at the first write."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ SOURCE = """
 """
 
 
-def test_results_that_the_broker_refused_at_first_are_there_once(kafka, admin, unique, tmp_path):
+def test_results_that_the_broker_initially_rejected_are_written_once(
+    kafka, admin, unique, tmp_path
+):
     name = unique("refused")
     asyncio.run(admin.create_topic(f"{name}-in", 1))
     with KafkaProxy(kafka.bootstrap) as proxy:

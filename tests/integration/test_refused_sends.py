@@ -1,4 +1,4 @@
-"""Records that a real broker refuses after they were produced: blamed on who sent them."""
+"""A send that a real broker rejects asynchronously is attributed to the record that caused it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from confluent_kafka.admin import (
     NewTopic,
 )
 
-from harness.kafka.topics import records_of
+from harness.kafka.topics import read_committed_records
 from harness.workers.app_workers import Program
 
 pytestmark = pytest.mark.kafka
@@ -96,28 +96,37 @@ def program(kafka, tmp_path_factory):
         made.stop_all()
 
 
-def test_only_the_record_that_sent_or_stored_too_much_is_given_up(program):
-    values = [int(each.value) for each in records_of(program.bootstrap, f"{program.app_id}-out")]
+def test_only_the_record_that_sent_or_stored_too_much_is_dead_lettered(program):
+    values = [
+        int(each.value)
+        for each in read_committed_records(program.bootstrap, f"{program.app_id}-out")
+    ]
     assert values == [n for n in range(COUNT) if n not in {17, 42}]
-    letters = records_of(program.bootstrap, f"{program.app_id}-dead-letter")
+    letters = read_committed_records(program.bootstrap, f"{program.app_id}-dead-letter")
     assert [letter.value for letter in letters] == [b"17", b"42"]
     for letter in letters:
         assert b"MSG_SIZE_TOO_LARGE" in dict(letter.headers)["onceflow-error"]
 
 
-def test_who_sends_without_a_record_is_told(program):
-    told = [each.value for each in records_of(program.bootstrap, f"{program.app_id}-told")]
+def test_a_rejected_send_outside_a_record_raises_in_the_sender(program):
+    told = [
+        each.value for each in read_committed_records(program.bootstrap, f"{program.app_id}-told")
+    ]
     assert sum(b"refused: send to " in value for value in told) == 1, told
 
 
-def test_another_agent_gets_the_records_all_the_same(program):
-    told = [each.value for each in records_of(program.bootstrap, f"{program.app_id}-told")]
+def test_another_agent_still_receives_the_failing_records(program):
+    told = [
+        each.value for each in read_committed_records(program.bootstrap, f"{program.app_id}-told")
+    ]
     assert [value for value in told if b"seen" in value] == [b'"17 was seen"', b'"42 was seen"']
 
 
 @pytest.mark.long
-def test_what_a_topic_stops_taking_while_the_worker_runs_is_found_as_well(kafka, tmp_path, unique):
-    """The broker marks the whole batch of a record without a key, and the worker knows nothing."""
+def test_records_rejected_after_a_topic_config_change_are_also_identified(kafka, tmp_path, unique):
+    """The broker fails the whole batch that contains a keyless record, so the worker cannot see
+    which one.
+    """
     app_id = unique("changed")
     made = Program(tmp_path, SOURCE, bootstrap=kafka.bootstrap, app_id=app_id, static=True)
     admin = AdminClient({"bootstrap.servers": kafka.bootstrap})

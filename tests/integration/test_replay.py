@@ -1,4 +1,4 @@
-"""Records of the past are processed again, with the tables of then."""
+"""Point-in-time replay: historical records are reprocessed with the table state of their time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from harness.waiting import until
 from harness.workers.app_workers import Program
 from harness.workers.fork_server import run_script, script
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin, set_topic_configs
+from onceflow.kafka.admin import KafkaAdmin, set_topic_configs
 from onceflow.kafka.configuration import ClientConfig
 
 pytestmark = pytest.mark.kafka
@@ -119,7 +119,7 @@ def test_an_audit_agrees_with_a_sound_application(shop):
     assert (found["rows"]["by_tens"], found["rows"]["total"]) == (10, 5)
 
 
-def test_the_cost_of_the_past_is_reckoned_from_the_changelogs(shop):
+def test_the_cost_of_state_history_is_estimated_from_the_changelogs(shop):
     past = json.loads(shop.run("topology", "--resources", "-o", "json"))["past"]
     changelogs = [f"{shop.app_id}-{table}-changelog" for table in ("total", "by_tens", "window")]
     rows = [row for name in changelogs for row in shop.program.read(name, 2)]
@@ -129,7 +129,7 @@ def test_the_cost_of_the_past_is_reckoned_from_the_changelogs(shop):
     assert size_bytes / 2 < past["size_bytes"] < 4 * size_bytes
 
 
-def test_a_row_as_it_was(shop):
+def test_an_entry_can_be_read_as_of_an_earlier_time(shop):
     for moment, count in ((str(shop.middle_ms), 200), ("0s", 600)):
         found = json.loads(shop.run("state", "get", "total", "k1", "--at", moment, "-o", "json"))
         assert [row["value"] for row in found["rows"]] == [total(count)]
@@ -220,7 +220,7 @@ def test_an_agent_that_waits_for_a_task_ends_a_replay(shop, tmp_path, before):
 def test_the_history_ends_where_kafka_did_not_retain_it(tmp_path, kafka, unique):
     shop = Shop(tmp_path, kafka.bootstrap, unique("cut"))
     changelog, lag = f"{shop.app_id}-total-changelog", "min.compaction.lag.ms"
-    with closing(Admin(ClientConfig(kafka.bootstrap))) as admin:
+    with closing(KafkaAdmin(ClientConfig(kafka.bootstrap))) as admin:
         worker = shop.program.start("one")
         quick = {"segment.ms": "100", "min.cleanable.dirty.ratio": "0.01"}
         shop.send(20)
@@ -236,7 +236,7 @@ def test_the_history_ends_where_kafka_did_not_retain_it(tmp_path, kafka, unique)
         assert str(total(40)) in shop.run(*get)
 
         orders = [Partition(f"{shop.app_id}-orders", number) for number in (0, 1)]
-        asyncio.run(admin.delete_records(asyncio.run(admin.end_offsets(orders))))
+        asyncio.run(admin.delete_records(asyncio.run(admin.fetch_end_offsets(orders))))
         assert "input records" in shop.run("replay", "--at", moment, code=2)
 
         asyncio.run(set_topic_configs(admin, {changelog: {lag: "0"}}))
@@ -295,7 +295,9 @@ WIDE = """
 
 @pytest.mark.long
 def test_an_hour_with_kills_is_replayed_to_the_present_rows(tmp_path, kafka, unique):
-    """All kinds of tables, two workers, and each of them killed; then from several moments."""
+    """Covers all table types and two workers, each of which is killed; replays from several
+    checkpoints.
+    """
     shop = Shop(tmp_path, kafka.bootstrap, unique("wide"), WIDE)
     workers = [shop.program.start(name) for name in ("one", "two")]
     moments = []

@@ -1,4 +1,4 @@
-"""Applications that read one topic count each record once, whatever the others send back."""
+"""Applications sharing a topic count each record once, even if another one replays dead letters."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from harness.commands.operated_app import WorkedApp, operated_in
+from harness.commands.operated_app import AppWithWorkers, apps_in_folder
 
 pytestmark = pytest.mark.kafka
 
@@ -33,10 +33,10 @@ TOTALS = """
 def apps(tmp_path, kafka, unique):
     """An application that fails on a record until a file exists, and one that never does."""
     topic, mended = unique("orders"), tmp_path / "mended"
-    with operated_in(tmp_path) as made:
+    with apps_in_folder(tmp_path) as made:
         for path in (mended, tmp_path):
             source = TOTALS.format(topic=topic, mended=str(path))
-            made.append(WorkedApp(tmp_path, kafka, unique("shop"), source, 1))
+            made.append(AppWithWorkers(tmp_path, kafka, unique("shop"), source, 1))
         made[0].topic(topic)
         made[0].program.send(topic, [(b"ann", b"2", 0, None), (b"bea", b"5", 0, None)])
         yield *made, mended
@@ -48,20 +48,20 @@ def work(app):
     return [json.loads(row[2]) for row in app.program.read(f"{app.app_id}-out")]
 
 
-def test_another_application_does_not_count_again_what_is_sent_back(apps):
+def test_another_application_does_not_recount_replayed_dead_letters(apps):
     failing, other, mended = apps
     assert (work(failing), work(other)) == ([["ann", 2]], [["ann", 2], ["bea", 5]])
     mended.touch()
-    assert failing.document("dlq", "replay", "APP", "--all", "--execute")["sent"] == 1
+    assert failing.build_document("dlq", "replay", "APP", "--all", "--execute")["sent"] == 1
     assert work(other) == [["ann", 2], ["bea", 5]]
     assert work(failing) == [["ann", 2], ["bea", 5]]
 
 
-def test_a_reset_refuses_to_count_again_what_was_sent_back_until_agents_skip_it(apps):
+def test_a_reset_that_would_recount_replayed_dead_letters_is_rejected_until_agents_skip(apps):
     failing, _, mended = apps
     assert work(failing) == [["ann", 2]]
     mended.touch()
-    assert failing.document("dlq", "replay", "APP", "--all", "--execute")["sent"] == 1
+    assert failing.build_document("dlq", "replay", "APP", "--all", "--execute")["sent"] == 1
     assert work(failing) == [["ann", 2], ["bea", 5]]
 
     for words in ((), ("--execute",)):
@@ -71,5 +71,5 @@ def test_a_reset_refuses_to_count_again_what_was_sent_back_until_agents_skip_it(
     assert failing.run("reset", "APP", "--to", "latest")[0] == 0
 
     mended.with_name(f"{mended.name}-skips").touch()
-    failing.document("reset", "APP", "--sent-back-skipped", "--execute")
+    failing.build_document("reset", "APP", "--sent-back-skipped", "--execute")
     assert work(failing)[2:] == [["ann", 2], ["bea", 5]]

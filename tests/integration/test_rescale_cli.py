@@ -9,13 +9,13 @@ from collections import Counter, defaultdict
 import pytest
 from confluent_kafka.admin import NewPartitions
 
-from harness.commands.operated_app import TOTALS, WorkedApp, operated_in
-from harness.kafka.topics import records_of
+from harness.commands.operated_app import TOTALS, AppWithWorkers, apps_in_folder
+from harness.kafka.topics import read_committed_records
 from onceflow import limits
 from onceflow.engine.clients.context import wall_ms
 from onceflow.errors import Unreachable
+from onceflow.kafka.command_writer import CommandTxnWriter
 from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.producer import ToolWriter
 from onceflow.operate.rescale import row_migration
 from onceflow.operate.state import changelog_rows
 
@@ -32,7 +32,7 @@ GROUPED = """
 KEYS = [*(f"key-{number}" for number in range(58)), 'a "quoted" name', "b'0'"]
 
 
-class Growing(WorkedApp):
+class Growing(AppWithWorkers):
     """An application that is to grow, as commands see it and as workers run it."""
 
     def __init__(self, folder, kafka, app_id):
@@ -77,7 +77,7 @@ class Growing(WorkedApp):
     def tens(self):
         """The table behind ``group_by``, after what was left to read there."""
         assert self.program.run("rest").wait() == 0, self.program.tails()
-        rows = self.document("state", "scan", "APP", "tens")["rows"]
+        rows = self.build_document("state", "scan", "APP", "tens")["rows"]
         return {row["key"]: row["value"] for row in rows}
 
     def run(self, *words):
@@ -88,11 +88,11 @@ class Growing(WorkedApp):
 
     def rescale(self, *options, code=0):
         options = ("--record-key", "tens=same", *options)
-        return self.document("rescale", "APP", f"{self.source}=6", *options, code=code)
+        return self.build_document("rescale", "APP", f"{self.source}=6", *options, code=code)
 
     def killed_anywhere(self, monkeypatch, *options):
         """Run the command until one comes to the end; each dies a step later than the last one."""
-        write, kills = ToolWriter.write, 0
+        write, kills = CommandTxnWriter.write, 0
         words = ("rescale", "APP", f"{self.source}=6", "--record-key", "tens=same", "--execute")
         while True:
             left = iter(range(kills + 1))
@@ -105,9 +105,9 @@ class Growing(WorkedApp):
                     message = "killed before the transaction, or behind it"
                     raise Unreachable(message)
 
-            monkeypatch.setattr(ToolWriter, "write", dying)
+            monkeypatch.setattr(CommandTxnWriter, "write", dying)
             code, _, err = self.run(*words, *options)
-            monkeypatch.setattr(ToolWriter, "write", write)
+            monkeypatch.setattr(CommandTxnWriter, "write", write)
             if code == 0:
                 return kills
             assert code == 3, err
@@ -116,12 +116,12 @@ class Growing(WorkedApp):
 
 @pytest.fixture
 def shop(tmp_path, kafka, unique):
-    with operated_in(tmp_path) as made:
+    with apps_in_folder(tmp_path) as made:
         made.append(Growing(tmp_path, kafka, unique("rescale")))
         yield made[0]
 
 
-def test_a_move_is_undone_until_a_worker_starts(shop, monkeypatch):
+def test_a_rescale_can_be_undone_until_a_worker_starts(shop, monkeypatch):
     shop.publish([1, 2], 2)
     assert shop.work("a") == shop.expected()
     code, _, err = shop.run("rescale", "APP", f"{shop.source}=6", "--undo", "--execute")
@@ -168,13 +168,13 @@ def test_state_moves_with_its_keys_while_no_producer_runs(shop, monkeypatch):
     assert (planned["is_executed"], planned["stage"]) == (False, "done")
     done = shop.rescale("--producers-stopped", "--execute")
     assert done["is_executed"] is True
-    rows = shop.document("state", "scan", "APP", "totals")["rows"]
+    rows = shop.build_document("state", "scan", "APP", "totals")["rows"]
     assert sorted(row["key"] for row in rows) == sorted(KEYS)
     shop.publish([3, 2], 6)
     assert shop.work("a", "b") == shop.expected()
 
 
-def test_producers_go_on_and_the_move_is_interrupted_anywhere(shop, monkeypatch):
+def test_a_rescale_with_live_producers_survives_interruption_at_any_step(shop, monkeypatch):
     shop.publish([1, 2], 2)
     assert shop.work("a") == shop.expected()
     begun = shop.rescale("--execute")
@@ -202,7 +202,9 @@ def test_producers_go_on_and_the_move_is_interrupted_anywhere(shop, monkeypatch)
     assert shop.work("a", "b") == shop.expected()
     assert sum(shop.tens().values()) == len(shop.sent)
     # Another application that reads the topic passes on what it needs itself.
-    passed_on = [each for each in records_of(shop.bootstrap, shop.source, 6) if each.headers]
+    passed_on = [
+        each for each in read_committed_records(shop.bootstrap, shop.source, 6) if each.headers
+    ]
     to_itself = json.dumps([shop.source, {"app": shop.app_id}], separators=(",", ":")).encode()
     assert len(passed_on) > 5
     assert all(each.headers == [("onceflow-readers", to_itself)] for each in passed_on)

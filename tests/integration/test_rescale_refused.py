@@ -1,4 +1,4 @@
-"""An application whose producers place keys in another way is not rescaled, and can begin anew."""
+"""An application whose producers use another partitioner cannot be rescaled, but can be reset."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import json
 import pytest
 from confluent_kafka import Producer
 
-from harness.commands.operated_app import FAR_S, WorkedApp, operated_in
-from harness.kafka.topics import HISTORY
+from harness.commands.operated_app import FAR_S, AppWithWorkers, apps_in_folder
+from harness.kafka.topics import UNLIMITED_RETENTION
 
 pytestmark = pytest.mark.kafka
 
@@ -49,17 +49,17 @@ KEYS = [f"key-{number}" for number in range(40)]
 
 @pytest.fixture
 def make(tmp_path, kafka):
-    with operated_in(tmp_path) as made:
-        yield lambda *more: made.append(WorkedApp(tmp_path, kafka, *more)) or made[-1]
+    with apps_in_folder(tmp_path) as made:
+        yield lambda *more: made.append(AppWithWorkers(tmp_path, kafka, *more)) or made[-1]
 
 
-def test_keys_that_librdkafka_places_stay_where_they_are_until_the_application_begins_anew(
+def test_keys_partitioned_by_librdkafka_are_not_moved_until_the_application_is_reset(
     make, kafka, unique
 ):
     name = unique("crc32")
     source = SOURCE.format(name=name)
     old = make(name, source + TOTALS, 2)
-    topics = [old.topic(f"{name}-{each}", 2, **HISTORY) for each in ("in", "visits")]
+    topics = [old.topic(f"{name}-{each}", 2, **UNLIMITED_RETENTION) for each in ("in", "visits")]
     producer = Producer({"bootstrap.servers": kafka.bootstrap, "log_level": 0})
     for value in (1, 2, 3):
         for topic in topics:

@@ -1,5 +1,6 @@
-"""Outer joins get more partitions while nobody waits for a partner, and timers of the wall clock
-while no producer runs."""
+"""Outer joins can be rescaled while no record awaits a match, and wall-clock timers while no
+producer runs.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +8,7 @@ import json
 
 import pytest
 
-from harness.commands.operated_app import WorkedApp, operated_in
+from harness.commands.operated_app import AppWithWorkers, apps_in_folder
 from harness.waiting import until
 from onceflow.kafka.partitioner import partition_for
 
@@ -42,7 +43,7 @@ MOVES = [f"k{n}" for n in range(99) if partition_for(b"k%d" % n, 6) == 2]
 """Keys of partition 0 of 2, and 2 of 6."""
 
 
-class Joining(WorkedApp):
+class Joining(AppWithWorkers):
     def __init__(self, folder, kafka, app_id):
         super().__init__(folder, kafka, app_id, PROGRAM, 2)
         names = "clicks", "views", "orders"
@@ -66,7 +67,7 @@ class Joining(WorkedApp):
         return [json.loads(row[2]) for row in self.program.read(f"{self.app_id}-told")]
 
     def unpaid(self):
-        rows = self.document("state", "scan", "APP", "unpaid")["rows"]
+        rows = self.build_document("state", "scan", "APP", "unpaid")["rows"]
         return [row["key"] for row in rows]
 
     def rescale(self, *options):
@@ -77,12 +78,12 @@ class Joining(WorkedApp):
 
 @pytest.fixture
 def joining(tmp_path, kafka, unique):
-    with operated_in(tmp_path) as made:
+    with apps_in_folder(tmp_path) as made:
         made.append(Joining(tmp_path, kafka, unique("joining")))
         yield made[0]
 
 
-def test_joins_and_timers_move_when_nothing_can_come_of_what_waits(joining):
+def test_joins_and_timers_are_rescaled_only_when_pending_state_cannot_emit(joining):
     moved, other = MOVES[:2]
     joining.send("clicks", moved, 1, 0)
     joining.send("orders", moved, 5, 0)

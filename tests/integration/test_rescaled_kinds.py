@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from harness.commands.operated_app import WorkedApp, operated_in
+from harness.commands.operated_app import AppWithWorkers, apps_in_folder
 from harness.waiting import until
 from onceflow.kafka.partitioner import partition_for
 
@@ -68,7 +68,7 @@ KINDS = """
 KEYS = [f"key-{number}" for number in range(30)]
 
 
-class Kinds(WorkedApp):
+class Kinds(AppWithWorkers):
     def __init__(self, folder, kafka, app_id):
         super().__init__(folder, kafka, app_id, KINDS, 2)
         self.topics = [self.topic(f"{app_id}-{name}", 2) for name in ("clicks", "views")]
@@ -97,7 +97,7 @@ class Kinds(WorkedApp):
         return json.loads(self.run("lag", "APP", "-o", "json")[1])["lag"] == 0
 
     def rescale(self, *options):
-        self.document("rescale", "APP", f"{self.topics[0]}=6", *options, "--execute")
+        self.build_document("rescale", "APP", f"{self.topics[0]}=6", *options, "--execute")
 
     def told(self):
         return self.program.read(f"{self.app_id}-told")
@@ -105,7 +105,7 @@ class Kinds(WorkedApp):
 
 @pytest.fixture
 def make(tmp_path, kafka, unique):
-    with operated_in(tmp_path) as made:
+    with apps_in_folder(tmp_path) as made:
         yield lambda: made.append(Kinds(tmp_path, kafka, unique("kinds"))) or made[-1]
 
 

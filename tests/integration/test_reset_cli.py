@@ -1,4 +1,6 @@
-"""``onceflow reset`` on a real Kafka: what it does, refuses, and that it may be killed anywhere."""
+"""``onceflow reset`` on a real Kafka: its effects, its checks, and recovery from a kill at any
+step.
+"""
 
 from __future__ import annotations
 
@@ -9,18 +11,24 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from harness.commands.operated_app import TOTALS, OperatedApp, WorkedApp, group_beside, operated_in
+from harness.commands.operated_app import (
+    TOTALS,
+    AppWithWorkers,
+    OperatedApp,
+    apps_in_folder,
+    running_coordinator,
+)
 from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow import limits
-from onceflow.decisions.commit.marker import Marker
+from onceflow.decisions.commit.marker import CommitMarker
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.errors import Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
+from onceflow.kafka.command_writer import CommandTxnWriter
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import commit_from_outside
-from onceflow.kafka.producer import ToolWriter
+from onceflow.kafka.offsets import commit_as_non_member
 from onceflow.operate.reset import execute
-from onceflow.operate.reset.planning import GUARD
+from onceflow.operate.reset.planning import RESET_GUARD
 from onceflow.sinks.gid import Scope
 from onceflow.state.directory import StoreDirectory
 
@@ -30,7 +38,7 @@ ROWS = [(b"a", b"1", 0, 5_000), (b"b", b"2", 0, 6_000), (b"a", b"3", 0, 7_000)]
 OUTPUTS = [["a", 1, [1], 1], ["b", 2, [2], 1], ["a", 4, [1, 3], 2]]
 
 
-class Shop(WorkedApp):
+class Shop(AppWithWorkers):
     """The application, as commands see it and as workers run it."""
 
     def __init__(self, folder, kafka, app_id):
@@ -59,17 +67,19 @@ class Shop(WorkedApp):
     def live(self):
         """How many rows the tables have."""
         tables = ("totals", "tags", "counts")
-        return [len(self.document("state", "scan", "APP", name)["rows"]) for name in tables]
+        return [len(self.build_document("state", "scan", "APP", name)["rows"]) for name in tables]
 
 
 @pytest.fixture
 def shop(tmp_path, kafka, unique):
-    with operated_in(tmp_path) as made:
+    with apps_in_folder(tmp_path) as made:
         made.append(Shop(tmp_path, kafka, unique("reset")))
         yield made[0]
 
 
-def test_an_application_begins_anew_also_after_a_reset_that_was_killed_anywhere(shop, monkeypatch):
+def test_an_application_starts_from_scratch_even_after_a_reset_killed_at_any_step(
+    shop, monkeypatch
+):
     StoreDirectory(shop.datadir / "v1" / "onceflow" / "1-0").release()
     shop.program.send(shop.source, ROWS)
     worker = shop.program.start("w")
@@ -80,7 +90,7 @@ def test_an_application_begins_anew_also_after_a_reset_that_was_killed_anywhere(
     assert (code, "stop all workers" in err, "Nothing was changed" in err) == (4, True, True)
     worker.stop()
 
-    planned = shop.document("reset", "APP")
+    planned = shop.build_document("reset", "APP")
     (move,) = [each for each in planned["offsets"] if each["topic"] == shop.source]
     assert (planned["app"], planned["is_executed"], move["to"]) == (shop.app_id, False, 0)
     assert move["from"] == 3
@@ -89,15 +99,15 @@ def test_an_application_begins_anew_also_after_a_reset_that_was_killed_anywhere(
     assert shop.live() == [2, 3, 2]
 
     # Killed behind the guard, in the middle of the changelogs, and before the last commit.
-    for step in ("_empty_changelogs", "_empty", "remove_stores", "commit_from_outside"):
+    for step in ("_empty_changelogs", "_empty_partition", "remove_stores", "commit_as_non_member"):
         _interrupt(monkeypatch, step)
         code, _, err = shop.run("reset", "APP", "--execute")
         assert code == 3, err
         monkeypatch.undo()
-        assert shop.committed()[1].startswith(GUARD)
-    assert shop.document("reset", "APP")["is_unfinished"] is True
+        assert shop.committed()[1].startswith(RESET_GUARD)
+    assert shop.build_document("reset", "APP")["is_unfinished"] is True
 
-    done = shop.document("reset", "APP", "--execute")
+    done = shop.build_document("reset", "APP", "--execute")
     assert (done["is_executed"], done["is_unfinished"]) == (True, False)
     (directory,) = done["directories"]
     assert list(Path(directory).iterdir()) == []
@@ -123,10 +133,10 @@ def _interrupt(monkeypatch, step):
     def interrupted(*arguments):
         calls.append(step)
         # The guard is the first commit, and has to stand.
-        if step == "commit_from_outside" and len(calls) == 1:
+        if step == "commit_as_non_member" and len(calls) == 1:
             return real(*arguments)
         # Some changelogs are emptied, others are not.
-        if step == "_empty" and len(calls) == 1:
+        if step == "_empty_partition" and len(calls) == 1:
             return real(*arguments)
         message = f"killed in {step}"
         raise Unreachable(message)
@@ -134,13 +144,13 @@ def _interrupt(monkeypatch, step):
     monkeypatch.setattr(execute, step, interrupted)
 
 
-def test_where_it_begins_can_be_said_and_what_is_open_is_waited_for(shop):
+def test_a_reset_accepts_start_offsets_and_waits_for_open_transactions(shop):
     shop.program.send(shop.source, ROWS)
-    found = shop.document("reset", "APP", "--to", "6000", "--execute")
+    found = shop.build_document("reset", "APP", "--to", "6000", "--execute")
     assert [(each["from"], each["to"]) for each in found["offsets"]] == [(None, 1)]
-    found = shop.document("reset", "APP", "--to", "latest")
+    found = shop.build_document("reset", "APP", "--to", "latest")
     assert [(each["from"], each["to"]) for each in found["offsets"]] == [(1, 3)]
-    found = shop.document("reset", "APP", "--offset", f"{shop.source}:0=2", "--execute")
+    found = shop.build_document("reset", "APP", "--offset", f"{shop.source}:0=2", "--execute")
     assert shop.committed() == (2, "")
     code, out, err = shop.run("reset", "APP", "--at-end", shop.source)
     assert (code, "nothing was changed" in err, shop.source in out) == (0, True, True)
@@ -148,10 +158,10 @@ def test_where_it_begins_can_be_said_and_what_is_open_is_waited_for(shop):
         code, _, err = shop.run("reset", "APP", *wrong)
         assert (code, "Nothing was changed" in err) == (2, True)
 
-    held = Marker(Incarnation("dead"), CommitEpoch(3)).encode()
+    held = CommitMarker(Incarnation("dead"), CommitEpoch(3)).encode()
     config = ClientConfig(shop.bootstrap)
-    commit_from_outside(config, shop.app_id, {Partition(shop.source, 0): (2, held)})
-    assert shop.document("reset", "APP", "--execute")["fenced"] == ["dead"]
+    commit_as_non_member(config, shop.app_id, {Partition(shop.source, 0): (2, held)})
+    assert shop.build_document("reset", "APP", "--execute")["fenced"] == ["dead"]
     assert shop.committed() == (0, "")
 
     changelog = shop.topic(f"{shop.app_id}-totals-changelog", **{"cleanup.policy": "compact"})
@@ -159,7 +169,7 @@ def test_where_it_begins_can_be_said_and_what_is_open_is_waited_for(shop):
     code, _, err = shop.run("reset", "APP", "--execute")
     assert (code, f"open on {changelog}[0]" in err) == (4, True)
     hanging.abort_transaction(30)
-    assert shop.document("reset", "APP", "--execute")["offsets"][0]["to"] == 0
+    assert shop.build_document("reset", "APP", "--execute")["offsets"][0]["to"] == 0
 
 
 def test_a_reset_that_was_killed_in_a_transaction_does_not_wait_for_it(shop):
@@ -167,31 +177,33 @@ def test_a_reset_that_was_killed_in_a_transaction_does_not_wait_for_it(shop):
     shop.send(changelog, [(b'"a"', b"1", 0, None)])
     shop.send(changelog, [(b'"a"', None, 0, None)], transactional_id(shop.app_id, "reset"))
     # By itself that transaction ends after ten minutes; who reads the changelog gives up before.
-    done = shop.document("reset", "APP", "--execute")
+    done = shop.build_document("reset", "APP", "--execute")
     assert [(each["table"], each["rows"]) for each in done["tables"]] == [("totals", 1)]
-    assert shop.document("state", "scan", "APP", "totals")["rows"] == []
+    assert shop.build_document("state", "scan", "APP", "totals")["rows"] == []
 
 
-def test_a_reset_that_stood_still_while_another_ended_changes_nothing_more(shop, monkeypatch):
+def test_a_stalled_reset_changes_nothing_after_another_reset_finished(shop, monkeypatch):
     changelog = shop.topic(f"{shop.app_id}-totals-changelog", **{"cleanup.policy": "compact"})
     shop.topic(f"{shop.app_id}-tags-changelog", **{"cleanup.policy": "compact"})
     shop.send(changelog, [(b'"a"', b"1", 0, None), (b'"b"', b"1", 0, None)])
     # Each commit spends the writer, as one does that takes long, so that it takes its id anew.
-    monkeypatch.setattr(limits, "END_S_SLOW", 0.0)
+    monkeypatch.setattr(limits, "SLOW_END_TXN_S", 0.0)
     monkeypatch.setattr(execute, "TOMBSTONES_MAX", 1)
-    take_over, calls = ToolWriter.take_over, []
+    take_over, calls = CommandTxnWriter.take_over, []
 
     def take_over_late(writer):
         calls.append(writer)
         if len(calls) == 2:
-            shop.document("reset", "APP", "--execute")
+            shop.build_document("reset", "APP", "--execute")
             shop.send(changelog, [(b'"b"', b"2", 0, None)])
         take_over(writer)
 
-    monkeypatch.setattr(ToolWriter, "take_over", take_over_late)
+    monkeypatch.setattr(CommandTxnWriter, "take_over", take_over_late)
     code, _, err = shop.run("reset", "APP", "--execute")
     assert (code, "Another reset" in err) == (4, True)
-    assert [row["value"] for row in shop.document("state", "scan", "APP", "totals")["rows"]] == [2]
+    assert [
+        row["value"] for row in shop.build_document("state", "scan", "APP", "totals")["rows"]
+    ] == [2]
 
 
 @pytest.mark.parametrize("step", ["_empty_changelogs", "remove_stores"])
@@ -205,7 +217,7 @@ def test_a_reset_that_another_overtook_leaves_stores_and_offsets(shop, monkeypat
         done = real(*arguments)
         calls.append(step)
         if len(calls) == 1:
-            shop.document("reset", "APP", "--to", "latest", "--execute")
+            shop.build_document("reset", "APP", "--to", "latest", "--execute")
             StoreDirectory(store).release()
         return done
 
@@ -240,23 +252,26 @@ def test_a_prepared_branch_of_a_sink_is_in_doubt(tmp_path, kafka, unique, monkey
     sink = SqliteParticipant(rows, name="rows")
     sink.open(Scope.of(shop.admin.list_topics(timeout=600).cluster_id, app_id))
     sink.prepare(BranchId(Incarnation("dead"), CommitEpoch(7)), [sink.encode({"value": 7})])
-    with group_beside(shop.datadir):
+    with running_coordinator(shop.datadir):
         code, _, err = shop.run("reset", "APP", "--execute", "--timeout", "600")
         assert (code, "7@dead" in err, "onceflow txn resolve" in err) == (4, True, True)
         code, _, err = shop.run("txn", "resolve", "APP", "7@dead", "abort", "--timeout", "600")
         assert code == 0, err
-        assert shop.document("reset", "APP", "--execute", "--timeout", "600")["is_executed"] is True
+        assert (
+            shop.build_document("reset", "APP", "--execute", "--timeout", "600")["is_executed"]
+            is True
+        )
     sink.close()
     shop.forget()
 
 
-def test_a_row_is_set_or_deleted_by_hand_while_no_worker_runs(shop, monkeypatch):
+def test_an_entry_is_set_or_deleted_manually_while_no_worker_runs(shop, monkeypatch):
     change = "state", "set", "APP", "totals", "a", "300"
     shop.program.send(shop.source, ROWS)
     assert shop.work("w", 3) == OUTPUTS
 
     # A worker that starts when the command has looked is noticed, and goes on as if nothing was.
-    look = execute.look
+    look = execute.collect_app_state
 
     async def late(*given):
         found = await look(*given)
@@ -265,7 +280,7 @@ def test_a_row_is_set_or_deleted_by_hand_while_no_worker_runs(shop, monkeypatch)
         await asyncio.to_thread(shop.outputs, 4)
         return found
 
-    monkeypatch.setattr(execute, "look", late)
+    monkeypatch.setattr(execute, "collect_app_state", late)
     code, _, err = shop.run(*change, "--execute")
     assert (code, "started while the command was running" in err) == (4, True), err
     monkeypatch.undo()
@@ -276,9 +291,9 @@ def test_a_row_is_set_or_deleted_by_hand_while_no_worker_runs(shop, monkeypatch)
     shop.program.workers[-1].stop()
 
     row = {"table": "totals", "partition": 0, "key": "a", "before": 4, "after": 300}
-    assert shop.document(*change) == {**row, "is_executed": False}
-    assert shop.document(*change, "--execute") == {**row, "is_executed": True}
-    assert shop.document("state", "delete", "APP", "totals", "b", "--execute")["before"] == 4
+    assert shop.build_document(*change) == {**row, "is_executed": False}
+    assert shop.build_document(*change, "--execute") == {**row, "is_executed": True}
+    assert shop.build_document("state", "delete", "APP", "totals", "b", "--execute")["before"] == 4
     for refused in (["set", "APP", "totals", "a", "much"], ["delete", "APP", "tags", "a"]):
         code, _, err = shop.run("state", *refused, "--execute")
         assert (code, "Nothing was changed" in err) == (2, True), err
@@ -286,7 +301,7 @@ def test_a_row_is_set_or_deleted_by_hand_while_no_worker_runs(shop, monkeypatch)
     assert [total for _, total, *_ in shop.work("w", 8)[5:]] == [301, 2, 304]
 
 
-def test_an_agent_is_paused_and_goes_on(shop):
+def test_an_agent_is_paused_and_resumed(shop):
     shop.program.send(shop.source, ROWS)
     shop.work("w", 3)
     code, _, err = shop.run("agent", "pause", "APP", "nobody")

@@ -1,4 +1,4 @@
-"""What a worker does with the state that it finds: go on, replay the difference, or rebuild."""
+"""State restoration at startup: resume, restore the missing changelog records, or rebuild."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_a_warm_start_replays_the_difference_and_a_killed_one_loses_nothing(prog
     assert "RECOVERED [('k0', 30)" in worker.log()
 
 
-def test_a_changelog_that_was_made_anew_is_refused_and_its_store_rebuilt_on_demand(program):
+def test_a_recreated_changelog_is_rejected_and_its_store_rebuilt_on_demand(program):
     worker = program.start("w")
     worker.wait_log("task_restored")
     assert feed(program, 0, 100) == counted(100)
@@ -112,8 +112,8 @@ def test_a_changelog_that_was_made_anew_is_refused_and_its_store_rebuilt_on_dema
     assert found == [*counted(100), *([n, 1] for n in range(100, 110))]
 
 
-def test_a_worker_without_its_directory_is_back_by_name_and_reads_a_topic_that_is_new(program):
-    """The group still has the place of the last process, which did not read it."""
+def test_a_static_worker_without_its_directory_rejoins_and_reads_a_new_topic(program):
+    """The group still holds the member of the previous process, which did not read that topic."""
     worker = program.start("w")
     worker.wait_log("task_restored")
     worker.stop()
@@ -123,7 +123,7 @@ def test_a_worker_without_its_directory_is_back_by_name_and_reads_a_topic_that_i
     assert [value for _, _, value in program.wait_values(f"{program.app_id}-out", 2)] == [b"7"] * 2
 
 
-def test_a_table_whose_changelog_lost_its_beginning_does_not_begin_anew(program):
+def test_a_table_with_a_truncated_changelog_does_not_start_from_scratch(program):
     worker = program.start("w")
     feed(program, 0, 40)
     worker.stop()

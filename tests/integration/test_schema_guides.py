@@ -9,9 +9,9 @@ from types import ModuleType
 
 import pytest
 
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.schemas.registered_schema import of_number
-from onceflow.schemas.registry import Registry
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.schemas.registered_schema import encode_schema_prefix
+from onceflow.schemas.registry import RegistryClient
 from onceflow.testing import TopologyDriver
 
 GUIDES = Path(__file__).parents[2] / "app" / "docs"
@@ -54,7 +54,7 @@ def program(request, schema_registry):
         module = ModuleType(name)
         sys.modules[name] = module
         exec(compile(text, guide, "exec"), vars(module))
-        runtime = runtime_of(module.app)
+        runtime = get_runtime(module.app)
         runtime.context.settings = runtime.context.settings.model_copy(
             update={"schema_registry": schema_registry.url}
         )
@@ -66,7 +66,7 @@ def program(request, schema_registry):
 
 @pytest.fixture
 def registry(schema_registry):
-    client = Registry(schema_registry.url)
+    client = RegistryClient(schema_registry.url)
     yield client
     client.close()
 
@@ -97,7 +97,7 @@ async def test_a_table_follows_the_changes_of_a_database(program, registry, tmp_
         assert driver.table("customers") == {1: {"id": 1, "name": "anna"}}
 
 
-async def test_the_same_with_changes_in_json(program, tmp_path):
+async def test_a_table_follows_database_changes_in_json(program, tmp_path):
     module = program("debezium.md", AS_JSON)
     async with TopologyDriver(module.app, tmp_path) as driver:
         for key, change in CHANGES:
@@ -130,5 +130,5 @@ async def test_changes_are_replicated_to_another_database(program, postgres_plac
     assert postgres_place.sql("SELECT * FROM customers") == [(1, "anna")]
 
 
-def test_numbers_of_schemas_are_those_of_the_wire_format():
-    assert of_number(258) == b"\0\0\0\1\2"
+def test_schema_ids_are_encoded_in_the_wire_format():
+    assert encode_schema_prefix(258) == b"\0\0\0\1\2"

@@ -1,4 +1,4 @@
-"""Keys that contain a Schema Registry id: where they go, and what tables and joins make of them."""
+"""Keys that contain a Schema Registry id: their partitioning, and their use in tables and joins."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import pytest
 from faust.serializers.codecs import Codec, codecs
 
 import onceflow
-from onceflow.engine.adapter.joins import NamingPairCodec
+from onceflow.engine.adapter.joins import SchemaPairCodec
 from onceflow.errors import ConfigError
-from onceflow.schemas.registered_schema import of_number
-from onceflow.schemas.registry import Registry
+from onceflow.schemas.registered_schema import encode_schema_prefix
+from onceflow.schemas.registry import RegistryClient
 from onceflow.state.join_buffer_rows import pack_pair
 from onceflow.testing import TopologyDriver, WorkerFailed
 
@@ -21,7 +21,7 @@ from onceflow.testing import TopologyDriver, WorkerFailed
 @pytest.fixture
 def numbers(schema_registry, unique):
     """Numbers of two schemas for the same keys, which are whole numbers."""
-    client = Registry(schema_registry.url)
+    client = RegistryClient(schema_registry.url)
     texts = ('"long"', '{"type": "long", "doc": "of a customer"}')
     yield [client.register(unique("keys"), "AVRO", text) for text in texts]
     client.close()
@@ -37,7 +37,9 @@ async def test_a_table_follows_keys_in_the_order_of_their_changes(
     assert old != new
     async with TopologyDriver(app, tmp_path) as driver:
         for value, number in enumerate((old, new, old), 1):
-            await driver.feed(changes, value, key=of_number(number) + b"\x0e", partition=0)
+            await driver.feed(
+                changes, value, key=encode_schema_prefix(number) + b"\x0e", partition=0
+            )
         await driver.settle()
         assert driver.table(latest.name) == {7: 3}
 
@@ -57,7 +59,7 @@ async def test_a_new_key_of_a_stream_needs_no_schema(schema_registry, numbers, u
     async with TopologyDriver(app, tmp_path) as driver:
         for cents, number in enumerate(numbers):
             order = json.dumps({"customer": "ann", "cents": cents}).encode()
-            await driver.feed(orders, order, key=of_number(number) + b"\x0e")
+            await driver.feed(orders, order, key=encode_schema_prefix(number) + b"\x0e")
         await driver.settle()
     assert sorted(seen) == [("ann", 0), ("ann", 1)]
 
@@ -65,14 +67,14 @@ async def test_a_new_key_of_a_stream_needs_no_schema(schema_registry, numbers, u
 def test_the_schemas_of_pairs_are_those_of_their_values(unique):
     app = onceflow.App(unique("app"))
     left, right = (app.topic(unique(name), value_serializer="avro") for name in ("a", "b"))
-    pairs = NamingPairCodec(left=left, right=right)
+    pairs = SchemaPairCodec(left=left, right=right)
     values = [pack_pair(b"1", b"2"), pack_pair(b"3", None), None]
-    assert sorted(filter(None, pairs.naming(values))) == [b"1", b"2", b"3"]
-    nested = NamingPairCodec(left=app.topic(unique("c"), value_serializer=pairs), right=right)
-    assert {*nested.naming([pack_pair(values[0], b"4")])} == {b"1", b"2", b"4"}
+    assert sorted(filter(None, pairs.iter_schema_payloads(values))) == [b"1", b"2", b"3"]
+    nested = SchemaPairCodec(left=app.topic(unique("c"), value_serializer=pairs), right=right)
+    assert {*nested.iter_schema_payloads([pack_pair(values[0], b"4")])} == {b"1", b"2", b"4"}
 
 
-async def test_a_foreign_key_cannot_name_a_schema(schema_registry, unique, tmp_path):
+async def test_a_foreign_key_join_rejects_keys_with_a_schema_id(schema_registry, unique, tmp_path):
     app = onceflow.App(unique("app"), schema_registry=schema_registry.url)
     changes = app.topic(unique("customers"), key_serializer="avro", value_type=int)
     customers = app.Table("customers").follow(changes)
@@ -108,14 +110,16 @@ async def test_an_application_may_have_a_codec_of_the_same_name(unique, tmp_path
     assert seen == ["cba"]
 
 
-def test_a_send_that_cannot_wait_for_the_registry_is_refused(unique):
+def test_a_send_that_cannot_wait_for_the_registry_is_rejected(unique):
     app = onceflow.App(unique("app"), schema_registry="http://registry:8081")
     orders = app.topic(unique("orders"), value_serializer="avro")
     with pytest.raises(ConfigError, match=r"send_soon\(\) \(which cannot wait"):
         orders.send_soon(value={"customer": "ann"})
 
 
-async def test_a_table_takes_no_schemas_and_leaves_those_of_topics_alone(unique, tmp_path):
+async def test_a_table_rejects_registry_serializers_and_leaves_topic_schemas_unchanged(
+    unique, tmp_path
+):
     class Order(faust.Record, serializer="avro"):
         cents: int
 

@@ -20,17 +20,17 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from harness.loop_thread import close_entrance
+from harness.loop_thread import close_listener
 from harness.workers.app_workers import Program, on_thread
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OnceflowError, SerializationError
 from onceflow.kafka.partitioner import partition_for
-from onceflow.operate.check.rules import Level
-from onceflow.operate.check.schemas import check_schemas
-from onceflow.operate.schema_decoding import decoded_parts
+from onceflow.operate.check.rules import FindingLevel
+from onceflow.operate.check.schemas import check_schema_compatibility
+from onceflow.operate.schema_decoding import decode_key_and_value
 from onceflow.schemas.protobuf import ProtobufSchema
-from onceflow.schemas.registered_schema import of_number
-from onceflow.schemas.registry import Registry
+from onceflow.schemas.registered_schema import encode_schema_prefix
+from onceflow.schemas.registry import RegistryClient
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 KINDS = {"avro": "AVRO", "protobuf": "PROTOBUF", "json-schema": "JSON"}
@@ -84,7 +84,7 @@ NOTED = {
 
 @pytest.fixture(scope="session")
 def registry(schema_registry):
-    client = Registry(schema_registry.url)
+    client = RegistryClient(schema_registry.url)
     yield client
     client.close()
 
@@ -218,14 +218,14 @@ async def test_old_and_new_records_of_java_are_read_and_ours_are_read_by_java(
     ]
 
 
-async def test_a_message_is_read_by_its_class_and_one_of_another_name_is_set_aside(
+async def test_a_message_is_decoded_by_its_class_and_another_type_is_dead_lettered(
     schema_registry, registry, serdes, unique, tmp_path
 ):
     source = unique("orders")
     registry.register(f"{source}-value", "PROTOBUF", proto())
     other = proto().replace("Order", "Payment")
     number = registry.register(f"{unique('payments')}-value", "PROTOBUF", other)
-    generated, _ = ProtobufSchema(proto("optional string note = 3;"), {}).message("shop.Order")
+    generated, _ = ProtobufSchema(proto("optional string note = 3;"), {}).find_message("shop.Order")
     app = make_app(schema_registry, unique("app"), on_error="dead_letter")
     orders = app.topic(source, value_type=generated, value_serializer="protobuf")
     seen = agent_that_keeps(app, orders)
@@ -233,7 +233,7 @@ async def test_a_message_is_read_by_its_class_and_one_of_another_name_is_set_asi
     async with TopologyDriver(app, tmp_path) as driver:
         message = generated(customer="ann", cents=5)
         await driver.feed(orders, message, partition=0)
-        foreign = of_number(number) + b"\0" + message.SerializeToString()
+        foreign = encode_schema_prefix(number) + b"\0" + message.SerializeToString()
         await driver.feed(orders, foreign, partition=0)
         await driver.settle()
         assert seen == [message]
@@ -241,13 +241,13 @@ async def test_a_message_is_read_by_its_class_and_one_of_another_name_is_set_asi
         assert b"the value is a shop.Payment" in dict(letter.headers)["onceflow-error"]
 
 
-async def test_what_the_file_of_a_class_imports_is_registered_with_it(
+async def test_proto_imports_of_a_class_are_registered_with_its_schema(
     schema_registry, registry, unique, tmp_path
 ):
     target, money = unique("orders"), f"{unique('money')}.proto"
     texts = {money: 'syntax = "proto3"; package shop; message Money { int64 cents = 1; }'}
     text = f'syntax = "proto3"; import "{money}"; message Order {{ shop.Money price = 1; }}'
-    generated, _ = ProtobufSchema(text, texts).message("Order")
+    generated, _ = ProtobufSchema(text, texts).find_message("Order")
     app = make_app(schema_registry, unique("app"), schema_registration="allow")
     orders = app.topic(target, value_type=generated, value_serializer="protobuf")
     seen = agent_that_keeps(app, orders)
@@ -257,12 +257,12 @@ async def test_what_the_file_of_a_class_imports_is_registered_with_it(
         await orders.send(value=message)
         await driver.settle()
         assert seen == [message]
-    latest = registry.latest(f"{target}-value").schema
+    latest = registry.fetch_latest(f"{target}-value").schema
     assert [*latest.references] == [money]
-    assert ProtobufSchema(latest.text, latest.references).message("Order")[1] == b"\0"
-    runtime = runtime_of(app)
-    found = check_schemas(runtime)
-    assert [each.level for each in found] == [Level.OK, Level.OK], found[0].message
+    assert ProtobufSchema(latest.text, latest.references).find_message("Order")[1] == b"\0"
+    runtime = get_runtime(app)
+    found = check_schema_compatibility(runtime)
+    assert [each.level for each in found] == [FindingLevel.OK, FindingLevel.OK], found[0].message
 
 
 async def test_unknown_schemas_and_data_that_does_not_fit_are_the_records_fault(
@@ -270,13 +270,13 @@ async def test_unknown_schemas_and_data_that_does_not_fit_are_the_records_fault(
 ):
     source = unique("orders")
     number = registry.register(f"{source}-value", "AVRO", avro())
-    good = of_number(number) + b"\x06ann\x0a"
+    good = encode_schema_prefix(number) + b"\x06ann\x0a"
     bad = [
         b"",
         b"{}",
         b"\0",
-        of_number(2**31 - 1) + b"\x06ann\x0a",
-        of_number(2**32 - 1),
+        encode_schema_prefix(2**31 - 1) + b"\x06ann\x0a",
+        encode_schema_prefix(2**32 - 1),
         b"\1" + bytes(16) + b"\x06ann\x0a",
         good + b"\0",
         good[:-1],
@@ -309,7 +309,7 @@ async def test_a_schema_that_a_header_names_goes_with_the_value(
             seen.append((event.value, event.headers))  # noqa: PERF401 - it never ends
 
     async with TopologyDriver(app, tmp_path) as driver:
-        headers = {"__value_schema_id": of_number(number), "trace": b"1"}
+        headers = {"__value_schema_id": encode_schema_prefix(number), "trace": b"1"}
         await driver.feed(orders, b"\x06ann\x0a", headers=headers)
         await driver.settle()
     assert seen == [(Order("ann", 5), {"trace": b"1"})]
@@ -343,7 +343,7 @@ async def test_a_new_schema_of_the_keys_moves_no_key(schema_registry, registry, 
     at = partition_for(b"\x0e", 8)
     async with TopologyDriver(app, tmp_path) as driver:
         for value, number in enumerate(numbers, 1):
-            key = of_number(number) + b"\x0e"
+            key = encode_schema_prefix(number) + b"\x0e"
             await driver.feed(orders, value, key=key, partition=at, timestamp=1_000)
         await driver.settle()
         assert driver.table("totals") == {7: 3}
@@ -371,14 +371,12 @@ async def passage(port: int, own_port: int = 0):
 
     server = await asyncio.start_server(serve, "127.0.0.1", own_port)
     yield server
-    await close_entrance(server)
+    await close_listener(server)
     for each in writers:
         each.close()
 
 
-async def test_records_wait_for_a_registry_that_is_away(
-    schema_registry, registry, unique, tmp_path
-):
+async def test_records_wait_while_the_registry_is_down(schema_registry, registry, unique, tmp_path):
     source, plain = unique("orders"), unique("plain")
     old = registry.register(f"{source}-value", "AVRO", avro())
     new = registry.register(f"{source}-value", "AVRO", SCHEMAS["avro"][1])
@@ -389,30 +387,30 @@ async def test_records_wait_for_a_registry_that_is_away(
         seen = agent_that_keeps(app, app.topic(source, value_type=Order, value_serializer="avro"))
         others = agent_that_keeps(app, app.topic(plain, value_type=int))
         async with TopologyDriver(app, tmp_path) as driver:
-            await driver.feed(source, of_number(old) + b"\x06ann\x0a", partition=0)
+            await driver.feed(source, encode_schema_prefix(old) + b"\x06ann\x0a", partition=0)
             await driver.settle()
-            runtime = runtime_of(app)
+            runtime = get_runtime(app)
             runtime.context.schemas.close()  # and its connections
             server.close()
-            await driver.feed(source, of_number(new) + b"\x06bob\x0a\0", partition=0)
-            await driver.feed(source, of_number(old) + b"\x06cat\x0a", partition=0)
+            await driver.feed(source, encode_schema_prefix(new) + b"\x06bob\x0a\0", partition=0)
+            await driver.feed(source, encode_schema_prefix(old) + b"\x06cat\x0a", partition=0)
             await driver.feed(plain, 7)
-            waits = runtime.inflow.schemas
-            await until(lambda: waits.why and others)
+            waits = runtime.intake.schemas
+            await until(lambda: waits.wait_reason and others)
             assert len(seen) == 1
-            assert "is unavailable" in waits.why
-            runtime.watch()
-            assert not runtime.context.health.ready().ok
+            assert "is unavailable" in waits.wait_reason
+            runtime.run_housekeeping()
+            assert not runtime.context.health.check_readiness().ok
             runtime.context.settings = runtime.context.settings.model_copy(
                 update={"schema_registry": schema_registry.url}
             )
             runtime.context.schemas.close()
             await driver.settle()
             assert [order.customer for order in seen] == ["ann", "bob", "cat"]
-            assert not waits.why
+            assert not waits.wait_reason
 
 
-async def test_a_first_send_comes_again_when_the_registry_is_back(
+async def test_a_first_send_is_retried_when_the_registry_is_back(
     schema_registry, registry, unique, tmp_path
 ):
     target = unique("orders")
@@ -442,7 +440,7 @@ async def test_a_first_send_comes_again_when_the_registry_is_back(
         async with passage(schema_registry.port, port):
             await driver.settle()
         assert [each.value for each in driver.outputs(target)] == [
-            of_number(number) + b"\x06ann\x0a"
+            encode_schema_prefix(number) + b"\x06ann\x0a"
         ]
         assert driver.outputs(f"{app.conf.id}-dead-letter") == []
 
@@ -452,8 +450,8 @@ async def test_a_message_of_another_class_is_not_sent(schema_registry, registry,
     registry.register(f"{target}-value", "PROTOBUF", proto())
     app = make_app(schema_registry, unique("app"))
     untyped = app.topic(target, value_serializer="protobuf")
-    other, _ = ProtobufSchema(proto().replace("Order", "Payment"), {}).message(None)
-    newer, _ = ProtobufSchema(proto("string note = 3;"), {}).message(None)
+    other, _ = ProtobufSchema(proto().replace("Order", "Payment"), {}).find_message(None)
+    newer, _ = ProtobufSchema(proto("string note = 3;"), {}).find_message(None)
     typed = app.topic(target, value_type=newer, value_serializer="protobuf")
     async with TopologyDriver(app, tmp_path):
         with pytest.raises(SerializationError, match=r"the value is a shop\.Payment"):
@@ -495,15 +493,15 @@ async def test_a_schema_is_registered_only_if_that_is_allowed(
             with pytest.raises(WorkerFailed, match="no schema for"):
                 await driver.settle()
             await driver.__aexit__(None, None, None)
-            assert registry.latest(f"{target}-value") is None
+            assert registry.fetch_latest(f"{target}-value") is None
             continue
         async with driver:
             await driver.feed(numbers, 1)
             await driver.settle()
-            found = registry.latest(f"{target}-value")
+            found = registry.fetch_latest(f"{target}-value")
             assert json.loads(found.schema.text)["name"] == "Order"
             [record] = driver.outputs(target)
-            assert record.value == of_number(found.number) + b"\x06ann\x02\0"
+            assert record.value == encode_schema_prefix(found.number) + b"\x06ann\x02\0"
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -539,7 +537,9 @@ async def test_values_with_schemas_become_columns(
         assert letter.value == b"\0\0\0\0\0"
 
 
-async def test_commands_check_classes_and_show_what_values_say(schema_registry, registry, unique):
+async def test_commands_check_classes_against_the_registry_and_decode_values(
+    schema_registry, registry, unique
+):
     app = make_app(schema_registry, unique("app"))
     fits, differs, missing = (unique(name) for name in ("fits", "differs", "missing"))
     registry.register(f"{fits}-value", "AVRO", SCHEMAS["avro"][0])
@@ -547,17 +547,17 @@ async def test_commands_check_classes_and_show_what_values_say(schema_registry, 
     registry._client.set_compatibility(f"{differs}-value", "FULL")
     for topic in (fits, differs, missing):
         app.topic(topic, value_type=Order, value_serializer="avro")
-    found = {each.subject: each.level for each in check_schemas(runtime_of(app))}
+    found = {each.subject: each.level for each in check_schema_compatibility(get_runtime(app))}
     assert found == {
-        schema_registry.url: Level.OK,
-        f"{fits}-value": Level.OK,
-        f"{differs}-value": Level.WARNING,
-        f"{missing}-value": Level.WARNING,
+        schema_registry.url: FindingLevel.OK,
+        f"{fits}-value": FindingLevel.OK,
+        f"{differs}-value": FindingLevel.WARNING,
+        f"{missing}-value": FindingLevel.WARNING,
     }
-    value = of_number(number) + b"\x06ann\x0a"
-    shown = decoded_parts(app, b"ann", value)
+    value = encode_schema_prefix(number) + b"\x06ann\x0a"
+    shown = decode_key_and_value(app, b"ann", value)
     assert shown == {"value_decoded": {"customer": "ann", "euros": 5}}
-    assert decoded_parts(app, value, value[:-1]) == {"key_decoded": shown["value_decoded"]}
+    assert decode_key_and_value(app, value, value[:-1]) == {"key_decoded": shown["value_decoded"]}
 
 
 SOURCE = """
@@ -585,14 +585,17 @@ SOURCE = """
 
 
 @pytest.mark.kafka
-async def test_a_killed_worker_counts_once_what_had_waited_for_its_schema(
+async def test_records_that_waited_for_their_schema_count_once_after_a_kill(
     schema_registry, registry, kafka, unique, tmp_path
 ):
     app_id = unique("sums")
     orders, sums = f"{app_id}-orders", f"{app_id}-sums"
     number = registry.register(f"{orders}-value", "AVRO", avro())
     registry.register(f"{sums}-value", "AVRO", avro())
-    rows = [(b"ann", of_number(number) + b"\x06ann" + bytes([2 * n]), 0, None) for n in (1, 2, 3)]
+    rows = [
+        (b"ann", encode_schema_prefix(number) + b"\x06ann" + bytes([2 * n]), 0, None)
+        for n in (1, 2, 3)
+    ]
     program = Program(tmp_path, SOURCE, bootstrap=kafka.bootstrap, app_id=app_id, static=True)
     try:
         async with passage(schema_registry.port) as server:

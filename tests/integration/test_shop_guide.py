@@ -1,4 +1,4 @@
-"""The guide to the shop, done as it is written: a day is taken in, and all rows are right."""
+"""The shop guide, followed as written: one day is backfilled, and all rows are correct."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ COMMANDS = re.findall(r"^\$ ((?:python|onceflow) .*)", SECTION[0], re.MULTILINE)
 pytestmark = [pytest.mark.kafka, pytest.mark.long]
 
 
-def test_a_day_is_taken_in_by_the_commands_of_the_guide(tmp_path, kafka, postgres_place):
+def test_the_commands_of_the_guide_backfill_one_day(tmp_path, kafka, postgres_place):
     directory = shutil.copytree(DOCS.parents[1] / "examples/shop", tmp_path / "shop")
     environ = {
         **os.environ,

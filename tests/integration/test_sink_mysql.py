@@ -1,4 +1,4 @@
-"""The MySQL sink on a real MariaDB: what it checks, what it writes, and how it dies and is held."""
+"""The MySQL sink on a real MariaDB: startup checks, writes, crashes and locks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from onceflow.errors import (
 )
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks import Delete, MySQL
-from onceflow.sinks.mysql.session import DbSession
+from onceflow.sinks.mysql.session import MySQLSession
 from onceflow.sinks.mysql.table_checks import MARKERS
 from onceflow.sinks.participant import FinishOutcome, MarkerRow, Standing
 
@@ -112,7 +112,7 @@ def test_the_last_write_of_a_key_wins_and_absent_columns_stay(opened, mariadb_pl
         ({"id": 78}, "Case not found"),
     ],
 )
-def test_a_row_that_the_table_refuses_is_found(opened, mariadb_place, value, says):
+def test_a_row_that_the_table_rejects_is_found(opened, mariadb_place, value, says):
     mariadb_place.sql("CREATE TABLE other (id int PRIMARY KEY) ENGINE=InnoDB")
     mariadb_place.sql(
         "CREATE TABLE t (id tinyint unsigned PRIMARY KEY, t varchar(5) CHARACTER SET latin1,"
@@ -151,7 +151,7 @@ def test_a_deletion_finds_any_key_and_waits_for_no_other_row(opened, mariadb_pla
         put(sink, 3, Delete((b"\4", "🙂")))
 
 
-def test_what_would_fail_later_is_said_at_the_start(opened, mariadb_place):
+def test_problems_that_would_fail_later_are_reported_at_startup(opened, mariadb_place):
     place = mariadb_place
     place.sql("CREATE TABLE other_engine (id int) ENGINE=Aria")
     place.sql("CREATE VIEW a_view AS SELECT 1 AS id")
@@ -178,7 +178,7 @@ def test_what_would_fail_later_is_said_at_the_start(opened, mariadb_place):
         opened(good, **options)
 
 
-def test_a_number_that_the_server_gives_does_not_hide_the_key(opened, mariadb_place):
+def test_an_auto_increment_column_does_not_hide_the_key(opened, mariadb_place):
     mariadb_place.sql(
         "CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY, k int NOT NULL UNIQUE, a int,"
         " twice int AS (a * 2)) ENGINE=InnoDB"
@@ -191,7 +191,7 @@ def test_a_number_that_the_server_gives_does_not_hide_the_key(opened, mariadb_pl
             sink.encode({"k": 1, name: 1})
 
 
-def test_missing_rights_are_said_with_the_grant_that_helps(opened, mariadb_place):
+def test_missing_privileges_are_reported_with_the_required_grant(opened, mariadb_place):
     place = mariadb_place
     user = place.database[:20]
     place.sql("CREATE TABLE t (k int PRIMARY KEY) ENGINE=InnoDB")
@@ -223,7 +223,7 @@ def test_missing_rights_are_said_with_the_grant_that_helps(opened, mariadb_place
         ("read_only", "ON", "OFF", Unreachable),
     ],
 )
-def test_a_server_on_which_rows_could_be_lost_is_refused(
+def test_a_server_on_which_rows_could_be_lost_is_rejected(
     opened, mariadb_place, setting, wrong, right, error
 ):
     mariadb_place.sql("CREATE TABLE t (k int) ENGINE=InnoDB")
@@ -236,18 +236,16 @@ def test_a_server_on_which_rows_could_be_lost_is_refused(
     opened()
 
 
-def test_a_server_that_is_away_is_unreachable(mariadb_place, unique):
+def test_a_server_that_is_down_raises_unreachable(mariadb_place, unique):
     dsn = mariadb_place.dsn.replace(f":{mariadb_place.server.port}/", ":1/")
     with pytest.raises(Unreachable, match="is unavailable"):
         MySQL(dsn, table="t").open(mariadb_place.scope)
 
 
-def test_a_lock_that_another_holds_makes_the_epoch_wait_for_another_try(
-    opened, mariadb_place, monkeypatch
-):
+def test_a_lock_held_by_another_session_makes_the_epoch_retry(opened, mariadb_place, monkeypatch):
     # The server says so long before an answer counts as lost, also if it stands still meanwhile.
     monkeypatch.setattr("onceflow.sinks.mysql.sink.PARTICIPANT_LOCK_S_MAX", 1.0)
-    monkeypatch.setattr("onceflow.limits.MYSQL_ANSWER_S_MAX", 600.0)
+    monkeypatch.setattr("onceflow.limits.MYSQL_RESPONSE_S_MAX", 600.0)
     sink = opened(key=["k"], create_table={"k": "int", "a": "int"})
     put(sink, 1, {"k": 1, "a": 1})
     with mariadb_place.connect(mariadb_place.database) as other:
@@ -288,21 +286,21 @@ def test_branches_of_others_are_never_touched(opened, mariadb_place):
         connection.close()
 
 
-def test_a_worker_that_is_stopped_in_the_middle_can_be_raised_and_leaves_no_lock(
+def test_a_worker_stalled_in_a_transaction_can_be_fenced_and_leaves_no_lock(
     opened, mariadb_place, monkeypatch
 ):
-    """It stands still with its rows written and its marker row locked, before its PREPARE."""
+    """The worker stalls before its PREPARE, with its rows written and its marker row locked."""
     late, heir = opened(key=["k"], create_table={"k": "int", "a": "int"}), opened(key=["k"])
     reached, go_on = threading.Event(), threading.Event()
-    execute = DbSession.execute
+    execute = MySQLSession.execute
 
     def stopping(session, statement):
-        if statement.startswith("XA PREPARE") and session is late._work:
+        if statement.startswith("XA PREPARE") and session is late._write_session:
             reached.set()
             go_on.wait()
         return execute(session, statement)
 
-    monkeypatch.setattr(DbSession, "execute", stopping)
+    monkeypatch.setattr(MySQLSession, "execute", stopping)
     failures: list[BaseException] = []
 
     def prepare() -> None:
@@ -336,8 +334,8 @@ def _killed_at(place, call: int) -> tuple[list[str], bool]:
             sink = MySQL(place.dsn, table="t", key=["k"], name="sink")
             sink.open(place.scope)
             left = [call]
-            for name in ("execute", "change"):
-                original = getattr(DbSession, name)
+            for name in ("execute", "execute_update"):
+                original = getattr(MySQLSession, name)
 
                 def counted(session, statement, original=original):
                     left[0] -= 1
@@ -345,7 +343,7 @@ def _killed_at(place, call: int) -> tuple[list[str], bool]:
                         os.kill(os.getpid(), signal.SIGKILL)
                     return original(session, statement)
 
-                setattr(DbSession, name, counted)
+                setattr(MySQLSession, name, counted)
             for number in (1, 2, 3):
                 rows = [sink.encode({"k": number, "a": 10 * call + number}), sink.encode({"k": 9})]
                 sink.prepare(branch(number), rows)
@@ -365,7 +363,7 @@ def _killed_at(place, call: int) -> tuple[list[str], bool]:
     return decided, os.WIFSIGNALED(status)
 
 
-def test_death_at_any_statement_loses_and_doubles_nothing(opened, mariadb_place):
+def test_a_crash_at_any_statement_neither_loses_nor_duplicates_rows(opened, mariadb_place):
     heir = opened(key=["k"], create_table={"k": "int", "a": "int"})
     call, was_killed = 0, True
     while was_killed:
@@ -387,8 +385,10 @@ def test_death_at_any_statement_loses_and_doubles_nothing(opened, mariadb_place)
     assert call > 15
 
 
-def test_a_worker_that_stands_still_does_not_keep_its_branch(opened, mariadb_place):
-    """Its connection lives, so that the server calls the branch unknown to all others."""
+def test_the_branch_of_a_stalled_worker_can_be_finished_by_its_successor(opened, mariadb_place):
+    """The worker's connection stays open, so the server reports the branch as unknown to other
+    sessions.
+    """
     owner, heir = opened(create_table={"k": "int"}), opened()
     for number in (1, 2):
         owner.prepare(branch(number), [owner.encode({"k": number})])
@@ -401,20 +401,22 @@ def test_a_worker_that_stands_still_does_not_keep_its_branch(opened, mariadb_pla
     assert put(owner, 3, {"k": 3}) is FinishOutcome.DONE
 
 
-def test_trouble_in_ending_the_cause_of_an_error_makes_the_sink_unavailable(opened):
-    """Such as a connection that may not be killed; any other error ends the worker."""
-    session = opened(create_table={"id": "int"})._work
+def test_a_failure_during_error_cleanup_makes_the_sink_unavailable(opened):
+    """An example is a connection that may not be killed. Any other error type would stop the
+    worker.
+    """
+    session = opened(create_table={"id": "int"})._write_session
 
     def again(error):
         assert "nowhere" in str(error)
         return session.execute("KILL 0")
 
-    with session.bounded(600), pytest.raises(ParticipantUnavailable, match="Unknown thread id"):
-        session.persist(lambda: session.execute("SELECT * FROM nowhere"), again)
+    with session.time_limit(600), pytest.raises(ParticipantUnavailable, match="Unknown thread id"):
+        session.call_with_retries(lambda: session.execute("SELECT * FROM nowhere"), again)
     assert list(session.execute("SELECT 1")) == [(1,)]
 
 
-def test_rows_with_a_column_that_was_dropped_are_refused(opened, mariadb_place):
+def test_rows_with_a_column_that_was_dropped_are_rejected(opened, mariadb_place):
     sink = opened(create_table={"id": "int", "word": "text"})
     put(sink, 1, {"id": 1, "word": "a"})
     mariadb_place.sql("ALTER TABLE t DROP COLUMN word")

@@ -1,4 +1,4 @@
-"""The PostgreSQL sink on a real server: what goes in, what is refused, what is said at first."""
+"""The PostgreSQL sink on a real server: accepted and rejected rows, and startup checks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 import onceflow
 from harness.databases.wide_rows import NOON, ROW, WIDE
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import (
     ConfigError,
     ParticipantUnavailable,
@@ -168,7 +168,7 @@ def test_a_line_that_ends_csv_in_older_servers_is_written_as_it_is(sink_of, sql)
     assert sql("SELECT word FROM t") == [("\\.",), ("a\n\\.\nb",), ("c",)]
 
 
-def test_it_changes_no_value_beside_it_and_no_blame(sink_of, sql):
+def test_a_csv_end_marker_affects_neither_other_values_nor_error_attribution(sink_of, sql):
     sink = sink_of(create_table={"word": "text", "info": "jsonb", "raw": "bytea", "n": "smallint"})
     word = pa.array(["a\n\\.\nb"], pa.string_view())
     tables = [
@@ -302,7 +302,7 @@ def test_rows_with_a_key_have_columns_of_any_type(sink_of, sql):
     assert found == [(number, *row.values()) for number in (1, 2)]
 
 
-def test_what_no_row_can_help_blames_none(sink_of, sql):
+def test_an_error_that_no_row_caused_is_not_attributed_to_a_row(sink_of, sql):
     sql("CREATE TABLE t (id serial, n int, search tsquery)")
     sql("ALTER SEQUENCE t_id_seq MAXVALUE 2")
     sink = sink_of()
@@ -313,7 +313,7 @@ def test_what_no_row_can_help_blames_none(sink_of, sql):
         write(sink, 2, {"n": 1}, {"n": 2})
 
 
-def test_a_column_that_only_the_server_fills_is_none_of_a_sink_with_a_key(sink_of, sql):
+def test_a_generated_identity_column_is_not_writable_in_an_upsert_sink(sink_of, sql):
     sql("CREATE TABLE t (k int PRIMARY KEY, number int GENERATED ALWAYS AS IDENTITY)")
     types = {"k": "int", "number": "int GENERATED ALWAYS AS IDENTITY"}
     sink = sink_of(key="k", create_table=types)
@@ -324,7 +324,7 @@ def test_a_column_that_only_the_server_fills_is_none_of_a_sink_with_a_key(sink_o
 
 
 @pytest.mark.parametrize("state", ["20000", "38000", "ZZ001", "P0001", "45000", "80123"])
-def test_a_trigger_blames_the_row_with_whatever_state_it_makes_up(sink_of, sql, state):
+def test_a_trigger_error_is_attributed_to_the_row_whatever_its_sqlstate(sink_of, sql, state):
     sink = sink_of(create_table={"id": "int"})
     sql(
         f"CREATE FUNCTION judge() RETURNS trigger LANGUAGE plpgsql AS"
@@ -371,7 +371,7 @@ def test_columns_with_defaults_and_generated_ones_need_no_value(sink_of, sql):
         (pa.table([[1], [2]], names=["id", "id"]), "duplicate column names"),
     ],
 )
-def test_values_that_cannot_be_rows_are_refused_when_yielded(sink_of, value, says):
+def test_values_that_cannot_be_rows_are_rejected_when_yielded(sink_of, value, says):
     sink = sink_of(key=["id"], create_table={"id": "int", "word": "text", "info": "json"})
     with pytest.raises(SerializationError, match=says):
         sink.encode(value)
@@ -395,7 +395,7 @@ def test_delete_needs_a_key(sink_of):
         ({"id": 3, "other": 5}, "foreign key"),
     ],
 )
-def test_a_row_refused_for_its_data_names_the_yield(sink_of, sql, key, bad, says):
+def test_a_row_rejected_for_its_data_names_the_yield(sink_of, sql, key, bad, says):
     sql("CREATE TABLE parent (id int PRIMARY KEY)")
     sql(
         "CREATE TABLE t (id int PRIMARY KEY, small smallint CHECK (small >= 0), word varchar(5),"
@@ -439,7 +439,7 @@ def test_a_duplicate_of_a_committed_row_names_the_yield(sink_of, sql):
         ("", {"create_table": {"id": "nonsense"}}, "cannot create a table"),
     ],
 )
-def test_a_table_that_does_not_fit_is_told_at_the_start(sink_of, sql, ddl, options, says):
+def test_an_incompatible_table_is_reported_at_startup(sink_of, sql, ddl, options, says):
     if ddl:
         sql(ddl)
     with pytest.raises(ConfigError, match=says):
@@ -453,12 +453,12 @@ def test_a_table_that_fits_create_table_is_taken_as_it_is(sink_of, sql):
     assert sql("SELECT id, word FROM t") == [(1, "a")]
 
 
-def test_a_key_that_create_table_lacks_is_refused():
+def test_a_key_that_create_table_lacks_is_rejected():
     with pytest.raises(ConfigError, match="missing from create_table"):
         PostgreSQL("host=x", table="t", key=["id"], create_table={"n": "int"})
 
 
-def test_missing_rights_are_told_with_the_grant_that_gives_them(sink_of, sql, unique):
+def test_missing_privileges_are_reported_with_the_required_grant(sink_of, sql, unique):
     user = unique("u").replace("-", "_")
     sql(f"CREATE ROLE {user} LOGIN")
     sql("CREATE TABLE t (id int PRIMARY KEY)")
@@ -483,7 +483,7 @@ def test_missing_rights_are_told_with_the_grant_that_gives_them(sink_of, sql, un
         sql(f"DROP ROLE {user}")
 
 
-def test_a_refused_login_is_a_setting_and_a_server_that_is_away_is_not(postgres):
+def test_a_rejected_login_is_a_config_error_and_a_down_server_is_unreachable(postgres):
     scope = Scope.of("cluster", "app")
     with pytest.raises(ConfigError, match="does not exist"):
         PostgreSQL(postgres.dsn("nope"), table="t").open(scope)
@@ -516,28 +516,30 @@ def test_two_tables_get_two_names_and_a_name_may_be_given():
     assert PostgreSQL("host=x", table="a", name="totals").name == "totals"
 
 
-def test_trouble_in_ending_the_cause_of_an_error_makes_the_sink_unavailable(sink_of):
-    """Such as a session of a dead worker that does not end; any other error ends the worker."""
+def test_a_failure_during_error_cleanup_makes_the_sink_unavailable(sink_of):
+    """An example is a dead worker's session that does not terminate. Any other error type would
+    stop the worker.
+    """
     session = sink_of(create_table={"id": "int"})._session
 
     def again(error):
         assert "nowhere" in str(error)
         return session.execute("SELECT 1 / 0")
 
-    with session.bounded(600), pytest.raises(ParticipantUnavailable, match="division by zero"):
-        session.persist(lambda: session.execute("SELECT * FROM nowhere"), again)
+    with session.time_limit(600), pytest.raises(ParticipantUnavailable, match="division by zero"):
+        session.call_with_retries(lambda: session.execute("SELECT * FROM nowhere"), again)
     assert session.execute("SELECT 1") == [(1,)]
 
 
 CONSTRAINTS = {"id": "int UNIQUE", "n": "smallint NOT NULL CHECK (n <> 13)", "word": "varchar(3)"}
 
 
-async def test_all_rows_that_the_database_refuses_end_in_one_attempt(
+async def test_all_rows_that_the_database_rejects_are_handled_in_one_attempt(
     postgres_place, tmp_path, sql, monkeypatch
 ):
-    """Each kind of refusal, one after the other or alone; the rows beside them are written."""
+    """Covers each kind of rejection, in sequence or alone. The other rows are written."""
     for module in ("sinks.rows", "engine.delivery.two_phase"):  # a busy machine needs longer
-        monkeypatch.setattr(f"onceflow.{module}.REFUSED_S_MAX", PREPARE_S_MAX)
+        monkeypatch.setattr(f"onceflow.{module}.REJECTED_SEARCH_S_MAX", PREPARE_S_MAX)
     app = onceflow.App("rows", topic_partitions=1, retry_backoff_ms=1)
     sink = PostgreSQL(postgres_place.dsn(), table="t", create_table=CONSTRAINTS)
 
@@ -557,12 +559,12 @@ async def test_all_rows_that_the_database_refuses_end_in_one_attempt(
     }
     values = [{**row, **bad.get(number, {})} for number, row in enumerate(good)]
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
-        machine = runtime_of(app).inbox.machine
+        machine = get_runtime(app).inbox.machine
         before = machine.commit_epoch
         await driver.feed_many("rows", [(None, value) for value in values])
         await driver.settle()
         letters = [dict(each.headers) for each in driver.outputs("rows-dead-letter")]
-        assert machine.stamp.attempt == 0
+        assert machine.attempt_id.attempt == 0
         assert machine.commit_epoch - before <= 2
     assert sorted(int(each["onceflow-offset"]) for each in letters) == sorted(bad)
     reasons = {int(each["onceflow-offset"]): each["onceflow-error"] for each in letters}
@@ -572,7 +574,7 @@ async def test_all_rows_that_the_database_refuses_end_in_one_attempt(
     assert written == set(range(300)) - bad.keys()
 
 
-async def test_a_row_that_another_one_forbids_is_tried_again(postgres_place, tmp_path, sql):
+async def test_a_row_that_conflicts_with_another_row_is_retried(postgres_place, tmp_path, sql):
     app = onceflow.App("rows", topic_partitions=1, retry_backoff_ms=1)
     sink = PostgreSQL(postgres_place.dsn(), table="t", create_table=CONSTRAINTS)
 
@@ -587,12 +589,12 @@ async def test_a_row_that_another_one_forbids_is_tried_again(postgres_place, tmp
         await driver.settle()
         [letter] = driver.outputs("rows-dead-letter")
         assert dict(letter.headers)["onceflow-offset"] == b"2"
-        assert runtime_of(app).inbox.machine.stamp.attempt == 4
+        assert get_runtime(app).inbox.machine.attempt_id.attempt == 4
     assert sorted(sql("SELECT id FROM t")) == [(1,), (2,), (3,)]
 
 
 @pytest.mark.parametrize("key", [(), ("id",)])
-async def test_rows_with_a_column_that_was_dropped_are_refused(postgres_place, tmp_path, sql, key):
+async def test_rows_with_a_column_that_was_dropped_are_rejected(postgres_place, tmp_path, sql, key):
     app = onceflow.App("rows", topic_partitions=1, retry_backoff_ms=1)
     sink = PostgreSQL(
         postgres_place.dsn(), table="t", key=key, create_table={"id": "int", "word": "text"}

@@ -1,4 +1,4 @@
-"""The PostgreSQL sink when others hold what it needs, and when the server stops or goes away."""
+"""The PostgreSQL sink under lock contention, and when the server stalls or goes down."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from harness.databases.postgres_server import PostgresServer
 from onceflow.errors import ConfigError, ParticipantUnavailable, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks import PostgreSQL
-from onceflow.sinks.gid import Scope, gid_of
+from onceflow.sinks.gid import Scope, format_gid
 from onceflow.sinks.participant import FinishOutcome, MarkerRow, Standing
-from onceflow.sinks.postgresql.session import DbSession
+from onceflow.sinks.postgresql.session import PostgreSQLSession
 
 SINK = "onceflow.sinks.postgresql.sink"
 IN_FORCE = "CHECKPOINT"
@@ -33,8 +33,8 @@ class Halting(PostgreSQL):
         self.halted = threading.Event()
         self.go_on = threading.Event()
 
-    def _mark(self, branch):
-        super()._mark(branch)
+    def _advance_marker_row(self, branch):
+        super()._advance_marker_row(branch)
         self.halted.set()
         self.go_on.wait()
 
@@ -87,7 +87,7 @@ def halted(opened):
         sink.go_on.set()
 
 
-def test_a_raise_ends_the_live_transaction_that_holds_the_row(halted, opened):
+def test_fencing_ends_the_open_transaction_that_locks_the_marker_row(halted, opened):
     running, sink = halted
     heir = opened()
     heir.raise_marker(FIRST.incarnation)
@@ -97,7 +97,7 @@ def test_a_raise_ends_the_live_transaction_that_holds_the_row(halted, opened):
     assert heir.branches() == []
 
 
-def test_a_roll_back_ends_a_prepare_that_is_still_on_its_way(halted, opened):
+def test_a_rollback_ends_a_prepare_that_is_still_in_flight(halted, opened):
     running, sink = halted
     heir = opened()
     heir.roll_back(FIRST)
@@ -115,7 +115,7 @@ def test_a_branch_held_by_a_stuck_session_is_freed(opened, postgres_place, monke
     server.sql("ALTER SYSTEM SET synchronous_standby_names = 'nobody'")
     server.sql("SELECT pg_reload_conf()")
     server.sql(IN_FORCE)
-    gid = gid_of(postgres_place.scope, FIRST, "sink")
+    gid = format_gid(postgres_place.scope, FIRST, "sink")
     stuck = psycopg.connect(postgres_place.dsn(), autocommit=True)
 
     def commit_and_wait_for_the_standby():
@@ -137,7 +137,7 @@ def test_a_branch_held_by_a_stuck_session_is_freed(opened, postgres_place, monke
     assert postgres_place.sql("SELECT id FROM t") == [(1,)]
 
 
-def test_a_lock_of_others_is_waited_for_within_a_bound(opened, postgres_place, monkeypatch):
+def test_waiting_for_a_lock_of_another_session_has_a_timeout(opened, postgres_place, monkeypatch):
     monkeypatch.setattr(f"{SINK}.BEGIN", "BEGIN; SET LOCAL lock_timeout = 200")
     sink = opened()
     with psycopg.connect(postgres_place.dsn()) as other:
@@ -150,7 +150,7 @@ def test_a_lock_of_others_is_waited_for_within_a_bound(opened, postgres_place, m
         prepare(sink, FIRST._replace(commit_epoch=CommitEpoch(2)))
 
 
-def test_a_raise_waits_for_the_end_of_a_prepared_branch(opened):
+def test_fencing_waits_for_a_prepared_branch_to_finish(opened):
     sink, heir = opened(), opened()
     prepare(sink)
     with pytest.raises(ParticipantUnavailable):
@@ -159,7 +159,7 @@ def test_a_raise_waits_for_the_end_of_a_prepared_branch(opened):
     assert heir.marker_row(FIRST.incarnation) is None
 
 
-def test_each_call_to_a_server_that_stands_still_ends(opened, postgres_place, monkeypatch):
+def test_every_call_to_a_stalled_server_returns(opened, postgres_place, monkeypatch):
     sink = opened()
     prepare(sink)
     later = FIRST._replace(commit_epoch=CommitEpoch(2))
@@ -181,7 +181,7 @@ def test_a_commit_waits_for_a_server_that_starts_again(opened, postgres_place, m
     sink = opened()
     prepare(sink)
     refused = threading.Event()
-    connection = DbSession.connection
+    connection = PostgreSQLSession.get_connection
 
     def telling(session):
         try:
@@ -190,7 +190,7 @@ def test_a_commit_waits_for_a_server_that_starts_again(opened, postgres_place, m
             refused.set()
             raise
 
-    monkeypatch.setattr(DbSession, "connection", telling)
+    monkeypatch.setattr(PostgreSQLSession, "get_connection", telling)
     process = postgres_place.server.process
     process.kill()
     with ThreadPoolExecutor(1) as pool:
@@ -202,7 +202,7 @@ def test_a_commit_waits_for_a_server_that_starts_again(opened, postgres_place, m
     assert postgres_place.sql("SELECT id FROM t") == [(1,)]
 
 
-def test_what_cannot_be_prepared_at_all_is_told(opened, postgres_place):
+def test_a_transaction_that_cannot_be_prepared_is_reported(opened, postgres_place):
     postgres_place.sql(
         "CREATE FUNCTION tell() RETURNS trigger LANGUAGE plpgsql AS"
         " 'BEGIN NOTIFY told; RETURN NEW; END'"
@@ -224,8 +224,8 @@ def test_a_table_that_is_dropped_meanwhile_stops_its_partitions_only(opened, pos
 
 def test_a_prepare_that_rolls_back_without_an_error_is_not_taken_for_one(opened):
     class FailsUnseen(PostgreSQL):
-        def _mark(self, branch):
-            super()._mark(branch)
+        def _advance_marker_row(self, branch):
+            super()._advance_marker_row(branch)
             with contextlib.suppress(psycopg.Error):
                 self._session.execute("SELECT 1 / 0")
 
@@ -235,7 +235,7 @@ def test_a_prepare_that_rolls_back_without_an_error_is_not_taken_for_one(opened)
     assert sink.branches() == []
 
 
-def test_a_standby_is_no_place_to_write(postgres_place):
+def test_a_standby_server_is_rejected(postgres_place):
     dsn = f"{postgres_place.dsn()} target_session_attrs=read-only"
     with pytest.raises(Unreachable):
         PostgreSQL(dsn, table="t").open(postgres_place.scope)

@@ -68,7 +68,7 @@ def test_rows_deletions_and_arrow_columns_take_effect_in_their_order(sink_of, po
     assert postgres_place.sql("SELECT * FROM t ORDER BY id") == [(2, "b"), (3, None)]
 
 
-def test_refused_rows_are_named_and_deferred_constraints_are_found_before_the_commit(
+def test_rejected_rows_are_named_and_deferred_constraints_are_found_before_the_commit(
     sink_of, postgres_place
 ):
     postgres_place.sql("CREATE TABLE parent (id int PRIMARY KEY)")
@@ -87,7 +87,7 @@ def test_refused_rows_are_named_and_deferred_constraints_are_found_before_the_co
     assert postgres_place.sql("SELECT id FROM t") == [(1,)]
 
 
-def test_a_lock_that_others_keep_is_waited_for_later(sink_of, postgres_place, monkeypatch):
+def test_a_write_blocked_by_a_lock_is_retried_later(sink_of, postgres_place, monkeypatch):
     monkeypatch.setattr(module, "_BEGIN", "BEGIN; SET LOCAL lock_timeout = 100")
     first, second = sink_of(create_table={"id": "int"}), sink_of()
     apply(first, {"id": 1})
@@ -101,7 +101,7 @@ def test_a_lock_that_others_keep_is_waited_for_later(sink_of, postgres_place, mo
     assert postgres_place.sql("SELECT id FROM t ORDER BY id") == [(1,), (2,)]
 
 
-def test_a_session_that_stands_still_between_write_and_commit_is_ended(sink_of, monkeypatch):
+def test_a_session_stalled_between_write_and_commit_is_terminated(sink_of, monkeypatch):
     monkeypatch.setattr(module, "_BEGIN", "BEGIN")
     first, second = sink_of(create_table={"id": "int"}), sink_of()
     run = run_of(first, {"id": 1})

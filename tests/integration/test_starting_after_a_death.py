@@ -1,4 +1,4 @@
-"""A worker with another name begins soon after the death of the only one."""
+"""A worker with a different name starts soon after the only worker crashed."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ pytestmark = pytest.mark.kafka
 
 SOURCE = """
     import os, onceflow
-    from onceflow.engine.clients import positions
+    from onceflow.engine.clients import offset_backup
 
-    positions.POSITIONS_LOOK_S = 0.0  # each transaction has notes, and not one in 30 s
+    offset_backup.IDLE_CHECK_S = 0.0  # each transaction has notes, and not one in 30 s
     place = os.environ["PLACE"]
     app = onceflow.App(place, broker=os.environ["BROKER"], topic_partitions=1)
     orders = app.topic(place + "-orders", key_type=str, value_type=int, partitions=1)
@@ -32,7 +32,7 @@ SOON_S = 20.0
 """Kafka ends the transaction of a dead worker by itself after some minutes."""
 
 
-def test_a_worker_does_not_wait_for_the_notes_of_a_dead_one(tmp_path, kafka, unique):
+def test_a_worker_does_not_wait_for_the_metadata_records_of_a_dead_worker(tmp_path, kafka, unique):
     place = unique("dead")
     program = Program(tmp_path, SOURCE, bootstrap=kafka.bootstrap, app_id=place)
     try:

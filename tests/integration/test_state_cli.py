@@ -1,4 +1,4 @@
-"""``onceflow state`` on a real Kafka: what is committed, and nothing else."""
+"""``onceflow state`` on a real Kafka returns only committed state."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 import pytest
 
 from harness.commands.operated_app import OperatedApp
-from onceflow.columns.aggregate_rows import Kind, RowCodec, window_prefix
+from onceflow.columns.aggregate_rows import NumberKind, WindowRowCodec, encode_window_key_prefix
 
 pytestmark = pytest.mark.kafka
 
@@ -33,7 +33,7 @@ def shop(tmp_path, kafka, unique, monkeypatch):
     made.forget()
 
 
-def test_rows_are_what_is_committed_of_every_partition(shop):
+def test_entries_reflect_the_committed_state_of_every_partition(shop):
     changelog = shop.topic(f"{shop.app_id}-totals-changelog", 2, **{"cleanup.policy": "compact"})
     rows = [
         (b'"alice"', b"1", 0, None),
@@ -48,22 +48,22 @@ def test_rows_are_what_is_committed_of_every_partition(shop):
     aborted = shop.send(changelog, [(b'"alice"', b"77", 0, None)], f"{shop.app_id}.w.1")
     aborted.abort_transaction(30)
 
-    assert shop.document("state", "get", "APP", "totals", "alice") == {
+    assert shop.build_document("state", "get", "APP", "totals", "alice") == {
         "table": "totals",
         "changelog": changelog,
         "rows": [{"partition": 0, "key": "alice", "window": None, "value": 3}],
         "is_cut": False,
         "as_of": [{"partition": 0, "offset": 7}, {"partition": 1, "offset": 3}],
     }
-    found = shop.document("state", "scan", "APP", "totals")
+    found = shop.build_document("state", "scan", "APP", "totals")
     assert [(row["partition"], row["key"], row["value"]) for row in found["rows"]] == [
         (0, "alice", 3),
         (1, "albert", 9),
         (1, "bob", 2),
     ]
-    found = shop.document("state", "scan", "APP", "totals", "--prefix", "al", "--limit", "1")
+    found = shop.build_document("state", "scan", "APP", "totals", "--prefix", "al", "--limit", "1")
     assert ([row["key"] for row in found["rows"]], found["is_cut"]) == (["alice"], True)
-    found = shop.document("state", "scan", "APP", "totals", "--partition", "1")
+    found = shop.build_document("state", "scan", "APP", "totals", "--partition", "1")
     assert [row["key"] for row in found["rows"]] == ["albert", "bob"]
 
     code, out, err = shop.run("state", "get", "APP", "totals", "gone")
@@ -75,16 +75,16 @@ def test_rows_are_what_is_committed_of_every_partition(shop):
     assert "more entries" in err
 
 
-def test_windows_have_bounds_sets_have_members_and_the_rest_is_said(shop):
+def test_windows_show_their_bounds_sets_their_members_and_other_cases_are_explained(shop):
     counts = shop.topic(f"{shop.app_id}-counts-changelog", 2)
     windows = [(b'["a",[%d.0,%d.9]]' % (n, n + 9), b"%d" % n, 0, None) for n in (10, 20)]
     shop.send(counts, windows)
-    found = shop.document("state", "get", "APP", "counts", "a")
+    found = shop.build_document("state", "get", "APP", "counts", "a")
     assert [(row["window"], row["value"]) for row in found["rows"]] == [
         ({"start_ms": 10_000, "end_ms": 19_900}, 10),
         ({"start_ms": 20_000, "end_ms": 29_900}, 20),
     ]
-    found = shop.document("state", "get", "APP", "counts", "a", "--window", "25000")
+    found = shop.build_document("state", "get", "APP", "counts", "a", "--window", "25000")
     assert [row["value"] for row in found["rows"]] == [20]
     code, out, _ = shop.run("state", "get", "APP", "counts", "a")
     assert code == 0
@@ -93,7 +93,7 @@ def test_windows_have_bounds_sets_have_members_and_the_rest_is_said(shop):
     tags = shop.topic(f"{shop.app_id}-tags-changelog", 2)
     operations = [(b'[1,"a"]', b'"x"'), (b'[1,"a"]', b'"y"'), (b'[2,"a"]', b'"x"')]
     shop.send(tags, [(key, value, 1, None) for key, value in operations])
-    found = shop.document("state", "get", "APP", "tags", "a")
+    found = shop.build_document("state", "get", "APP", "tags", "a")
     assert [(row["key"], row["value"]) for row in found["rows"]] == [("a", "y")]
 
     code, _, err = shop.run("state", "get", "APP", "nothing", "a")
@@ -106,11 +106,11 @@ def test_windows_have_bounds_sets_have_members_and_the_rest_is_said(shop):
     assert (code, "is not a valid time" in err) == (2, True)
 
 
-def test_aggregates_are_read_too_and_too_much_is_refused(shop, monkeypatch):
+def test_aggregates_are_read_too_and_too_much_is_rejected(shop, monkeypatch):
     sums = shop.topic(f"{shop.app_id}-sums-changelog")
-    (row,) = RowCodec(("sum",)).pack(Kind.INTEGER, [2], {"sum": [90]})
-    shop.send(sums, [(window_prefix(60_000) + b"JFK", row, 0, None)])
-    (found,) = shop.document("state", "get", "APP", "sums", "JFK")["rows"]
+    (row,) = WindowRowCodec(("sum",)).pack(NumberKind.INTEGER, [2], {"sum": [90]})
+    shop.send(sums, [(encode_window_key_prefix(60_000) + b"JFK", row, 0, None)])
+    (found,) = shop.build_document("state", "get", "APP", "sums", "JFK")["rows"]
     assert found == {
         "partition": 0,
         "key": "JFK",
@@ -127,15 +127,15 @@ def test_an_application_that_never_ran_has_nothing_and_another_broker_can_be_nam
     code, out, err = shop.run("dlq", "list", "APP", "--broker", broker, "-o", "json")
     assert (code, json.loads(out)["letters"], "ever started" in err) == (0, [], True)
     for words in (["dlq", "replay", "APP", "--all", "--execute"], ["reset", "APP", "--execute"]):
-        assert shop.document(*words, "--broker", broker)["is_executed"] is True
+        assert shop.build_document(*words, "--broker", broker)["is_executed"] is True
     code, _, err = shop.run("dlq", "show", "APP", "0:1", "--broker", broker)
     assert (code, "no dead-letter record 0:1" in err) == (1, True)
     code, _, err = shop.run("state", "get", "APP", "totals", "a", "--broker", "a/b")
     assert (code, "is not host:port" in err) == (2, True)
 
 
-def test_a_transaction_that_hangs_is_not_waited_for_without_end(shop, monkeypatch):
-    monkeypatch.setattr("onceflow.limits.LOG_SILENCE_S", 0.5)
+def test_waiting_for_a_hanging_transaction_has_a_timeout(shop, monkeypatch):
+    monkeypatch.setattr("onceflow.limits.LOG_IDLE_TIMEOUT_S", 0.5)
     changelog = shop.topic(f"{shop.app_id}-totals-changelog", 2)
     hanging = shop.send(changelog, [(b'"a"', b"1", 0, None)], f"{shop.app_id}.w.0")
     code, _, err = shop.run("state", "get", "APP", "totals", "a")

@@ -1,4 +1,4 @@
-"""The proxy before databases does to statements what its rules say, on real servers."""
+"""The database proxy applies its fault rules to statements, on real servers."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_a_connection_is_cut_before_or_after_a_statement_takes_effect(proxy, fau
 
 
 @pytest.mark.parametrize("fault", [Fault.DELAY_REQUEST, Fault.DELAY_RESPONSE])
-def test_a_statement_or_its_answer_is_late(proxy, fault):
+def test_a_statement_or_its_response_is_delayed(proxy, fault):
     proxy.rule("INSERT", fault, skip=1, delay_s=0.5)
     with connect(proxy) as connection:
         insert(connection)
@@ -82,7 +82,7 @@ def test_a_held_statement_takes_effect_after_its_client_is_gone(proxy):
     assert count(proxy) == 1
 
 
-def test_a_doubled_statement_finds_that_somebody_was_first(proxy):
+def test_a_duplicated_statement_takes_effect_once_and_the_second_copy_fails(proxy):
     proxy.rule("COMMIT PREPARED", Fault.DUPLICATE)
     with connect(proxy) as connection:
         for statement in ("BEGIN", "INSERT INTO t VALUES (1)", "PREPARE TRANSACTION 'tp'"):
@@ -94,7 +94,7 @@ def test_a_doubled_statement_finds_that_somebody_was_first(proxy):
 
 
 @pytest.mark.parametrize(("fault", "rows"), [(Fault.CUT_BEFORE, 0), (Fault.CUT_AFTER, 1)])
-def test_mariadb_statements_meet_their_rules_as_well(loop, mariadb, mariadb_place, fault, rows):
+def test_rules_apply_to_mariadb_statements_too(loop, mariadb, mariadb_place, fault, rows):
     place = mariadb_place
     place.sql("CREATE TABLE t (x int)")
     with StatementProxy(loop, mariadb.port, MariadbWire, place.sql) as proxy:

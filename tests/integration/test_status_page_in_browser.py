@@ -18,18 +18,18 @@ import pytest_asyncio
 
 from harness.monitoring.browser import running_browser
 from harness.monitoring.page_documents import (
-    NASTY,
-    calm_worker,
-    ended_epochs,
+    MARKUP_NAME,
+    add_ended_epochs,
+    healthy_worker,
     leading_member,
     troubled_worker,
 )
-from harness.programs.prerequisites import needed
-from onceflow.http.server import AddressOrigin, HttpAddress, HttpServer, Served
+from harness.programs.prerequisites import require_program
+from onceflow.http.server import AddressOrigin, HttpAddress, HttpDataSources, HttpServer
 from onceflow.limits import PAGE_PARTITIONS_MAX
-from onceflow.observe.health import Health
+from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerFacts, first_of
+from onceflow.observe.status_snapshot import WorkerFacts, truncate_rows
 
 ANY_PORT = HttpAddress(port=0, origin=AddressOrigin.EXPLICIT)
 
@@ -78,7 +78,7 @@ CONTRAST = """
 
 @pytest_asyncio.fixture(loop_scope="module", scope="module")
 async def browser():
-    async with running_browser(needed("chromium")) as running:
+    async with running_browser(require_program("chromium")) as running:
         yield running
 
 
@@ -87,7 +87,7 @@ def served():
     servers = []
 
     def serve(board) -> HttpServer:
-        server = HttpServer(ANY_PORT, Served(WorkerMetrics(), Health(), board))
+        server = HttpServer(ANY_PORT, HttpDataSources(WorkerMetrics(), WorkerHealth(), board))
         server.start()
         servers.append(server)
         return server
@@ -114,8 +114,8 @@ async def keep(tab, name: str) -> None:
 
 
 BOARDS = {
-    "calm": (calm_worker, WORKER_SECTIONS),
-    "trouble": (lambda: troubled_worker(NASTY * 3), WORKER_SECTIONS),
+    "calm": (healthy_worker, WORKER_SECTIONS),
+    "trouble": (lambda: troubled_worker(MARKUP_NAME * 3), WORKER_SECTIONS),
     "member": (leading_member, MEMBER_SECTIONS),
 }
 
@@ -149,7 +149,7 @@ async def test_it_fits_any_screen_and_can_be_read_in_both_schemes(
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_what_it_shows_of_a_worker_is_what_the_document_says(browser, served):
+async def test_the_worker_page_matches_the_status_document(browser, served):
     server = served(troubled_worker())
     document = document_of(server)
     async with browser.tab() as tab:
@@ -192,16 +192,16 @@ async def test_what_it_shows_of_a_worker_is_what_the_document_says(browser, serv
 
 @pytest.mark.asyncio(loop_scope="module")
 async def test_it_refreshes_itself_and_keeps_its_place(browser, served):
-    board = calm_worker()
+    board = healthy_worker()
     server = served(board)
     async with browser.tab() as tab:
         await tab.open(server.url, width=390)
         await tab.value("document.getElementById('epoch-phases').open = true")
         await tab.value("window.scrollTo(0, 700)")
         before = await tab.value(TEXT.format("offset_lag"))
-        facts = board.document()
+        facts = board.build_document()
         board.publish(WorkerFacts(facts.partitions, offset_lag=31_337))
-        ended_epochs(board, 3)
+        add_ended_epochs(board, 3)
         await tab.until(f"{TEXT.format('offset_lag')} === '31,337'")
         assert before == "2,259"
         assert await tab.value("document.getElementById('epoch-phases').open")
@@ -211,8 +211,8 @@ async def test_it_refreshes_itself_and_keeps_its_place(browser, served):
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_it_says_when_nobody_answers_any_more(browser, served):
-    server = served(calm_worker())
+async def test_the_page_reports_when_the_worker_stops_responding(browser, served):
+    server = served(healthy_worker())
     async with browser.tab() as tab:
         await tab.open(server.url, width=1280)
         server.stop()
@@ -226,23 +226,23 @@ async def test_it_says_when_nobody_answers_any_more(browser, served):
 
 
 @pytest.mark.asyncio(loop_scope="module")
-async def test_names_of_users_stay_text(browser, served):
-    server = served(troubled_worker(NASTY))
+async def test_user_defined_names_are_escaped(browser, served):
+    server = served(troubled_worker(MARKUP_NAME))
     async with browser.tab() as tab:
         await tab.open(server.url, width=1280)
         assert await tab.value("document.scripts.length") == 1
-        assert NASTY in await tab.value("document.querySelector('#dead-letters').textContent")
+        assert MARKUP_NAME in await tab.value("document.querySelector('#dead-letters').textContent")
         assert tab.complaints == []
 
 
 @pytest.mark.asyncio(loop_scope="module")
 async def test_of_very_many_partitions_it_shows_the_worst_and_how_many_there_are(browser, served):
-    board = calm_worker()
-    [first, *_] = board.document().partitions.rows
+    board = healthy_worker()
+    [first, *_] = board.build_document().partitions.rows
     rows = [
         dataclasses.replace(first, topic="t" * 240, partition=number) for number in range(3_000)
     ]
-    board.publish(WorkerFacts(first_of(rows, PAGE_PARTITIONS_MAX)))
+    board.publish(WorkerFacts(truncate_rows(rows, PAGE_PARTITIONS_MAX)))
     server = served(board)
     async with browser.tab() as tab:
         await tab.open(server.url, width=390)

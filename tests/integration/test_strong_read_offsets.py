@@ -8,14 +8,14 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicCollection, TopicPartition
 
-from harness.commands.operated_app import WorkedApp, group_beside, operated_in
-from onceflow.decisions.commit.marker import Handover, KeptPosition, parse
-from onceflow.engine.clients.context import positions_topic
-from onceflow.engine.clients.offset_backup import record_of
+from harness.commands.operated_app import AppWithWorkers, apps_in_folder, running_coordinator
+from onceflow.decisions.commit.marker import OffsetBackupRecord, ReleaseState, parse_marker
+from onceflow.engine.clients.context import offset_backup_topic_name
+from onceflow.engine.clients.offset_backup import encode_backup_record
 from onceflow.ids import Partition
-from onceflow.kafka.blocking_requests import OFFSETS
+from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsets, Stability, Witness
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability, ProbeOffsetPartition
 
 pytestmark = pytest.mark.kafka
 
@@ -44,12 +44,12 @@ BODY = """
 SETTINGS = {"ONCEFLOW_COORDINATOR": "127.0.0.1:9", "ONCEFLOW_HTTP": "off"}
 
 
-class Shop(WorkedApp):
+class Shop(AppWithWorkers):
     """An application with a two-phase sink, whose workers read all offsets of the group."""
 
     def __init__(self, folder, kafka, app_id):
         super().__init__(folder, kafka, app_id, BODY, 1)
-        self.source, self.positions = self.topic(f"{app_id}-in"), positions_topic(app_id)
+        self.source, self.positions = self.topic(f"{app_id}-in"), offset_backup_topic_name(app_id)
 
     def order(self, cents):
         self.send(self.source, [(b"ann", b"%d" % cents, 0, None)])
@@ -81,15 +81,15 @@ class Shop(WorkedApp):
 @pytest.fixture
 def shop(tmp_path, kafka, unique, monkeypatch):
     monkeypatch.setenv("ROWS", str(tmp_path / "rows"))
-    with operated_in(tmp_path) as made:
+    with apps_in_folder(tmp_path) as made:
         made.append(Shop(tmp_path, kafka, unique("strong")))
         made[0].order(300)
         yield made[0]
 
 
 def assert_proves_nothing(metadata):
-    marker = parse(metadata)
-    assert (marker.released, marker.with_participants) == (Handover.RELEASED, 0)
+    marker = parse_marker(metadata)
+    assert (marker.released, marker.with_participants) == (ReleaseState.RELEASED, 0)
 
 
 def test_a_strong_read_commits_no_offset_that_earlier_versions_read(shop):
@@ -97,30 +97,34 @@ def test_a_strong_read_commits_no_offset_that_earlier_versions_read(shop):
     worker.wait_log("strong read: 300")
     assert worker.stop() == 0
     assert shop.stored(shop.positions).offset < 0
-    assert_proves_nothing(shop.stored(OFFSETS).metadata)
+    assert_proves_nothing(shop.stored(CONSUMER_OFFSETS_TOPIC).metadata)
 
 
-def test_a_note_for_the_positions_topic_is_a_valid_marker(shop):
+def test_a_strong_read_commit_on_the_offset_backup_topic_is_a_valid_marker(shop):
     witness = Partition(shop.topic(shop.positions), 0)
-    with closing(CommittedOffsets(ClientConfig(shop.bootstrap))) as offsets:
-        offsets.witness = Witness(witness)
-        offsets.read(shop.app_id, frozenset({Partition(shop.source, 0)}), Stability.PROVEN, 60)
+    with closing(CommittedOffsetReader(ClientConfig(shop.bootstrap))) as offsets:
+        offsets.witness = ProbeOffsetPartition(witness)
+        offsets.read_blocking(
+            shop.app_id, frozenset({Partition(shop.source, 0)}), OffsetStability.PROVEN, 60
+        )
     assert_proves_nothing(shop.stored(shop.positions).metadata)
 
 
-def test_commands_ignore_an_old_note_and_a_worker_replaces_it(shop):
+def test_commands_ignore_old_strong_read_metadata_and_a_worker_replaces_it(shop):
     assert shop.run_to_end() == 0
     shop.commit(shop.positions, 0, OLD_NOTE)
     # A reset of c43723ae also backed the witness up as if it were an input.
     topic = shop.admin.describe_topics(TopicCollection([shop.positions]))[shop.positions].result()
-    backup = KeptPosition(str(topic.topic_id), 0, "", is_last=True)
-    shop.send(shop.positions, [(*record_of(Partition(shop.positions, 0), backup), 0, None)])
+    backup = OffsetBackupRecord(str(topic.topic_id), 0, "", is_last=True)
+    shop.send(
+        shop.positions, [(*encode_backup_record(Partition(shop.positions, 0), backup), 0, None)]
+    )
     shop.order(500)
 
-    lag = shop.document("lag", "APP")
+    lag = shop.build_document("lag", "APP")
     assert lag["lag"] == 1
     assert shop.positions not in {each["topic"] for each in lag["partitions"]}
-    with group_beside(shop.datadir):
+    with running_coordinator(shop.datadir):
         for words in (
             ("reset", "APP", "--keep-tables", "--to", "kept", "--execute"),
             ("rescale", "APP", f"{shop.source}=2", "--record-key", "spent=same"),
@@ -135,7 +139,7 @@ def test_commands_ignore_an_old_note_and_a_worker_replaces_it(shop):
     assert_proves_nothing(shop.stored(shop.positions).metadata)
 
 
-def test_a_worker_replaces_an_old_note_that_appears_while_it_runs(shop):
+def test_a_worker_replaces_old_strong_read_metadata_that_appears_while_it_runs(shop):
     worker = shop.program.start("w", **SETTINGS)
     shop.totals(1)
     shop.commit(shop.positions, 0, OLD_NOTE)

@@ -12,7 +12,7 @@ from collections import defaultdict
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.kafka.topics import produce, records_of
+from harness.kafka.topics import produce, read_committed_records
 from harness.waiting import until
 
 PARTITIONS = 4
@@ -110,7 +110,7 @@ def counted(kafka, command, expected):
 
     def are_there():
         nonlocal rows
-        rows = records_of(kafka.bootstrap, command.names["TEST_OUT"], PARTITIONS)
+        rows = read_committed_records(kafka.bootstrap, command.names["TEST_OUT"], PARTITIONS)
         return len(rows) >= expected
 
     command.wait(are_there)

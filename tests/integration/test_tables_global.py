@@ -1,4 +1,4 @@
-"""A GlobalTable on several workers: what one writes, all read."""
+"""A GlobalTable on several workers: every worker reads the writes of all others."""
 
 from __future__ import annotations
 

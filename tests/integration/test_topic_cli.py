@@ -1,4 +1,4 @@
-"""``onceflow topic`` on a real Kafka: what is sent is read, and no record is lost in silence."""
+"""``onceflow topic`` on a real Kafka: sent records can be read, and none is lost silently."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def shop(tmp_path, kafka, unique, monkeypatch):
     made.forget()
 
 
-def test_what_is_sent_is_read(shop, tmp_path):
+def test_sent_records_are_read_back(shop, tmp_path):
     orders = f"{shop.app_id}-orders"
     rows = [{"customer": name, "n": n, "at": n} for n, name in enumerate("abcab", 1)]
     (tmp_path / "orders.jsonl").write_text("\n".join(map(json.dumps, rows)), "utf-16")
@@ -62,7 +62,7 @@ def test_what_is_sent_is_read(shop, tmp_path):
     assert '"n":1' not in out
 
 
-def test_a_mistyped_topic_is_not_made(shop, tmp_path):
+def test_a_mistyped_topic_is_not_created(shop, tmp_path):
     (tmp_path / "orders.jsonl").write_text("{}\n")
     name = f"{shop.app_id}-ordrs"
     for command in (("send", "APP", name, "--file", "orders.jsonl"), ("read", "APP", name)):
@@ -72,7 +72,7 @@ def test_a_mistyped_topic_is_not_made(shop, tmp_path):
         assert f"Did you mean {shop.app_id}-orders" in err
 
 
-def test_a_line_that_is_no_record_is_named_with_what_was_sent(shop, tmp_path):
+def test_an_invalid_line_is_reported_with_the_number_of_records_sent(shop, tmp_path):
     orders = f"{shop.app_id}-orders"
     (tmp_path / "orders.jsonl").write_text('{"customer": "a"}\n["b"]\n')
     code, _, err = shop.run(

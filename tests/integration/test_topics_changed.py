@@ -1,4 +1,4 @@
-"""People change an application's topics while its worker runs: it leaves, and names the cause."""
+"""A worker exits and reports the cause when its topics are changed while it runs."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
-from harness.commands.operated_app import TOTALS, WorkedApp, operated_in
+from harness.commands.operated_app import TOTALS, AppWithWorkers, apps_in_folder
 
 pytestmark = pytest.mark.kafka
 
@@ -24,7 +24,7 @@ GROUPED = """
 """
 
 
-class Changed(WorkedApp):
+class Changed(AppWithWorkers):
     """An application whose topics are changed beside it."""
 
     def __init__(self, folder, kafka, app_id):
@@ -51,7 +51,7 @@ class Changed(WorkedApp):
 
 @pytest.fixture
 def shop(tmp_path, kafka, unique):
-    with operated_in(tmp_path) as made:
+    with apps_in_folder(tmp_path) as made:
         made.append(Changed(tmp_path, kafka, unique("changed")))
         yield made[0]
 
@@ -110,11 +110,11 @@ def check_leaves(shop, change, code, said):
 
 
 @pytest.mark.parametrize("changed", CHANGES)
-def test_a_worker_whose_topics_were_changed_leaves(shop, changed):
+def test_a_worker_exits_when_its_topics_are_changed(shop, changed):
     check_leaves(shop, *CHANGES[changed])
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("changed", MORE_CHANGES)
-def test_a_worker_leaves_whichever_topic_was_changed(shop, changed):
+def test_a_worker_exits_whichever_topic_was_changed(shop, changed):
     check_leaves(shop, *MORE_CHANGES[changed])

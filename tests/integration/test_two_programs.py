@@ -63,7 +63,7 @@ def test_a_program_that_reads_another_topic_does_not_write_into_the_same_table(p
     assert second.stop() == 0
 
 
-def test_one_of_two_programs_leaves_that_read_one_partition_each(programs):
+def test_one_of_two_programs_exits_if_each_reads_a_single_partition(programs):
     workers = [programs(each, partitions=1).start("w") for each in ("former", "later")]
     until(lambda: not all(worker.running for worker in workers))
     codes = [worker.wait() if not worker.running else worker.stop() for worker in workers]

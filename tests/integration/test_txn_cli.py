@@ -1,4 +1,4 @@
-"""``onceflow txn`` on a real Kafka and a real sink: what it shows, ends, refuses and records."""
+"""``onceflow txn`` on a real Kafka and a real sink: listing, resolving, rejecting and recording."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from harness.commands.command_line import run_command
-from harness.commands.operated_app import group_beside
+from harness.commands.operated_app import running_coordinator
 from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.cli.option_groups import now_ms
 from onceflow.coordinator.client import CoordinatorClient
-from onceflow.coordinator.messages import Leased, Told
-from onceflow.decisions.commit.marker import Marker
+from onceflow.coordinator.messages import ChangeBatch, Leased
+from onceflow.decisions.commit.marker import CommitMarker
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks.gid import Scope
-from onceflow.supervisor.embedded_coordinator import present_address
+from onceflow.supervisor.embedded_coordinator import find_running_coordinator
 from onceflow_consensus.client import ClientOptions
 from onceflow_consensus.transport.addresses import parse_address
 
@@ -61,7 +61,7 @@ class Shop:
 
     def commit_marker(self, last_epoch):
         """Commit offsets as the dead worker's last transaction did."""
-        text = Marker(OWNER, CommitEpoch(last_epoch), CommitEpoch(last_epoch)).encode()
+        text = CommitMarker(OWNER, CommitEpoch(last_epoch), CommitEpoch(last_epoch)).encode()
         consumer = Consumer({"bootstrap.servers": self.bootstrap, "group.id": self.app_id})
         try:
             at = [TopicPartition(self.topic, number, 5, text) for number in range(2)]
@@ -77,11 +77,11 @@ class Shop:
         """Tell the record that the worker lives; its log lets the lease run for ten minutes."""
 
         async def tell():
-            address = parse_address(present_address(self.folder / "data" / "coordinator"))
+            address = parse_address(find_running_coordinator(self.folder / "data" / "coordinator"))
             async with CoordinatorClient(ClientOptions("onceflow", [address])) as client:
                 lease = Leased(OWNER, "w-0", "host", 4, 600_000)
-                told = Told(self.scope.scope, self.app_id, told_unix_ms, [lease])
-                await client.tell(told)
+                told = ChangeBatch(self.scope.scope, self.app_id, told_unix_ms, [lease])
+                await client.submit_changes(told)
 
         asyncio.run(tell())
 
@@ -103,7 +103,7 @@ class Shop:
             words.append("--timeout=600")  # patience with a machine that does much else
         return run_command("txn", *words)
 
-    def document(self, *arguments):
+    def build_document(self, *arguments):
         code, out, err = self.txn(*arguments, "-o", "json")
         assert code == 0, err
         return json.loads(out)
@@ -122,15 +122,15 @@ def shop(tmp_path, kafka, unique, monkeypatch):
 
 @pytest.fixture
 def hosted(shop):
-    with group_beside(shop.folder / "data"):
+    with running_coordinator(shop.folder / "data"):
         yield shop
 
 
-def test_what_a_dead_worker_left_is_listed_shown_and_ended_by_the_evidence(shop):
+def test_transactions_of_a_dead_worker_are_listed_and_resolved_by_the_evidence(shop):
     shop.commit_marker(7)
     shop.prepare(7)
-    with group_beside(shop.folder / "data"):
-        found = shop.document("list", "--app", "APP")
+    with running_coordinator(shop.folder / "data"):
+        found = shop.build_document("list", "--app", "APP")
         (left,) = found["transactions"]
         assert left == {
             "id": f"7@{OWNER}",
@@ -149,7 +149,7 @@ def test_what_a_dead_worker_left_is_listed_shown_and_ended_by_the_evidence(shop)
         }
         assert (found["alarms"], found["last_alarms"]) == (0, [])
 
-        shown = shop.document("show", f"7@{OWNER}", "--app", "APP")
+        shown = shop.build_document("show", f"7@{OWNER}", "--app", "APP")
         assert (shown["is_known"], shown["recorded"], shown["is_forgotten"]) == (True, [], False)
         evidence = shown["evidence"]
         assert [(each["partition"], each["with_participants"]) for each in evidence["markers"]] == [
@@ -162,7 +162,7 @@ def test_what_a_dead_worker_left_is_listed_shown_and_ended_by_the_evidence(shop)
         code, _, err = shop.txn("resolve", "APP", f"7@{OWNER}", "abort")
         assert code == 1
         assert "The evidence says commit" in err
-        done = shop.document("resolve", "APP", f"7@{OWNER}", "commit", "--by=me")
+        done = shop.build_document("resolve", "APP", f"7@{OWNER}", "commit", "--by=me")
         assert (done["done"], done["is_forced"], done["is_recorded"]) == (
             {"rows": "committed"},
             False,
@@ -171,17 +171,17 @@ def test_what_a_dead_worker_left_is_listed_shown_and_ended_by_the_evidence(shop)
         assert shop.sink.branches() == []
         assert shop.sink.marker_row(OWNER).commit_epoch == 7
 
-        shown = shop.document("show", f"7@{OWNER}", "--app", "APP")
+        shown = shop.build_document("show", f"7@{OWNER}", "--app", "APP")
         assert shown["recorded"][0]["decided_by"].startswith("me@")
         # Nothing is left to do, and to say so again is fine.
-        assert shop.document("resolve", "APP", f"7@{OWNER}", "commit")["done"] == {}
+        assert shop.build_document("resolve", "APP", f"7@{OWNER}", "commit")["done"] == {}
 
     # The record is there when nobody hosts its group any more.
-    again = shop.document("list", "--all", "--app", "APP")["transactions"]
+    again = shop.build_document("list", "--all", "--app", "APP")["transactions"]
     assert [(each["state"], each["decision"]) for each in again] == [("ended", "commit")]
 
 
-def test_what_is_not_committed_is_aborted_and_the_opposite_needs_force_and_stays(hosted):
+def test_an_uncommitted_transaction_is_aborted_and_a_forced_commit_is_recorded(hosted):
     shop = hosted
     shop.commit_marker(7)
     shop.prepare(9)
@@ -196,16 +196,16 @@ def test_what_is_not_committed_is_aborted_and_the_opposite_needs_force_and_stays
     assert code == 1
     assert "The evidence says abort, not commit" in err
     assert len(shop.sink.branches()) == 1
-    done = shop.document("resolve", "APP", f"9@{OWNER}", "commit", "--force", "--by=me")
+    done = shop.build_document("resolve", "APP", f"9@{OWNER}", "commit", "--force", "--by=me")
     assert (done["done"], done["is_forced"]) == ({"rows": "committed"}, True)
-    (kept,) = shop.document("list", "--app", "APP")["transactions"]
+    (kept,) = shop.build_document("list", "--app", "APP")["transactions"]
     assert (kept["standing"], kept["decision"]) == ("heuristic", "abort")
     (note,) = kept["heuristics"]
     assert (note["finding"], note["participant"]) == ("forced_commit", "rows")
     assert note["by"].startswith("me@")
 
     shop.prepare(11)
-    done = shop.document("resolve", "APP", f"11@{OWNER}", "abort")
+    done = shop.build_document("resolve", "APP", f"11@{OWNER}", "abort")
     assert done["done"] == {"rows": "rolled_back"}
     assert shop.sink.branches() == []
     code, out, _ = shop.txn("list", "--all", "--app", "APP")
@@ -216,7 +216,7 @@ def test_what_is_not_committed_is_aborted_and_the_opposite_needs_force_and_stays
     assert "verdict: nothing_left" in out
 
 
-def test_who_knows_nothing_says_so(hosted):
+def test_unknown_transactions_and_a_missing_coordinator_are_reported(hosted):
     shop = hosted
     code, _, err = shop.txn("show", f"3@{OWNER}", "--app", "APP")
     assert code == 1

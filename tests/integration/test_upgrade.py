@@ -15,7 +15,7 @@ from harness.releases.checkouts import python_path, unpack_release
 from harness.workers.app_workers import Program
 from harness.workers.fork_server import script
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.configuration import ClientConfig
 
 pytestmark = pytest.mark.kafka
@@ -103,7 +103,7 @@ class Bank:
         return [json.loads(value) for _, _, value in sorted(rows[-2:])]
 
     def delete_payments(self, before):
-        with closing(Admin(ClientConfig(self.program.bootstrap, {}))) as admin:
+        with closing(KafkaAdmin(ClientConfig(self.program.bootstrap, {}))) as admin:
             asyncio.run(admin.delete_records({Partition(f"{self.name}-payments", 0): before}))
 
 

@@ -1,6 +1,6 @@
-"""A new version has other names, classes, windows and partitions than the old one, and goes back.
+"""Upgrade and rollback to a version with different names, classes, windows and partition counts.
 
-All orders are of the past, and none comes during a switch. So the results are the same each time.
+All orders are historical, and none arrives during a cutover, so the results are deterministic.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ def versions(tmp_path, kafka, unique):
     made.program.stop_all()
 
 
-def test_a_version_with_other_names_and_partitions_takes_over_and_goes_back(versions):
+def test_a_version_with_other_names_and_partitions_takes_over_and_rolls_back(versions):
     old = versions.start(versions.place)
     versions.send(0, ODD)
     renamed = "sums=totals,stays=visits"

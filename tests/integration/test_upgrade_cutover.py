@@ -1,8 +1,8 @@
-"""A new version of an application takes over under load, and the old one comes back.
+"""A blue/green cutover under load, followed by a rollback.
 
-Both count the same orders in tables, windows of different lengths and under new keys, and write
-rows into files, SQLite and PostgreSQL. Whatever is killed on the way, each order has one result,
-and each moment is in one window.
+Both versions count the same orders in tables, in windows of different sizes and under new keys, and
+write rows to files, SQLite and PostgreSQL. Whichever process is killed, each order has one result
+and each timestamp is in one window.
 """
 
 from __future__ import annotations
@@ -205,7 +205,7 @@ def test_a_new_version_takes_over_and_the_old_one_comes_back(versions):
 @pytest.mark.long
 @pytest.mark.parametrize("role", ["finishes", "ready"])
 @pytest.mark.parametrize("victim", ["old", "new", "command"])
-def test_whoever_is_killed_in_a_switch(versions, victim, role):
+def test_a_cutover_survives_the_kill_of_any_process(versions, victim, role):
     versions.begin()
     versions.start("new").wait_ready()
     command = versions.command("--switch")
@@ -224,7 +224,7 @@ def test_whoever_is_killed_in_a_switch(versions, victim, role):
 
 
 @pytest.mark.long
-def test_the_old_version_speaks_again_if_the_command_is_gone(versions):
+def test_the_old_version_is_reactivated_if_the_command_dies(versions):
     versions.begin()
     versions.start("new").wait_ready()
     command = versions.command("--switch")
@@ -238,7 +238,7 @@ def test_the_old_version_speaks_again_if_the_command_is_gone(versions):
 
 
 @pytest.mark.long
-def test_a_switch_waits_for_a_sink_that_does_not_answer(versions):
+def test_a_cutover_waits_for_an_unresponsive_sink(versions):
     versions.begin()
     versions.start("new").wait_ready()
     rows = versions.program.directory / f"{versions.place}.db"

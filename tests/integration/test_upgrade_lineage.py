@@ -14,7 +14,10 @@ from confluent_kafka.admin import AdminClient
 from harness.waiting import until
 from harness.workers.app_workers import Program
 from harness.workers.fork_server import script
-from onceflow.supervisor.embedded_coordinator import hosted_group, in_directory
+from onceflow.supervisor.embedded_coordinator import (
+    build_directory_arguments,
+    run_embedded_coordinator,
+)
 
 pytestmark = pytest.mark.kafka
 
@@ -143,7 +146,9 @@ class Bank:
 
 @pytest.fixture
 def bank(kafka, unique, tmp_path, postgres_place):
-    with hosted_group(in_directory(tmp_path / "coordinator")) as coordinator:
+    with run_embedded_coordinator(
+        build_directory_arguments(tmp_path / "coordinator")
+    ) as coordinator:
         bank = Bank(tmp_path, kafka.bootstrap, unique("bank"), postgres_place, coordinator)
         yield bank
         bank.program.stop_all()

@@ -1,6 +1,8 @@
-"""A new version has longer or shorter windows, and less patience. Each order is in one result.
+"""A new version changes window sizes, and shortens the grace period and session gap. Each order is
+in one result.
 
-The orders are of the past, and none comes during the switch. One of them is given up before it.
+The orders are historical, and none arrives during the cutover. One of them fails before the
+cutover.
 """
 
 from __future__ import annotations
@@ -111,7 +113,7 @@ def versions(tmp_path, kafka, unique):
     made.program.stop_all()
 
 
-def test_each_order_is_in_one_result_though_windows_and_patience_change(versions):
+def test_each_order_is_in_one_result_although_window_size_and_grace_change(versions):
     old = versions.start(versions.place)
     versions.send(0, SWITCH)
     new = versions.start(f"{versions.place}-v2", ONCEFLOW_AFTER=versions.place)

@@ -1,4 +1,4 @@
-"""A web server that runs an application goes on while Kafka is away, and loses no order."""
+"""A web server with an embedded app keeps serving while Kafka is down, and loses no order."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def ask(url, document=None):
         return 0, None
 
 
-def test_views_go_on_and_each_accepted_order_counts_once(tmp_path):
+def test_views_keep_serving_and_each_accepted_order_counts_once(tmp_path):
     (tmp_path / "token").write_text(TOKEN)
     port, http = free_ports(2)
     url = f"http://127.0.0.1:{port}"

@@ -17,14 +17,17 @@ import orjson
 
 from bench.topics import PARTITIONS
 from bench.watch import CommittedOffsets, ProcessTree
-from harness.kafka.topics import records_of
+from harness.kafka.topics import read_committed_records
 from harness.waiting import until
-from harness.workers.app_workers import FAR, BoundedRun, Worker
+from harness.workers.app_workers import LONG_TIMEOUTS, BoundedRun, Worker
 from harness.workers.fork_server import script
 from nexmark_check.judge import QUERIES, Form
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.event_time.grace_period import LATE_WINDOWS_HEADER
-from onceflow.supervisor.embedded_coordinator import hosted_group, in_directory
+from onceflow.supervisor.embedded_coordinator import (
+    build_directory_arguments,
+    run_embedded_coordinator,
+)
 
 TESTS = Path(__file__).resolve().parents[1]
 EXAMPLES = TESTS.parent / "examples"
@@ -79,7 +82,9 @@ def run(place, names, kills=()):
     with ExitStack() as stack:
         told = {"NEXMARK_QUERIES": ",".join(names)}
         if any(QUERIES[name].form is Form.FILES for name in names):
-            group = hosted_group(in_directory(place.directory / "coordinator"))
+            group = run_embedded_coordinator(
+                build_directory_arguments(place.directory / "coordinator")
+            )
             told["ONCEFLOW_COORDINATOR"] = stack.enter_context(group)
         if len(names) == 1:
             return _run(place, place.bids, f"nexmark.{names[0]}", kills, told)
@@ -110,7 +115,7 @@ def _run(place, source, program, kills, told):
     if kills:
         # It comes back under its name, so that nobody waits for its session to end.
         environ |= {
-            **FAR,
+            **LONG_TIMEOUTS,
             "ONCEFLOW_WORKER_ID": "one",
             "ONCEFLOW_COMMIT_RECORDS": str(max(1, offsets.events // EPOCHS)),
         }
@@ -195,10 +200,10 @@ def judged(judge, name, place, *, may_be_late=True):
     """What the judge says about the output that a query's program has left."""
     if QUERIES[name].form is Form.FILES:
         return judge.files(name, place.directory / f"nexmark-{name}")
-    found = records_of(place.bootstrap, f"nexmark-{name}", PARTITIONS)
+    found = read_committed_records(place.bootstrap, f"nexmark-{name}", PARTITIONS)
     late = []
     if QUERIES[name].has_late:
-        late = records_of(place.bootstrap, f"nexmark-{name}-late", PARTITIONS)
+        late = read_committed_records(place.bootstrap, f"nexmark-{name}-late", PARTITIONS)
         assert may_be_late or not late, f"{len(late)} records are late"
     return judge.documents(
         name,

@@ -1,6 +1,6 @@
-"""The queries that join, and the one for single records, over a log in memory.
+"""The join queries and the single-record query, over an in-memory log.
 
-DuckDB judges what they put out. `make nexmark` runs queries on a real Kafka, with workers that are
+DuckDB verifies their output. `make nexmark` runs queries on a real Kafka, with workers that are
 killed.
 """
 
@@ -22,7 +22,7 @@ PROGRAMS = {**{name: name for name in JOINS}, "one_by_one": "q1"}
 """The query that each comes to."""
 
 
-async def test_programs_come_to_what_duckdb_computes(tmp_path, monkeypatch):
+async def test_programs_match_the_duckdb_results(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLES)
     monkeypatch.setenv("NEXMARK_QUERIES", ",".join(PROGRAMS))
     monkeypatch.setenv("NEXMARK_BIDS", "nexmark-bid")

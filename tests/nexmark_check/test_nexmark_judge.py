@@ -1,4 +1,4 @@
-"""The events are the same for the same seed, and the judge finds each kind of wrong result."""
+"""Events are deterministic for a seed, and the verifier detects each kind of wrong result."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_a_wrong_result_is_found(judge, bids, change, missing, surplus):
     assert len(verdict.examples) == min(missing, 3) + surplus
 
 
-def test_of_changes_the_last_one_of_a_key_counts(judge, bids):
+def test_only_the_last_change_of_a_key_counts(judge, bids):
     """An old row after the new one is a wrong result."""
     last = {}
     for row in bids.to_pylist():

@@ -1,4 +1,4 @@
-"""The turns of calls ahead of an agent, against a loop that looks at every record each time."""
+"""Scheduling of async calls, compared with a naive loop that checks every record each time."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from hypothesis import given
 from hypothesis import strategies as st
 
-from onceflow.decisions.async_io import CallTurns, Room
+from onceflow.decisions.async_io import AsyncCallScheduler, ResultMemoryBudget
 from onceflow.ids import Partition
 
 PARTITIONS = [Partition("orders", number) for number in range(3)]
@@ -98,8 +98,11 @@ class Both:
 
     def __init__(self, at_once, together):
         self.at_once, self.together = at_once, together
-        self.room = Room(ROOM_BYTES)
-        self.turns, self.loop = CallTurns(at_once, together, self.room), Loop(at_once, together)
+        self.room = ResultMemoryBudget(ROOM_BYTES)
+        self.turns, self.loop = (
+            AsyncCallScheduler(at_once, together, self.room),
+            Loop(at_once, together),
+        )
 
     def arrive(self, at, key, many):
         """Records come, with gaps between their offsets."""
@@ -107,12 +110,12 @@ class Both:
             offset = self.loop.ends[at]
             self.loop.ends[at] += many
             self.loop.records[at].append(Record(offset, key, self.together))
-            assert self.turns.arrived(at, offset, key)
+            assert self.turns.add_record(at, offset, key)
             self.loop.look()
 
     def begin(self, *_):
         """A call begins, if one may."""
-        assert self.turns.begin() == self.loop.begin()
+        assert self.turns.start_next_call() == self.loop.begin()
 
     def end(self, *chosen):
         """A call returns."""
@@ -128,15 +131,15 @@ class Both:
             return
         at, called = self.loop.running.pop(at.number % len(self.loop.running))
         size_bytes = 0 if is_failure else many * len(called)
-        self.turns.returned(at, size_bytes)
+        self.turns.on_call_returned(at, size_bytes)
         self.loop.usual_bytes += (size_bytes - self.loop.usual_bytes) / 8
         for each in called:
             if is_failure:
                 each.state, each.together = "waits", many
-                self.turns.again(at, each.offset, many)
+                self.turns.schedule_retry(at, each.offset, many)
             else:
                 each.state, each.size_bytes, each.together = "ended", many, self.together
-                self.turns.ended(at, each.offset, many)
+                self.turns.mark_completed(at, each.offset, many)
             self.loop.look()
 
     def commit(self, at, *_):
@@ -144,18 +147,18 @@ class Both:
         records = self.loop.records[at]
         going = self.loop.going(at, [each.offset for each in records])
         gone, self.loop.records[at] = [each.offset for each in records[:going]], records[going:]
-        assert self.turns.committed(at, gone[-1] + 1 if gone else 0) == gone
+        assert self.turns.pop_committed(at, gone[-1] + 1 if gone else 0) == gone
 
     def abort(self, at, *_):
         """All records since the last commit come again; their calls are not repeated."""
         records = self.loop.records[at]
-        assert not any(self.turns.arrived(at, each.offset, each.key) for each in records)
+        assert not any(self.turns.add_record(at, each.offset, each.key) for each in records)
 
     def urge(self, at, *_):
         """The agent has nothing else to read."""
         waiting = [each.offset for each in self.loop.records[at] if each.state != "ended"]
         if waiting:
-            self.turns.urge(at, waiting[0])
+            self.turns.mark_urgent(at, waiting[0])
             self.loop.urged[at] = waiting[0]
 
     def repeat(self, at, *_):
@@ -163,12 +166,12 @@ class Both:
         for each in self.loop.records[at]:
             if each.state == "ended" and each.key is None:
                 each.state, each.size_bytes = "waits", 0
-                self.turns.repeat(at, each.offset)
+                self.turns.requeue_completed(at, each.offset)
                 self.loop.look()
 
     def lose(self, at, *_):
         """Another worker gets the partition."""
-        self.turns.forget([at])
+        self.turns.drop_partitions([at])
         self.loop.urged.pop(at, None)
         self.loop.records[at] = []
         self.loop.running = [each for each in self.loop.running if each[0] != at]
@@ -181,8 +184,8 @@ class Both:
         assert self.room.free_bytes == ROOM_BYTES - sum(results)
         for each, records in self.loop.records.items():
             offsets = [record.offset for record in records]
-            assert self.turns.going(each, offsets) == self.loop.going(each, offsets)
-            assert self.turns.first(each) == next(iter(offsets), None)
+            assert self.turns.count_deliverable(each, offsets) == self.loop.going(each, offsets)
+            assert self.turns.first_uncommitted(each) == next(iter(offsets), None)
 
 
 STEPS = st.lists(
@@ -200,22 +203,22 @@ STEPS = st.lists(
 
 
 @given(STEPS, st.integers(1, 4), st.integers(1, 4))
-def test_the_turns_are_those_of_a_plain_loop(steps, at_once, together):
+def test_call_scheduling_matches_a_naive_loop(steps, at_once, together):
     both = Both(at_once, together)
     for step, *chosen in steps:
         step(both, *chosen)
         both.compare()
 
 
-def test_after_a_cancel_only_what_has_ended_goes_on():
-    turns, [first, *_] = CallTurns(1, 1, Room(ROOM_BYTES)), PARTITIONS
+def test_after_a_cancel_only_records_with_finished_calls_are_delivered():
+    turns, [first, *_] = AsyncCallScheduler(1, 1, ResultMemoryBudget(ROOM_BYTES)), PARTITIONS
     for offset in range(3):
-        turns.arrived(first, offset)
-    turns.begin()
-    turns.returned(first)
-    turns.ended(first, 0)
-    turns.begin()
-    turns.cancel([first, PARTITIONS[1]])
-    assert turns.begin() is None
+        turns.add_record(first, offset)
+    turns.start_next_call()
+    turns.on_call_returned(first)
+    turns.mark_completed(first, 0)
+    turns.start_next_call()
+    turns.cancel_queued_calls([first, PARTITIONS[1]])
+    assert turns.start_next_call() is None
     assert turns.running == 0
-    assert turns.going(first, [0, 1, 2]) == 1
+    assert turns.count_deliverable(first, [0, 1, 2]) == 1

@@ -1,4 +1,6 @@
-"""A bounded run closes everything in few epochs, with what it has if it closes second by second."""
+"""A bounded run closes all windows in a few epochs, with the same results as closing them second by
+second.
+"""
 
 from __future__ import annotations
 
@@ -10,22 +12,22 @@ from random import Random
 import pytest
 
 import onceflow
-from harness.driver.event_time_scenarios import commit_at_any_moment
-from onceflow.decisions.event_time.bounded_run import Closing, RunUntil
+from harness.driver.event_time_scenarios import commit_at_random_times
+from onceflow.decisions.event_time.bounded_run import ClosingTarget, WorkerExitCondition
 from onceflow.engine.runtime import bounded_run
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
 SEEDS = 6
 TOPICS = "counted", "visited", "rung", "summed", "late"
 
 
-class BySeconds(Closing):
+class BySeconds(ClosingTarget):
     """Waits after each second in which anything is told."""
 
-    def called(self, due_ms, sent_to):
+    def limit_after_callback(self, due_ms, sent_to):
         """Take it for something that is to be read."""
-        super().called(due_ms, [*sent_to, *self.awaited])
+        super().limit_after_callback(due_ms, [*sent_to, *self.awaited])
 
 
 def make_app(seed):
@@ -86,14 +88,14 @@ async def closed(seed, directory):
             at_s = 10_000 + random.random() * 8  # nothing closes before the end
             for later in random.choice(((0,), (0, 4), (0, 4, 8, 12))):
                 await driver.feed("clicks", 1, key=random.choice("abcdef"), timestamp=at_s + later)
-        runtime = runtime_of(app)
+        runtime = get_runtime(app)
         await driver.settle()
-        runtime.ending.until, clocks_ms = RunUntil.CLOSED, set()
-        clocks = runtime.tasks.clocks
-        closed_to = clocks.closed_to
-        clocks.closed_to = lambda clock_ms: (clocks_ms.add(clock_ms), closed_to(clock_ms))
-        committing = asyncio.create_task(commit_at_any_moment(driver, random))
-        await runtime.ending.reached()
+        runtime.bounded_run.until, clocks_ms = WorkerExitCondition.CLOSED, set()
+        clocks = runtime.tasks.watermarks
+        closed_to = clocks.cap_watermarks
+        clocks.cap_watermarks = lambda clock_ms: (clocks_ms.add(clock_ms), closed_to(clock_ms))
+        committing = asyncio.create_task(commit_at_random_times(driver, random))
+        await runtime.bounded_run.run_to_end()
         committing.cancel()
         found = {}
         for topic in TOPICS:
@@ -104,19 +106,19 @@ async def closed(seed, directory):
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-async def test_results_are_those_of_closing_second_by_second(seed, tmp_path, monkeypatch):
-    monkeypatch.setattr(bounded_run, "LOOK_S", 0.001)
+async def test_results_match_closing_second_by_second(seed, tmp_path, monkeypatch):
+    monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
     monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", 3600.0)
     with monkeypatch.context() as by_seconds:
-        by_seconds.setattr(bounded_run, "Closing", BySeconds)
+        by_seconds.setattr(bounded_run, "ClosingTarget", BySeconds)
         expected, steps = await closed(seed, tmp_path / "many")
     found, fewer = await closed(seed, tmp_path / "few")
     assert found == expected
     assert sum(map(len, found.values())) > 20
     assert fewer < steps
     for bound, value in (
-        ("event_time.closing.EXPIRED_ROWS_PER_EPOCH", (1, 3, 99)[seed % 3]),
-        ("stores.by_clock.EXPIRED_ROWS_PER_EPOCH", (2, 7)[seed % 2]),
+        ("event_time.window_closing.EXPIRED_ROWS_PER_EPOCH", (1, 3, 99)[seed % 3]),
+        ("stores.expiry.EXPIRED_ROWS_PER_EPOCH", (2, 7)[seed % 2]),
         ("event_time.callbacks.CLOSING_S_MAX", seed % 5 > 0),
     ):
         monkeypatch.setattr(f"onceflow.engine.{bound}", value)

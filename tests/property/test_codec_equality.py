@@ -1,4 +1,4 @@
-"""Our resolved codecs give the bytes and objects of Faust's own, whatever is sent or received."""
+"""Resolved codecs produce the same bytes and objects as Faust's codecs, for any value."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def same(ours, theirs):
 @pytest.mark.parametrize("name", TOPICS)
 @given(value=sendable)
 @settings(max_examples=examples(60), deadline=None)
-def test_what_is_sent_are_fausts_bytes(name, value):
+def test_encoded_bytes_match_faust(name, value):
     topic = TOPICS[name]
     encode_value = outcome(topic.codecs.encode_value, value)
     same(encode_value, outcome(lambda: topic.prepare_value(value, None, None, {})[0]))
@@ -134,7 +134,7 @@ def test_what_is_sent_are_fausts_bytes(name, value):
 @pytest.mark.parametrize("name", TOPICS)
 @given(raw=wire | named)
 @settings(max_examples=examples(60), deadline=None)
-def test_what_is_received_are_fausts_objects(name, raw):
+def test_decoded_objects_match_faust(name, raw):
     topic = TOPICS[name]
     message = ConsumerMessage("t", 0, 0, 0.0, 0, [], None, raw, None, tp=TP("t", 0))
 
@@ -146,6 +146,6 @@ def test_what_is_received_are_fausts_objects(name, raw):
     same(outcome(topic.codecs.decode_value, raw), outcome(faust_value))
 
 
-async def test_what_cannot_be_encoded_names_the_topic():
+async def test_an_encoding_error_names_the_topic():
     with pytest.raises(SerializationError, match="A record for auto cannot be encoded"):
         await TOPICS["auto"].send(value=object())

@@ -14,21 +14,21 @@ from onceflow_consensus.raft.confchange import (
     LEAVE_JOINT,
     ChangeOp,
     ConfChange,
-    SingleChange,
-    Transition,
+    ConfChangeTransition,
+    SinglePeerChange,
     change_configuration,
-    configuration_of,
+    create_configuration,
     leave_joint,
 )
-from onceflow_consensus.raft.tracker import Tracker
+from onceflow_consensus.raft.tracker import ProgressTracker
 
-singles = st.builds(SingleChange, st.sampled_from(ChangeOp), st.integers(0, 5))
+singles = st.builds(SinglePeerChange, st.sampled_from(ChangeOp), st.integers(0, 5))
 changes = st.one_of(
     st.just(LEAVE_JOINT),
     st.builds(
         ConfChange,
         st.lists(singles, min_size=1, max_size=4).map(tuple),
-        st.sampled_from(Transition),
+        st.sampled_from(ConfChangeTransition),
     ),
 )
 
@@ -45,8 +45,8 @@ def quorums(configuration):
 @given(st.lists(changes, max_size=8))
 @settings(max_examples=examples(300), deadline=None)
 def test_every_quorum_before_a_change_meets_every_quorum_after_it(steps):
-    tracker = Tracker(10, 1000)
-    tracker.restore(configuration_of(frozenset({1, 2, 3})), 5)
+    tracker = ProgressTracker(10, 1000)
+    tracker.restore(create_configuration(frozenset({1, 2, 3})), 5)
     for step in steps:
         before = tracker.configuration
         try:
@@ -54,20 +54,22 @@ def test_every_quorum_before_a_change_meets_every_quorum_after_it(steps):
         except ConfChangeRefused:
             continue
         tracker.install(outcome, 5)
-        after = tracker.configuration.checked()
+        after = tracker.configuration.validate()
         assert set(tracker.progress) == after.peer_ids
         assert all(old & new for old in quorums(before) for new in quorums(after))
 
 
 @given(st.lists(singles, min_size=1, max_size=5))
 @settings(max_examples=examples(300), deadline=None)
-def test_a_joint_change_ends_where_the_operations_lead_one_by_one(operations):
-    start = configuration_of(frozenset({1, 2}), frozenset({3}))
+def test_a_joint_change_equals_applying_its_operations_one_by_one(operations):
+    start = create_configuration(frozenset({1, 2}), frozenset({3}))
     by_one = start
     try:
         for operation in operations:
             by_one = change_configuration(by_one, ConfChange((operation,))).configuration
-        joint = change_configuration(start, ConfChange(tuple(operations), Transition.EXPLICIT))
+        joint = change_configuration(
+            start, ConfChange(tuple(operations), ConfChangeTransition.EXPLICIT)
+        )
     except ConfChangeRefused:
         return
     assert leave_joint(joint.configuration).configuration == by_one

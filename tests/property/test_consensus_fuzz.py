@@ -1,8 +1,8 @@
-"""Damage of every kind, at random: no reader crashes, and none takes damage for data.
+"""Random corruption of every kind: no reader crashes, and none accepts corrupt bytes as data.
 
-The log on disk comes back whole, or without its end (of which nobody can tell whether it was torn),
-or is refused. The wire delivers what was sent, up to where it was damaged. Readers
-of cases, histories and traces refuse what they cannot read.
+The log on disk is recovered completely, or without its tail (which cannot be distinguished from a
+torn write), or is rejected. A network stream delivers the messages that precede the corruption.
+Parsers of cases, histories and traces reject unreadable input.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import pytest
 
 from onceflow_consensus.errors import FrameRefused, InvalidOptions, StorageCorrupt, StorageUnknown
 from onceflow_consensus.paxos.messages import PaxosKind, PaxosMessage
-from onceflow_consensus.raft.confchange import configuration_of
+from onceflow_consensus.raft.confchange import create_configuration
 from onceflow_consensus.raft.messages import (
     Entry,
     EntryKind,
@@ -23,24 +23,24 @@ from onceflow_consensus.raft.messages import (
     RaftSnapshot,
 )
 from onceflow_consensus.storage.durable_log import DurableLog, WriteRequest
-from onceflow_consensus.storage.records import Base
+from onceflow_consensus.storage.records import LogBase
 from onceflow_consensus.testing import casefile
 from onceflow_consensus.testing.casefile import CaseUnreadable
 from onceflow_consensus.testing.history import HistoryUnreadable, parse_history
 from onceflow_consensus.testing.memory_disk import MemoryDisk
 from onceflow_consensus.testing.trace_lines import TraceUnreadable, parse_trace
-from onceflow_consensus.transport.addresses import decode_book
+from onceflow_consensus.transport.addresses import decode_address_book
 from onceflow_consensus.transport.codec import (
     PAXOS_CODEC,
     RAFT_CODEC,
-    decode_answer,
     decode_hello,
+    decode_node_response,
     decode_request,
 )
 from onceflow_consensus.transport.connection import FrameReader, encode_frame
 
 SEGMENT_BYTES = 1500
-MEMBERS = configuration_of(frozenset({1, 2, 3}), frozenset({4}))
+MEMBERS = create_configuration(frozenset({1, 2, 3}), frozenset({4}))
 
 
 def batches(chance):
@@ -51,7 +51,7 @@ def batches(chance):
         if chance.random() < 0.1 and index > kept:
             kept = index
             yield WriteRequest(own_snapshot=RaftSnapshot(kept, term, MEMBERS, chance.randbytes(50)))
-            yield WriteRequest(compacted=Base(kept, term))
+            yield WriteRequest(compacted=LogBase(kept, term))
             continue
         first = max(kept, index - chance.choice([0, 0, 0, 1])) + 1
         term += first <= index or chance.random() < 0.2
@@ -133,10 +133,9 @@ def lost_batches(found, states, newest):
 
 
 @pytest.mark.parametrize("block", range(8))
-def test_a_damaged_log_comes_back_whole_or_without_its_end_or_not_at_all(block):
-    """One damage inside a batch costs the last batch at most: everything before it is proven.
-
-    Damage from somewhere to the end leaves nothing that could prove what was there.
+def test_a_corrupt_log_is_recovered_fully_or_without_its_tail_or_is_rejected(block):
+    """Corruption inside one batch loses at most the last batch, because later batches prove the
+    earlier ones. Corruption that extends to the end leaves no such proof.
     """
     outcomes = {"refused": 0, "whole": 0, "without the last batch": 0}
     for seed in range(block * 100, block * 100 + 100):
@@ -169,7 +168,7 @@ def test_a_damaged_log_comes_back_whole_or_without_its_end_or_not_at_all(block):
 
 
 @pytest.mark.parametrize("block", range(4))
-def test_a_damaged_stream_delivers_what_was_sent_up_to_the_damage(block):
+def test_a_corrupt_stream_delivers_the_messages_before_the_corruption(block):
     refused = 0
     for seed in range(block * 200, block * 200 + 200):
         chance = random.Random(seed)
@@ -205,8 +204,8 @@ BUNDLES = {
 
 
 @pytest.mark.parametrize("codec", BUNDLES, ids=["raft", "paxos"])
-def test_damaged_bundles_are_refused_or_are_bundles(codec):
-    """A checksum keeps damage out; what comes in spite of it has the types of messages."""
+def test_corrupt_bundles_are_rejected_or_decode_to_valid_bundles(codec):
+    """A checksum detects corruption. Data that passes it anyway still has the types of messages."""
     sound = codec.encode(BUNDLES[codec])
     counts = {"refused": 0, "read": 0}
     for seed in range(3000):
@@ -225,10 +224,16 @@ def test_damaged_bundles_are_refused_or_are_bundles(codec):
     assert min(counts.values()) > 0
 
 
-def test_random_bytes_are_no_request_answer_greeting_or_address_book():
+def test_random_bytes_are_not_a_request_response_greeting_or_address_book():
     for seed in range(3000):
         body = random.Random(seed).randbytes(seed % 40)
-        readers = (decode_request, decode_answer, decode_hello, RAFT_CODEC.decode, decode_book)
+        readers = (
+            decode_request,
+            decode_node_response,
+            decode_hello,
+            RAFT_CODEC.decode,
+            decode_address_book,
+        )
         for decode in readers:
             try:
                 decode(body)
@@ -266,13 +271,13 @@ TRACE = """
 @pytest.mark.parametrize(
     ("read", "text", "refusal"),
     [
-        (casefile.parse, STORY, CaseUnreadable),
+        (casefile.parse_directives, STORY, CaseUnreadable),
         (parse_history, HISTORY, HistoryUnreadable),
         (parse_trace, TRACE, TraceUnreadable),
     ],
     ids=["case", "history", "trace"],
 )
-def test_damaged_texts_are_read_or_refused(read, text, refusal):
+def test_corrupt_text_is_parsed_or_rejected(read, text, refusal):
     assert read(text)
     refused = 0
     for seed in range(2000):

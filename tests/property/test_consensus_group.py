@@ -1,10 +1,11 @@
-"""Whole groups of either engine under loss, delay, duplication, partitions, crashes and changes.
+"""Whole clusters of either engine under loss, delay, duplication, partitions, crashes and
+membership changes.
 
-Each seed decides everything. After every step it is checked that one member at most leads a term (a
-ballot number with Paxos), and that what was committed once stays committed and equal everywhere;
-from time to time, that logs which agree at a position agree below it. Reads must reflect all that
-was committed before they were asked for. At the end the network heals and the group must agree
-again. A failure names its engine and seed.
+The seed determines everything. After every step, at most one node may lead a term (a ballot number
+with Paxos), and committed entries must stay committed and equal on all nodes. Periodically, logs
+that agree at a position must agree below it. Reads must reflect everything committed before they
+were requested. At the end the network heals and the cluster must converge. A failure names its
+engine and seed.
 """
 
 from __future__ import annotations
@@ -16,14 +17,14 @@ import pytest
 
 from onceflow_consensus.errors import ConsensusError
 from onceflow_consensus.paxos.node import PaxosNode
-from onceflow_consensus.paxos.state import Phase
+from onceflow_consensus.paxos.state import ProposerPhase
 from onceflow_consensus.raft.confchange import (
     EMPTY_CONFIGURATION,
     ChangeOp,
     ConfChange,
-    SingleChange,
-    Transition,
-    configuration_of,
+    ConfChangeTransition,
+    SinglePeerChange,
+    create_configuration,
 )
 from onceflow_consensus.raft.messages import (
     EMPTY_HARD_STATE,
@@ -33,13 +34,13 @@ from onceflow_consensus.raft.messages import (
 )
 from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions, StorageMode
-from onceflow_consensus.raft.ready import Report
+from onceflow_consensus.raft.ready import SendReport
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.raft.tracker import ProgressState
 from onceflow_consensus.testing.memory_disk import MemoryLog
 
 PEERS = range(1, 6)
-FIRST_MEMBERS = configuration_of(frozenset({1, 2, 3}))
+FIRST_MEMBERS = create_configuration(frozenset({1, 2, 3}))
 STEPS = 6000
 
 
@@ -55,7 +56,7 @@ class Disk(MemoryLog):
 
     def write(self, hard_state, entries, received):
         if received is not None:
-            self.install(received)
+            self.install_snapshot(received)
             self.machine = received
         self.put(entries)
         if hard_state != EMPTY_HARD_STATE:
@@ -256,7 +257,7 @@ class World:
         elif choice == 2:
             node.transfer_leadership(self.random.choice(list(PEERS)))
         elif choice == 3:
-            node.report(self.random.choice(list(PEERS)), self.random.choice(list(Report)))
+            node.report(self.random.choice(list(PEERS)), self.random.choice(list(SendReport)))
         elif choice == 4:
             self.disturb_leadership(peer)
         else:
@@ -267,10 +268,10 @@ class World:
         if self.random.random() < 0.2:
             return ConfChange()
         singles = tuple(
-            SingleChange(self.random.choice(list(ChangeOp)), self.random.choice(list(PEERS)))
+            SinglePeerChange(self.random.choice(list(ChangeOp)), self.random.choice(list(PEERS)))
             for _ in range(self.random.choice([1, 1, 2, 3]))
         )
-        return ConfChange(singles, self.random.choice(list(Transition)))
+        return ConfChange(singles, self.random.choice(list(ConfChangeTransition)))
 
     def compact(self, peer):
         disk = self.disks[peer]
@@ -336,7 +337,7 @@ class World:
                 for follower, progress in node.status.progress.items():
                     # A driver tells how the sending of a snapshot went.
                     if progress.state is ProgressState.SNAPSHOT:
-                        node.report(follower, Report.SNAPSHOT_DELIVERED)
+                        node.report(follower, SendReport.SNAPSHOT_DELIVERED)
             for _ in range(3):
                 self.do_ready(peer)
                 self.do_thread(peer, 0)
@@ -367,7 +368,7 @@ class PaxosWorld(World):
 
     def led_term(self, peer):
         state = self.nodes[peer].state
-        return state.promised.number if state.phase is Phase.ACCEPT else None
+        return state.promised.number if state.phase is ProposerPhase.ACCEPT else None
 
     def disturb_leadership(self, peer):
         self.nodes[peer].campaign()
@@ -403,7 +404,7 @@ def test_further_groups_stay_safe_and_agree_after_healing(engine_world, seed):
 
 
 @pytest.mark.parametrize("engine_world", SEEDS)
-def test_the_worlds_exercise_what_they_claim_to(engine_world):
+def test_simulations_cover_elections_reads_snapshots_and_crashes(engine_world):
     worlds = [lived(engine_world, seed) for seed in SEEDS[engine_world]]
     entries = [entry for world in worlds for entry in world.committed.values()]
     assert sum(len(world.leaders) for world in worlds) > 20

@@ -29,11 +29,11 @@ from onceflow_consensus.kv import (
     encode_query,
 )
 from onceflow_consensus.sessions import (
+    CommandStatus,
     ReplicatedState,
-    Status,
+    decode_session_id,
     encode_registration,
-    registered_session_id,
-    split_outcome,
+    split_status_and_response,
 )
 from onceflow_consensus.state_machine import CommandKind, encode_batch
 
@@ -100,7 +100,7 @@ class Sessions(RuleBasedStateMachine):
     def append(self, batch):
         data = encode_batch(self.now_ms, batch)
         self.log.append(data)
-        return [split_outcome(each) for each in self.state.apply(len(self.log), data)]
+        return [split_status_and_response(each) for each in self.state.apply(len(self.log), data)]
 
     def has_expired(self, client):
         return client.is_gone or self.now_ms - client.heard_ms > TIMEOUT_MS
@@ -109,8 +109,8 @@ class Sessions(RuleBasedStateMachine):
     def register(self):
         payload = encode_registration(TIMEOUT_MS)
         ((status, response),) = self.append([(CommandKind.REGISTER, 0, 0, 0, payload)])
-        assert status is Status.OK
-        session_id = registered_session_id(response)
+        assert status is CommandStatus.OK
+        session_id = decode_session_id(response)
         assert session_id not in {client.session_id for client in self.clients}
         self.clients.append(Client(session_id, self.now_ms))
 
@@ -140,13 +140,13 @@ class Sessions(RuleBasedStateMachine):
             client.sent.append(command)
         if self.has_expired(client):
             client.is_gone = True
-            return Status.SESSION_EXPIRED, None
+            return CommandStatus.SESSION_EXPIRED, None
         client.heard_ms = self.now_ms
         if sequence > len(client.answers) + 1:
-            return Status.SEQUENCE_GAP, None
+            return CommandStatus.SEQUENCE_GAP, None
         if sequence == len(client.answers) + 1:
             client.answers.append(self.model.apply(client.sent[sequence - 1]))
-        return Status.OK, client.answers[sequence - 1]
+        return CommandStatus.OK, client.answers[sequence - 1]
 
     @precondition(lambda self: self.clients)
     @rule(data=st.data())
@@ -161,7 +161,9 @@ class Sessions(RuleBasedStateMachine):
         client = data.draw(st.sampled_from(self.clients))
         kept = (CommandKind.KEEP_ALIVE, client.session_id, 0, client.first_unanswered, b"")
         ((status, _),) = self.append([kept])
-        assert status is (Status.SESSION_EXPIRED if self.has_expired(client) else Status.OK)
+        assert status is (
+            CommandStatus.SESSION_EXPIRED if self.has_expired(client) else CommandStatus.OK
+        )
         client.is_gone = self.has_expired(client)
         client.heard_ms = self.now_ms
 

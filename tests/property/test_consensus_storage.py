@@ -1,7 +1,7 @@
-"""A durable log that crashes at any operation of its disk comes back with all it acknowledged.
+"""A durable log that crashes at any disk operation recovers all acknowledged writes.
 
-Each seed decides the writes, the operation at which the crash falls, and which un-synced sectors
-and names survive it. What was not acknowledged may be there or not, but only as a whole.
+The seed determines the writes, the operation at which the crash occurs, and which unsynced sectors
+and file names survive. An unacknowledged write may be present or absent, but never partial.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from dataclasses import dataclass, replace
 import pytest
 
 from onceflow_consensus.errors import StorageFailed
-from onceflow_consensus.raft.confchange import configuration_of
+from onceflow_consensus.raft.confchange import create_configuration
 from onceflow_consensus.raft.messages import EMPTY_HARD_STATE, Entry, HardState, RaftSnapshot
 from onceflow_consensus.storage.durable_log import DurableLog, WriteRequest
 from onceflow_consensus.testing.memory_disk import MemoryDisk
 
-MEMBERS = configuration_of(frozenset({1, 2, 3}))
+MEMBERS = create_configuration(frozenset({1, 2, 3}))
 SEGMENT_BYTES = 1500
 
 
@@ -26,7 +26,7 @@ class CrashingDisk(MemoryDisk):
 
     operations_left = 10**9
 
-    def _may_fail(self, operation):
+    def _inject_fault(self, operation):
         if operation != "read":
             self.operations_left -= 1
         if self.operations_left < 0:

@@ -1,6 +1,7 @@
-"""Replicas of the record under random commands: equal, restored whole, and true to INV-META-1.
+"""Replicas of the transaction log under random commands stay equal, restore fully and satisfy
+INV-META-1.
 
-Few ended transactions are kept, so that dropping them is a part of most examples.
+Few finished transactions are retained, so that most examples include dropping them.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from onceflow.coordinator import app_state
 from onceflow.coordinator.messages import (
     Aborted,
     Begun,
+    ChangeBatch,
     ChangeResult,
     Committed,
-    Decision,
     Ended,
     Finding,
     Heuristic,
@@ -26,14 +27,14 @@ from onceflow.coordinator.messages import (
     Observed,
     OffsetsMoved,
     Prepared,
-    Told,
-    TxnStanding,
-    decode_answer,
+    TxnCategory,
+    TxnDecision,
+    decode_query_response,
     decode_response,
     encode_command,
     encode_query,
 )
-from onceflow.coordinator.state_machine import CoordinatorMachine
+from onceflow.coordinator.state_machine import TxnLogStateMachine
 
 INCARNATIONS = st.sampled_from(["u", "v", "w"])
 EPOCHS = st.integers(0, 6)
@@ -60,7 +61,9 @@ CHANGES = st.one_of(
     st.builds(Observed),
 )
 COMMANDS = st.builds(
-    lambda scope, unix_ms, changes: encode_command(Told(scope, "app-" + scope, unix_ms, changes)),
+    lambda scope, unix_ms, changes: encode_command(
+        ChangeBatch(scope, "app-" + scope, unix_ms, changes)
+    ),
     st.sampled_from("ab"),
     st.integers(0, 9),
     st.lists(CHANGES, max_size=4),
@@ -74,14 +77,14 @@ ENTRIES = st.lists(
 @pytest.fixture(scope="module", autouse=True)
 def few_are_kept():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(app_state._CAPACITY, TxnStanding.ENDED, 3)
+        patch.setitem(app_state._CAPACITY, TxnCategory.ENDED, 3)
         patch.setattr(app_state.limits, "COORDINATOR_FORGOTTEN_KEPT", 2)
         yield
 
 
 class Replica:
     def __init__(self):
-        self.machine = CoordinatorMachine()
+        self.machine = TxnLogStateMachine()
         self.index = 0
         self.now_ms = 0
 
@@ -97,20 +100,20 @@ class Replica:
 
 
 def rows_of(machine):
-    for standing in TxnStanding:
+    for standing in TxnCategory:
         question = encode_query(ListTransactions("", standing))
-        yield from decode_answer(machine.query(question)).rows
+        yield from decode_query_response(machine.query(question)).rows
 
 
 @given(ENTRIES)
-def test_two_replicas_answer_and_end_alike(entries):
+def test_two_replicas_give_the_same_responses_and_final_state(entries):
     one, two = Replica(), Replica()
     assert [one.apply(entry) for entry in entries] == [two.apply(entry) for entry in entries]
     assert one.state == two.state
 
 
 @given(ENTRIES, st.integers(0, 25), st.booleans())
-def test_a_replica_that_was_restored_goes_on_like_one_that_was_not(entries, at, is_read_late):
+def test_a_restored_replica_behaves_like_one_that_was_not_restored(entries, at, is_read_late):
     whole, cut = Replica(), Replica()
     for entry in entries[:at]:
         whole.apply(entry)
@@ -125,10 +128,10 @@ def test_a_replica_that_was_restored_goes_on_like_one_that_was_not(entries, at, 
 
 @settings(max_examples=examples(200))
 @given(ENTRIES)
-def test_a_decision_that_was_recorded_stands_and_nothing_in_doubt_is_dropped(entries):
+def test_recorded_decisions_are_final_and_in_doubt_transactions_are_never_dropped(entries):
     """INV-META-1 and INV-META-2, seen from outside."""
     replica = Replica()
-    decided: dict[tuple, Decision] = {}
+    decided: dict[tuple, TxnDecision] = {}
     kept: set[tuple] = set()
     for entry in entries:
         for response in replica.apply(entry):
@@ -145,18 +148,18 @@ def test_a_decision_that_was_recorded_stands_and_nothing_in_doubt_is_dropped(ent
         decided |= {
             key: row.transaction.decision
             for key, row in found.items()
-            if row.transaction.decision is not Decision.NONE
+            if row.transaction.decision is not TxnDecision.NONE
         }
         # What was open may end and be dropped within one command; what is heuristic stays.
-        kept = {key for key, row in found.items() if row.standing is TxnStanding.HEURISTIC}
+        kept = {key for key, row in found.items() if row.standing is TxnCategory.HEURISTIC}
 
 
 @given(ENTRIES, INCARNATIONS, EPOCHS)
-def test_of_two_contradicting_decisions_exactly_the_first_is_taken(entries, incarnation, epoch):
+def test_the_first_of_two_conflicting_decisions_wins(entries, incarnation, epoch):
     replica = Replica()
     for entry in entries:
         replica.apply(entry)
-    told = Told(
+    told = ChangeBatch(
         "a", "app-a", 0, [Committed(incarnation, epoch, "", "x"), Aborted(incarnation, epoch, "x")]
     )
     (response,) = replica.apply((0, [encode_command(told)]))

@@ -1,5 +1,6 @@
-"""Programs of shapes drawn from a seed: each record has its output once, or a dead letter, or the
-program is refused."""
+"""Randomly generated programs: each record produces its output once or is dead-lettered, or the
+program is rejected.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ import pytest
 
 import onceflow
 from onceflow.decisions.commit import events as ev
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OnceflowError
 from onceflow.testing import TopologyDriver
 
@@ -234,8 +235,8 @@ class Program:
         if number == FAILS_ALWAYS or (number == FAILS_ONCE and self.worked[number] == 1):
             raise ValueError(f"no {number}")
         if number == ABORTED_ONCE and self.worked[number] == 1:
-            epochs = runtime_of(self.app).epochs
-            epochs.inbox.post(ev.RecordFailed(epochs.machine.stamp, 0.0, None))
+            epochs = get_runtime(self.app).epochs
+            epochs.inbox.post(ev.RecordFailed(epochs.machine.attempt_id, 0.0, None))
 
 
 async def ended(program, directory):
@@ -267,11 +268,11 @@ async def check(seed, directory):
 
 
 @pytest.mark.parametrize("seed", range(16))
-async def test_each_record_counts_once_whatever_shape_is_drawn(seed, tmp_path):
+async def test_each_record_counts_once_in_any_generated_program(seed, tmp_path):
     await check(seed, tmp_path)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("number", range(300))
-async def test_each_record_counts_once_in_further_shapes(number, tmp_path):
+async def test_each_record_counts_once_in_programs_of_further_seeds(number, tmp_path):
     await check(f"{random.random()}-{number}", tmp_path)

@@ -1,7 +1,8 @@
-"""A worker that reads as `FailurePolicy` says: bad records are ended, good ones never.
+"""A worker that follows `FailurePolicy` applies a failure action to bad records, never to good
+ones.
 
-Some records raise, some are refused for good, some kill the process, which is also killed for no
-reason. Markers survive (position and attempts of each partition), everything else is lost with it.
+Some records raise, some are permanently rejected, and some kill the process, which is also killed
+at random. Only commit markers (position and attempts of each partition) survive a kill.
 """
 
 from __future__ import annotations
@@ -13,33 +14,33 @@ from random import Random
 import pytest
 
 from harness.sampling import seeds
-from onceflow.decisions.commit.events import Start
+from onceflow.decisions.commit.events import StartPosition
 from onceflow.decisions.commit.marker import (
     CommitEpoch,
+    CommitMarker,
     Incarnation,
-    Marker,
-    claim_attempts,
-    commit_attempts,
-    noted_attempts,
+    count_attempts_at_claim,
+    count_attempts_at_commit,
+    count_isolated_attempts,
 )
 from onceflow.decisions.error_policy import (
-    EQUAL_FAILURES,
-    EQUAL_FAILURES_PROBED,
-    Ending,
-    Failure,
+    PERMANENT_AFTER_FAILURES,
+    PROBE_ONE_IN,
+    AbortAndRetry,
+    CommitAttemptCountFirst,
+    FailureAction,
     FailureKind,
     FailureOptions,
     FailurePolicy,
-    Hold,
-    LastingCauses,
-    NoteFirst,
-    ReadUpTo,
-    Replay,
-    TryAlone,
-    is_probed,
+    PauseSuspectPartitions,
+    ProcessInIsolation,
+    ReadUntilSuspectRecord,
+    RecordFailure,
+    RepeatedFailureTracker,
+    is_sampled_for_retries,
 )
 from onceflow.ids import Offset, Partition
-from onceflow.sinks.rows import refusals
+from onceflow.sinks.rows import bisect_rejected_rows
 
 PARTITIONS = [Partition("in", number) for number in range(3)]
 RECORDS = 12
@@ -86,11 +87,16 @@ class Application:
         policy = FailurePolicy({}, OPTIONS)
         self.fetched.clear()
         for partition in PARTITIONS:
-            marker = Marker(Incarnation("x"), CommitEpoch(1), attempts=self.attempts[partition])
+            marker = CommitMarker(
+                Incarnation("x"), CommitEpoch(1), attempts=self.attempts[partition]
+            )
             waiting = any(each >= self.committed[partition] for each in self.offsets[partition])
-            self.attempts[partition] = claim_attempts(marker, {NEXT}) if waiting else 0
-        policy.claimed(
-            {each: Start(Offset(self.committed[each]), self.attempts[each]) for each in PARTITIONS}
+            self.attempts[partition] = count_attempts_at_claim(marker, {NEXT}) if waiting else 0
+        policy.on_claimed(
+            {
+                each: StartPosition(Offset(self.committed[each]), self.attempts[each])
+                for each in PARTITIONS
+            }
         )
         for _ in range(STEPS_MAX):
             if all(self.committed[each] > self.offsets[each][-1] for each in PARTITIONS):
@@ -110,18 +116,18 @@ class Application:
     def epoch(self, policy: FailurePolicy) -> None:
         committed = {each: Offset(offset) for each, offset in self.committed.items()}
         hands = self.in_hand()
-        plan = policy.plan(committed, hands)
+        plan = policy.plan_isolation(committed, hands)
         positions = dict(self.committed)
         done: list[tuple[Partition, int]] = []
         dead: list[tuple[Partition, int]] = []
-        noted = {plan.partition} if isinstance(plan, NoteFirst) else set()
+        noted = {plan.partition} if isinstance(plan, CommitAttemptCountFirst) else set()
         for partition, batch in self.batches(policy, plan, hands):
             failed = self.give(policy, partition, batch, done, dead)
             if failed is not None:
-                assert isinstance(policy.record_failed(failed), Replay)
+                assert isinstance(policy.handle_failure(failed), AbortAndRetry)
                 return
             positions[partition] = batch[-1] + 1
-        if isinstance(plan, ReadUpTo) and hands.get(plan.partition, 0) >= plan.offset:
+        if isinstance(plan, ReadUntilSuspectRecord) and hands.get(plan.partition, 0) >= plan.offset:
             positions[plan.partition] = max(positions[plan.partition], plan.offset)
         self.commit(policy, positions, noted)
         self.processed += done
@@ -133,33 +139,33 @@ class Application:
             left = [o for o in self.offsets[partition] if o >= self.committed[partition]]
             size = self.random.randrange(1, self.batch_max + 1)
             match plan:
-                case NoteFirst():
+                case CommitAttemptCountFirst():
                     return
-                case TryAlone(suspect, records):
-                    end = policy.end_of_try(suspect) or float("inf")
+                case ProcessInIsolation(suspect, records):
+                    end = policy.get_isolation_limit(suspect) or float("inf")
                     below = sum(offset < end for offset in left)
                     size = min(records, max(1, below))
                     left = left[:size] if partition == suspect else []
-                case ReadUpTo(suspect, offset, _) if partition == suspect:
+                case ReadUntilSuspectRecord(suspect, offset, _) if partition == suspect:
                     left = [each for each in left if each < offset]
-                case ReadUpTo(_, _, held) if partition in held:
+                case ReadUntilSuspectRecord(_, _, held) if partition in held:
                     left = []
-                case Hold(partitions, _) if partition in partitions:
+                case PauseSuspectPartitions(partitions, _) if partition in partitions:
                     left = []
                 case _:
                     pass
             if partition in hands and left:
                 yield partition, left[:size]
 
-    def give(self, policy, partition, batch, done, dead) -> Failure | None:
+    def give(self, policy, partition, batch, done, dead) -> RecordFailure | None:
         """One batch to the agent, all or nothing."""
-        if len(batch) == 1 and not policy.quiet:
-            ending = policy.ending(partition, Offset(batch[0]), "agent")
+        if len(batch) == 1 and not policy.is_clear:
+            ending = policy.get_failure_action(partition, Offset(batch[0]), "agent")
             if ending is not None:
-                assert ending is Ending.DEAD_LETTER
+                assert ending is FailureAction.DEAD_LETTER
                 dead.append((partition, batch[0]))
                 return None
-        given_up = policy.given_up(partition)
+        given_up = policy.get_exhausted_records(partition)
         dead.extend((partition, offset) for offset in batch if offset in given_up)
         batch = [offset for offset in batch if offset not in given_up]
         for offset in batch:
@@ -173,23 +179,25 @@ class Application:
             # A sink names them, or the agent did not get further than the first one.
             for offset in refused[: self.random.choice([1, len(refused)])]:
                 at = Offset(offset), Offset(offset + 1)
-                failed = Failure(partition, *at, 1, "agent", FailureKind.REFUSED, "no")
-                policy.record_failed(failed)
+                failed = RecordFailure(partition, *at, 1, "agent", FailureKind.REFUSED, "no")
+                policy.handle_failure(failed)
             return failed
         if batch and self.raising.intersection((partition, offset) for offset in batch):
             first, end = Offset(batch[0]), Offset(batch[-1] + 1)
-            return Failure(partition, first, end, len(batch), "agent", FailureKind.RAISED, "no")
+            return RecordFailure(
+                partition, first, end, len(batch), "agent", FailureKind.RAISED, "no"
+            )
         done.extend((partition, offset) for offset in batch)
         return None
 
     def commit(self, policy, positions, noted) -> None:
         for partition, offset in positions.items():
             moved = offset > self.committed[partition]
-            self.attempts[partition] = commit_attempts(
-                self.attempts[partition], moved=moved, noted=partition in noted
+            self.attempts[partition] = count_attempts_at_commit(
+                self.attempts[partition], moved=moved, is_isolating=partition in noted
             )
             self.committed[partition] = offset
-        policy.committed(
+        policy.on_commit(
             {each: Offset(offset) for each, offset in positions.items()}, self.attempts
         )
 
@@ -231,7 +239,7 @@ def test_bad_records_are_dead_lettered_and_good_ones_processed_once(block: int):
 
 
 @pytest.mark.parametrize("block", range(2))
-def test_a_process_killed_for_no_reason_loses_and_doubles_nothing(block: int):
+def test_random_process_kills_cause_no_loss_or_duplicates(block: int):
     for seed in range(block * 100, block * 100 + 100):
         app = application(seed, kills=0.1)
         app.run()
@@ -241,7 +249,7 @@ def test_a_process_killed_for_no_reason_loses_and_doubles_nothing(block: int):
 
 
 @pytest.mark.parametrize("block", seeds(5, regular=1))
-def test_a_record_that_kills_far_behind_the_committed_offset_is_found_in_few_lives(block: int):
+def test_a_poison_pill_far_past_the_committed_offset_is_found_in_few_restarts(block: int):
     lives = []
     for seed in range(block * 5, block * 5 + 5):
         app = application(seed, kills=0.0)
@@ -255,62 +263,72 @@ def test_a_record_that_kills_far_behind_the_committed_offset_is_found_in_few_liv
     assert max(lives) <= 40, lives
 
 
-def test_noted_attempts_are_what_policy_and_marker_agree_on():
+def test_policy_and_commit_marker_agree_on_recorded_attempts():
     policy = FailurePolicy({}, OPTIONS)
-    policy.claimed({PARTITIONS[0]: Start(Offset(5), attempts=2 + OPTIONS.retries_max + 1)})
-    assert noted_attempts(2 + OPTIONS.retries_max + 1) == OPTIONS.retries_max + 1
-    assert policy.ending(PARTITIONS[0], Offset(5), "agent") is Ending.DEAD_LETTER
+    policy.on_claimed(
+        {PARTITIONS[0]: StartPosition(Offset(5), attempts=2 + OPTIONS.retries_max + 1)}
+    )
+    assert count_isolated_attempts(2 + OPTIONS.retries_max + 1) == OPTIONS.retries_max + 1
+    assert policy.get_failure_action(PARTITIONS[0], Offset(5), "agent") is FailureAction.DEAD_LETTER
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_only_causes_that_never_healed_count_as_lasting(seed):
-    """Against the whole history: records given up for the same cause since the last other end."""
-    random, causes, history = Random(seed), LastingCauses(), []
+def test_only_causes_that_never_recovered_count_as_permanent(seed):
+    """Compare with the full history: consecutive records that exhausted their retries with the same
+    cause.
+    """
+    random, causes, history = Random(seed), RepeatedFailureTracker(), []
     for offset in range(2_000):
         cause = random.choices(["a", "b", ""], [500, 1, 1])[0]
         if random.random() < 0.002:
-            causes.healed("agent")
+            causes.reset_count("agent")
             history.clear()
         else:
-            causes.given_up("agent", cause)
+            causes.count_exhausted_record("agent", cause)
             history.append(cause)
         for asked in ("a", "b", ""):
             alike = len(list(takewhile(asked.__eq__, reversed(history))))
-            expected = bool(asked) and alike >= EQUAL_FAILURES and not is_probed(offset)
-            assert causes.is_lasting("agent", asked, offset) is expected
-            assert not causes.is_lasting("another", asked, offset)
+            expected = (
+                bool(asked)
+                and alike >= PERMANENT_AFTER_FAILURES
+                and not is_sampled_for_retries(offset)
+            )
+            assert causes.is_permanent("agent", asked, offset) is expected
+            assert not causes.is_permanent("another", asked, offset)
 
 
 @pytest.mark.parametrize("gap", [1, 2, 3, 4, 7, 16, 128, 1_000])
-def test_some_records_are_tried_completely_whatever_lies_between_them(gap):
-    offsets = range(1, 100 * EQUAL_FAILURES_PROBED * gap, gap)
-    assert 50 < sum(map(is_probed, offsets)) < 200
+def test_some_records_are_probed_with_full_retries_whatever_the_offset_gaps(gap):
+    offsets = range(1, 100 * PROBE_ONE_IN * gap, gap)
+    assert 50 < sum(map(is_sampled_for_retries, offsets)) < 200
 
 
-def test_what_fails_as_many_before_is_given_up_without_further_attempts():
+def test_a_cause_that_failed_many_records_in_a_row_is_dead_lettered_without_retries():
     policy = FailurePolicy({}, OPTIONS)
 
     def failed(offset, cause="KeyError"):
         at = Offset(offset), Offset(offset + 1)
-        return Failure(PARTITIONS[0], *at, 1, "agent", FailureKind.RAISED, "no", cause)
+        return RecordFailure(PARTITIONS[0], *at, 1, "agent", FailureKind.RAISED, "no", cause)
 
-    for offset in range(EQUAL_FAILURES):
+    for offset in range(PERMANENT_AFTER_FAILURES):
         for _ in range(OPTIONS.retries_max + 1):
-            assert policy.ending_at_once(failed(offset)) is None
-            policy.record_failed(failed(offset))
-        policy.committed(
+            assert policy.get_immediate_action(failed(offset)) is None
+            policy.handle_failure(failed(offset))
+        policy.on_commit(
             dict.fromkeys(PARTITIONS, Offset(offset + 1)), dict.fromkeys(PARTITIONS, 0)
         )
-    assert policy.ending_at_once(failed(100)) is Ending.DEAD_LETTER
-    assert policy.ending_at_once(failed(100, "another")) is None
-    policy.record_failed(failed(100, "another"))
-    policy.committed(dict.fromkeys(PARTITIONS, Offset(101)), dict.fromkeys(PARTITIONS, 0))
-    assert policy.ending_at_once(failed(102)) is None, "a retry succeeded, so failures may pass"
+    assert policy.get_immediate_action(failed(100)) is FailureAction.DEAD_LETTER
+    assert policy.get_immediate_action(failed(100, "another")) is None
+    policy.handle_failure(failed(100, "another"))
+    policy.on_commit(dict.fromkeys(PARTITIONS, Offset(101)), dict.fromkeys(PARTITIONS, 0))
+    assert policy.get_immediate_action(failed(102)) is None, (
+        "a retry succeeded, so failures may pass"
+    )
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_all_refused_rows_are_found_and_no_others(seed):
-    """A row may also be refused for one before it, such as a second one of a unique key."""
+def test_exactly_the_rejected_rows_are_found(seed):
+    """A row may also be rejected because of an earlier row, such as a duplicate of a unique key."""
     random = Random(seed)
     rows = [random.randrange(random.choice([3, 40, 400])) for _ in range(random.randrange(1, 80))]
     written = []
@@ -324,7 +342,7 @@ def test_all_refused_rows_are_found_and_no_others(seed):
             written.append(row)
         return None
 
-    found = list(refusals(rows, write, lambda _: False))
+    found = list(bisect_rejected_rows(rows, write, lambda _: False))
     expected, seen = [], set()
     for place, row in enumerate(rows):
         if row in seen or row % 7 == 0:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from harness.sampling import examples
 from onceflow.columns import aggregate, column_extraction
 from onceflow.columns.aggregate import AggregateSpec, WindowedFold
-from onceflow.columns.aggregate_rows import window_start_ms
+from onceflow.columns.aggregate_rows import decode_window_start_ms
 from onceflow.columns.batch import RecordBatch
 from onceflow.errors import ColumnDecodeError, ProcessingError
 
@@ -112,14 +112,14 @@ class Worker:
                 for fold in (self.fold, self.typed):
                     for batch in batches:
                         fold.update(0, batch, lambda keys: [self.rows.get(key) for key in keys])
-                folded, _ = self.fold.changed(0), self.typed.changed(0)
+                folded, _ = self.fold.collect_changes(0), self.typed.collect_changes(0)
             except (ColumnDecodeError, ProcessingError) as error:
                 self.fold.abort()
                 self.typed.abort()
                 return repr(error), getattr(error, "index", None)
             self.rows.update(zip(folded.store_keys, folded.rows, strict=True))
-            self.fold.committed()
-            self.typed.committed()
+            self.fold.on_commit()
+            self.typed.on_commit()
         return list(
             zip(
                 folded.store_keys,
@@ -142,7 +142,7 @@ def by_window(changes):
     return [
         (run, sorted(members))
         for run, members in groupby(
-            changes, key=lambda change: (change[1][0] & 1, window_start_ms(change[0]))
+            changes, key=lambda change: (change[1][0] & 1, decode_window_start_ms(change[0]))
         )
     ]
 
@@ -167,7 +167,7 @@ def check_alike(spec, all_epochs):
 
 @settings(max_examples=examples(60), deadline=None)
 @given(specs(), epochs())
-def test_few_records_are_folded_as_many_are(spec, all_epochs):
+def test_small_and_large_batches_fold_to_the_same_result(spec, all_epochs):
     check_alike(spec, all_epochs)
 
 
@@ -198,7 +198,7 @@ def test_full_windows_are_folded_alike(shape, numbers):
 
 
 @pytest.mark.parametrize("few_records_max", [EVERYTHING, NOTHING])
-def test_sums_of_floats_are_made_in_the_order_of_the_records(few_records_max):
+def test_floats_are_summed_in_record_order(few_records_max):
     worker = Worker(AggregateSpec("w", "k", "v", ("sum",), 10, 10, "ts"), few_records_max)
     numbers = [0.1, 1e16, -1e16, 0.2, 0.3]
     records = [

@@ -1,5 +1,6 @@
-"""Clocks that travel through ``group_by``: however sources and followers take turns, no record is
-late behind it that came in time for its own partition."""
+"""Watermarks propagate through ``group_by``: for any interleaving of upstream and downstream tasks,
+a record that was on time in its own partition is not late downstream.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +8,17 @@ import random
 from collections import Counter
 from itertools import pairwise
 
-from onceflow.decisions.event_time.watermark_propagation import Look, Marks, SourceClocks
-from onceflow.decisions.event_time.watermarks import InputClock, Patience, Progress, TaskClock
+from onceflow.decisions.event_time.watermark_propagation import (
+    PendingWatermarks,
+    SourcePartitionSnapshot,
+    SourceWatermarks,
+)
+from onceflow.decisions.event_time.watermarks import (
+    IdleTimeout,
+    InputWatermark,
+    Progress,
+    WatermarkState,
+)
 from onceflow.ids import Partition
 
 SEEDS = 100
@@ -30,23 +40,25 @@ class Stage:
         self.partition, self.world = Partition(name, number), world
         self.log = []
         self.offset, self.marker_ms = 0, None
-        self.task = TaskClock({self.partition: InputClock()})
-        self.sources, self.marks, self.targets = [], Marks(), []
-        self.known = SourceClocks.none()
+        self.task = WatermarkState({self.partition: InputWatermark()})
+        self.sources, self.marks, self.targets = [], PendingWatermarks(), []
+        self.known = SourceWatermarks.initial()
         self.undecided = None
         self.windows, self.told, self.late = Counter(), Counter(), []
 
     def look(self, idle_after_ms):
         """As a follower does: first the markers, then the end."""
         looks = {
-            each.partition: Look(each.offset, each.marker_ms, is_read=each.is_read())
+            each.partition: SourcePartitionSnapshot(
+                each.offset, each.marker_ms, is_read=each.is_read()
+            )
             for each in self.sources
         }
         for _ in range(self.world.random.choice((0, 1, 6))):
             self.world.act(self)  # anything may happen in between
-        now_ms, patience = self.world.now_ms, Patience(idle_after_ms)
-        self.known = self.known.looked(looks, now_ms, lambda _: 0, patience)
-        self.marks.forget(self.marker_ms)
+        now_ms, patience = self.world.now_ms, IdleTimeout(idle_after_ms)
+        self.known = self.known.after_poll(looks, now_ms, lambda _: 0, patience)
+        self.marks.discard_reached_watermarks(self.marker_ms)
         self.marks.add(len(self.log), self.known)
 
     def is_read(self):
@@ -66,13 +78,13 @@ class Stage:
             for target in self.targets and [self.world.random.choice(self.targets)]:
                 target.log.append((at_ms, transaction))
         if self.sources:
-            progress = Progress(followed=self.marks.passed(position))
+            progress = Progress(upstream=self.marks.progress_at(position))
         else:
             progress = Progress(max(read, default=None), position == len(self.log))
-        after = self.task.advanced(
+        after = self.task.after_epoch(
             {self.partition: progress},
             self.world.now_ms,
-            lambda _: Patience(idle_after_ms),
+            lambda _: IdleTimeout(idle_after_ms),
             [frozenset({self.partition.topic})],
         )
         self.undecided = transaction, position, read, after
@@ -84,15 +96,17 @@ class Stage:
         self.world.unseen.append(transaction)
         if not is_committed:
             return
-        before_ms = self.task.clock_ms or 0
+        before_ms = self.task.watermark_ms or 0
         for at_ms in read:
             end_ms = at_ms - at_ms % SIZE_MS + SIZE_MS
             if self.sources and end_ms + GRACE_MS <= before_ms:
                 self.late.append(at_ms)
             self.windows[end_ms] += 1
         self.offset, self.task = position, after
-        self.marker_ms = after.inputs[self.partition].clock_ms
-        for end_ms in [each for each in self.windows if each + GRACE_MS <= (after.clock_ms or 0)]:
+        self.marker_ms = after.inputs[self.partition].watermark_ms
+        for end_ms in [
+            each for each in self.windows if each + GRACE_MS <= (after.watermark_ms or 0)
+        ]:
             assert end_ms not in self.told, "told twice"
             self.told[end_ms] = self.windows.pop(end_ms)
 
@@ -154,7 +168,7 @@ class World:
             self.now_ms += 60_000
 
 
-def test_what_came_in_time_is_never_late_and_all_windows_are_told():
+def test_on_time_records_are_never_late_downstream_and_all_windows_are_emitted():
     followed = 0
     for seed in range(SEEDS):
         world = World(seed)

@@ -1,4 +1,4 @@
-"""Whatever a schema contains: it is read or refused, and values with it, in few steps."""
+"""Any schema, and any value that uses it, is read or rejected in a bounded number of steps."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from harness.steps import at_most
+from harness.steps import limit_steps
 from onceflow.errors import ConfigError
 from onceflow.schemas import json_validation
-from onceflow.schemas.avro_reader import _Readers
-from onceflow.schemas.json_validation import json_check
-from onceflow.schemas.registered_schema import Registered, SchemaText, of_number
-from onceflow.schemas.schema_cache import UNREADABLE, Schemas, Wish
+from onceflow.schemas.avro_reader import _AvroReaderFactory
+from onceflow.schemas.json_validation import create_json_validator
+from onceflow.schemas.registered_schema import RegisteredSchema, SchemaText, encode_schema_prefix
+from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, SchemaCache, SchemaWriterSpec
 
-PREFIX = of_number(1)
+PREFIX = encode_schema_prefix(1)
 STEPS = 300_000
 """Several times what the schemas need that are drawn here."""
 
@@ -33,24 +33,24 @@ class Having:
     def __init__(self, schema):
         self.schema = schema
 
-    def named(self, _):
+    def fetch_by_prefix(self, _):
         return self.schema
 
-    def latest(self, _):
-        return Registered(1, self.schema)
+    def fetch_latest(self, _):
+        return RegisteredSchema(1, self.schema)
 
 
 def use(kind, text, value=b"", references=None):
     """Read and write with a schema; return why it cannot be read, and why not be written with."""
-    schemas = Schemas(lambda: Having(SchemaText(kind, text, references or {})))
+    schemas = SchemaCache(lambda: Having(SchemaText(kind, text, references or {})))
     unwritable = None
-    with at_most(STEPS):
-        schemas.learn(PREFIX)
-        with suppress(*UNREADABLE):
+    with limit_steps(STEPS):
+        schemas.fetch_schema(PREFIX)
+        with suppress(*SCHEMA_READ_ERRORS):
             schemas.read(PREFIX + value)
-        wish = Wish("orders", "value", kind, None, None, lambda _: None, json_bytes)
+        wish = SchemaWriterSpec("orders", "value", kind, None, None, lambda _: None, json_bytes)
         try:
-            write = schemas.writer(wish)
+            write = schemas.create_writer(wish)
         except ConfigError as error:
             unwritable = str(error)
         else:
@@ -116,7 +116,7 @@ def records(draw):
 
 @settings(max_examples=examples(50))
 @given(ANY_AVRO | records(), st.binary(max_size=40))
-def test_no_schema_of_avro_does_more_than_fail(schema, value):
+def test_any_avro_schema_is_read_or_fails_cleanly(schema, value):
     use("AVRO", json.dumps(schema), value)
 
 
@@ -140,7 +140,7 @@ WORDS = (
 
 
 @given(st.lists(st.sampled_from(WORDS), max_size=30).map(" ".join), st.binary(max_size=40))
-def test_no_text_of_protobuf_does_more_than_fail(text, value):
+def test_any_protobuf_schema_is_read_or_fails_cleanly(text, value):
     use("PROTOBUF", text, value, {"a": text})
 
 
@@ -178,28 +178,28 @@ def test_a_value_that_a_library_cannot_convert_is_unreadable():
         ("AVRO", json.dumps(decimal), b"1" * 5_000, "a decimal has 5,000 bytes"),
         ("PROTOBUF", google, bytes([0, 10, len(nan)]) + nan, "number_value"),
     ):
-        schemas = Schemas(lambda kind=kind, text=text: Having(SchemaText(kind, text, {})))
-        schemas.learn(PREFIX)
+        schemas = SchemaCache(lambda kind=kind, text=text: Having(SchemaText(kind, text, {})))
+        schemas.fetch_schema(PREFIX)
         with pytest.raises(ValueError, match=reason):
             schemas.read(PREFIX + value)
 
 
-def test_absent_fields_of_protobuf_take_no_more_memory_than_a_value_is_long():
+def test_memory_for_absent_protobuf_fields_is_limited_by_the_value_size():
     fields = "".join(f"string f{at} = {at}; " for at in range(1, 301))
     text = f"message All {{ repeated Wide all = 1; }} message Wide {{ {fields} }}"
-    schemas = Schemas(lambda: Having(SchemaText("PROTOBUF", text, {})))
-    schemas.learn(PREFIX)
+    schemas = SchemaCache(lambda: Having(SchemaText("PROTOBUF", text, {})))
+    schemas.fetch_schema(PREFIX)
     assert len(schemas.read(PREFIX + b"\0" + b"\x0a\0" * 500)["all"]) == 500
     with pytest.raises(ValueError, match="too many fields: more than 176,048"):
         schemas.read(PREFIX + b"\0" + b"\x0a\0" * 1_000)
 
 
-def test_a_schema_with_the_marks_of_fastavro_is_read():
+def test_a_schema_already_parsed_by_fastavro_is_read():
     marked = parse_schema(record({"name": "a", "type": ["null", "R"], "default": None}))
     assert use("AVRO", json.dumps(marked | {"__named_schemas": {}})) == (None, None)
 
 
-def test_defaults_without_an_end_are_not_written():
+def test_a_schema_with_endlessly_nested_defaults_cannot_be_written():
     itself = record({"name": "a", "type": "R", "default": {}})
     types = [record({"name": "a", "type": "null", "default": None}, name="R0")]
     for at in range(30):
@@ -213,14 +213,16 @@ def test_defaults_without_an_end_are_not_written():
     assert use("AVRO", json.dumps(usual)) == (None, None)
 
 
-def test_references_that_double_the_work_end_the_check_of_a_value():
+def test_exponential_schema_references_abort_validation():
     twice = {f"L{at}": {"allOf": [{"$ref": f"#/definitions/L{at + 1}"}] * 2} for at in range(30)}
     known = {"$schema": "http://json-schema.org/draft-07/schema#", "properties": {"a": {}}}
     schema = {"$ref": "#/definitions/L0", "definitions": twice | {"L30": known}}
-    check = json_check(SchemaText("JSON", json.dumps(schema), {}))
-    with at_most(4 * STEPS), pytest.raises(ValueError, match="refers to itself too often"):
+    check = create_json_validator(SchemaText("JSON", json.dumps(schema), {}))
+    with limit_steps(4 * STEPS), pytest.raises(ValueError, match="refers to itself too often"):
         check(b"{}")
-    check = json_check(SchemaText("JSON", json.dumps(known | {"items": {"$ref": "#"}}), {}))
+    check = create_json_validator(
+        SchemaText("JSON", json.dumps(known | {"items": {"$ref": "#"}}), {})
+    )
     check(b"[" * 50 + b"1, 2, 3" + b"]" * 50)
 
 
@@ -237,11 +239,11 @@ SLOW = "^(a|a)*$"
         ({"$ref": "other"}, "?"),
     ],
 )
-def test_a_pattern_that_takes_years_ends_the_check_of_a_value(schema, value, monkeypatch):
+def test_a_catastrophically_slow_pattern_aborts_validation(schema, value, monkeypatch):
     monkeypatch.setattr(json_validation, "JSON_SCHEMA_PATTERNS_S_MAX", 0.05)
     draft = {"$schema": "http://json-schema.org/draft-07/schema#"}
     other = json.dumps(draft | {"pattern": SLOW})
-    check = json_check(SchemaText("JSON", json.dumps(draft | schema), {"other": other}))
+    check = create_json_validator(SchemaText("JSON", json.dumps(draft | schema), {"other": other}))
     text = json.dumps(value).replace("?", "a" * 60 + "b")
     with pytest.raises(ValueError, match="patterns took longer than"):
         check(text.encode())
@@ -264,15 +266,15 @@ NAMED = {"properties": {"id": {}}, "patternProperties": {"^x": {"type": "integer
     ],
 )
 def test_patterns_are_applied_as_json_schema_says(schema, value, reason):
-    check = json_check(SchemaText("JSON", json.dumps(schema), {}))
+    check = create_json_validator(SchemaText("JSON", json.dumps(schema), {}))
     with nullcontext() if reason is None else pytest.raises(ValueError, match=reason):
         check(json.dumps(value).encode())
 
 
-def test_what_is_used_often_is_made_once():
+def test_repeatedly_referenced_types_are_built_once():
     named = {"E": {"type": "enum", "name": "E", "symbols": ["A"] * 1_000}}
-    readers = _Readers(named)
-    assert readers.of("E") is readers.of("E")
+    readers = _AvroReaderFactory(named)
+    assert readers.create_reader("E") is readers.create_reader("E")
     imported = "message M {" + "int32 a = 1;" * 1_000 + "}"
     why, _ = use("PROTOBUF", 'import "a";' * 1_000, references={"a": imported})
     assert why is not None

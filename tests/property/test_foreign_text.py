@@ -1,4 +1,4 @@
-"""Any text that others wrote is shown, and nothing obeys it: no log, terminal, table or page."""
+"""Untrusted text is displayed but never interpreted by a log, terminal, table or status page."""
 
 from __future__ import annotations
 
@@ -17,21 +17,26 @@ from hypothesis import strategies as st
 from harness.monitoring.page_documents import troubled_worker
 from harness.sampling import examples
 from onceflow.cli.printing import print_json
-from onceflow.cli.record_output import print_letters, print_replay, print_rows, print_run
-from onceflow.cli.topology import print_parts
+from onceflow.cli.record_output import (
+    print_dead_letters,
+    print_polled_records,
+    print_redrive_result,
+    print_state_entries,
+)
+from onceflow.cli.topology import print_topology
 from onceflow.cli.txn_actions import print_document
 from onceflow.engine.runtime.topology_description import AgentNode, Topology
-from onceflow.engine.tables.row_layouts import forms_of_key, forms_of_prefix
+from onceflow.engine.tables.row_layouts import iter_key_encodings, prefix_encodings
 from onceflow.errors import ConfigError
-from onceflow.http.status_page import render
+from onceflow.http.status_page import render_status_page
 from onceflow.ids import Partition
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.observe import catalogue, logs
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.operate.records.line_parser import Fields, Line
-from onceflow.operate.state.table_reader import StateAnswer, StateRow, StateSource
-from onceflow.safe_text import json_of, on_one_line, readable
+from onceflow.operate.records.line_parser import InputLine, KeyTimeExtractor
+from onceflow.operate.state.table_reader import StateQueryResult, StateRow, TableChangelogSource
+from onceflow.safe_text import escape_controls, format_json, format_one_line
 
 ACTING = [
     *("\n", "\r", "\t", "\0", "\x07", "\x1b[2J", "\x1b]0;x\x07", "\x7f", "\x85", "\x9b31m"),
@@ -68,11 +73,11 @@ def log():
 
     def written(text: str, log_format: logs.LogFormat) -> str:
         out = io.StringIO()
-        logs.configure(level="DEBUG", log_format=log_format, stream=out)
+        logs.configure_logging(level="DEBUG", log_format=log_format, stream=out)
         ours = logs.EventLogger("onceflow.x")
         ours.error(LogEvent.WORKER_FAILED, error=text, many=[text], exc_info=ValueError(text))
         logging.getLogger("faust").warning("from %s", text)
-        logs.announce(text)
+        logs.print_to_console(text)
         return out.getvalue()
 
     yield written
@@ -81,7 +86,7 @@ def log():
 
 
 @given(text=TEXTS)
-def test_an_event_is_one_line_of_the_terminal_and_a_stack_is_indented(log, text):
+def test_a_log_event_takes_one_terminal_line_and_its_traceback_is_indented(log, text):
     shown = lines(log(text, logs.LogFormat.CONSOLE))
     events = [line for line in shown if line and not line.startswith("    ")]
     assert len(events) == 3
@@ -89,7 +94,7 @@ def test_an_event_is_one_line_of_the_terminal_and_a_stack_is_indented(log, text)
 
 
 @given(text=TEXTS)
-def test_a_line_of_the_log_for_machines_is_json_for_every_reader(log, text):
+def test_a_json_log_line_is_valid_for_every_parser(log, text):
     first, second = (orjson.loads(line) for line in lines(log(text, logs.LogFormat.JSON)))
     assert first["many"] == [first["error"]]
     if not re.search("[\ud800-\udfff]", text):
@@ -111,13 +116,13 @@ def letter(text: str) -> dict[str, object]:
     }
 
 
-def record(value: bytes) -> Run:
-    return Run(Partition("t", 0), [7], [value], [value], [2**62], None, 1, 0)
+def record(value: bytes) -> RecordRun:
+    return RecordRun(Partition("t", 0), [7], [value], [value], [2**62], None, 1, 0)
 
 
-def state(text: str) -> StateAnswer:
-    source = StateSource("t", "t-changelog", None, (0,))
-    return StateAnswer(source, [StateRow(0, text, None, text)], False, {})
+def state(text: str) -> StateQueryResult:
+    source = TableChangelogSource("t", "t-changelog", None, (0,))
+    return StateQueryResult(source, [StateRow(0, text, None, text)], False, {})
 
 
 def replay(text: str) -> dict[str, object]:
@@ -129,15 +134,15 @@ def topology(text: str) -> Topology:
 
 
 def print_record(value: bytes, output: str = "table") -> None:
-    print_run(record(value), [0], output, None)
+    print_polled_records(record(value), [0], output, None)
 
 
 TABLES = {
-    "state": (lambda text: print_rows(state(text)), 5),
-    "dlq list": (lambda text: print_letters({"letters": [letter(text)]}), 1),
-    "dlq replay": (lambda text: print_replay(replay(text)), 3),
+    "state": (lambda text: print_state_entries(state(text)), 5),
+    "dlq list": (lambda text: print_dead_letters({"letters": [letter(text)]}), 1),
+    "dlq replay": (lambda text: print_redrive_result(replay(text)), 3),
     "topic read": (lambda text: print_record(json.dumps(text).encode()), 1),
-    "topology": (lambda text: print_parts(topology(text)), 7),
+    "topology": (lambda text: print_topology(topology(text)), 7),
 }
 """What prints a text in the tables of commands, and how many lines it takes."""
 
@@ -151,15 +156,15 @@ def printed(show, *given) -> str:
 
 @pytest.mark.parametrize("command", TABLES)
 @given(text=TEXTS)
-def test_tables_of_commands_show_a_text_on_one_line(command, text):
+def test_command_tables_print_any_text_on_one_line(command, text):
     show, height = TABLES[command]
     shown = lines(printed(show, text))
     assert len(shown) == height
-    assert on_one_line(text)[:100].strip() in "\n".join(shown)
+    assert format_one_line(text)[:100].strip() in "\n".join(shown)
 
 
 @given(text=TEXTS)
-def test_a_document_of_a_command_has_no_other_fields_than_its_own(text):
+def test_text_cannot_inject_fields_into_command_json(text):
     shown = lines(printed(print_document, {"error": text, "headers": [{"name": text}]}))
     fields = [line for line in shown if not line.startswith("  ")]
     assert [each.partition(":")[0] for each in fields] == ["error", "headers"]
@@ -167,10 +172,10 @@ def test_a_document_of_a_command_has_no_other_fields_than_its_own(text):
 
 @settings(max_examples=examples(30))
 @given(value=st.recursive(TEXTS | st.integers(-(10**400), 10**400) | st.floats(), st.lists))
-def test_json_of_commands_is_read_by_every_program(value):
+def test_command_json_is_valid_for_every_parser(value):
     (line,) = lines(printed(print_json, {"value": value}))
-    assert line == json_of({"value": value})
-    orjson.loads(json_of({"value": json.loads(line, parse_int=str)["value"]}))
+    assert line == format_json({"value": value})
+    orjson.loads(format_json({"value": json.loads(line, parse_int=str)["value"]}))
 
 
 @pytest.mark.parametrize(
@@ -182,13 +187,13 @@ def test_json_of_commands_is_read_by_every_program(value):
     ],
     ids=("nested", "all", "large"),
 )
-def test_json_of_commands_shows_what_json_may_hold(value, expected):
+def test_command_json_preserves_any_json_value(value, expected):
     assert printed(print_json, json.loads(value)) == f"{expected or value}\n"
 
 
-def test_what_no_json_can_say_is_named():
+def test_a_value_that_json_cannot_represent_prints_as_a_placeholder():
     for value in ({(1, 2): 3, "a": "\ud83c"}, 10**5_000, nested_lists(100_000)):
-        assert json_of(value) == '"<unprintable value>"'
+        assert format_json(value) == '"<unprintable value>"'
 
 
 def nested_lists(levels):
@@ -200,37 +205,39 @@ def nested_lists(levels):
 
 @settings(max_examples=15)
 @given(text=TEXTS)
-def test_the_page_its_document_and_the_metrics_show_a_text_escaped(text):
-    document = troubled_worker(text).document()
-    page = render(document)
+def test_status_page_status_json_and_metrics_escape_text(text):
+    document = troubled_worker(text).build_document()
+    page = render_status_page(document)
     page.encode()
     assert not re.search(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202e]", page)
-    assert escape(readable(text), quote=False) in page.replace("&#34;", '"').replace("&#39;", "'")
-    assert orjson.loads(json_of(document))["kind"] == "worker"
+    assert escape(escape_controls(text), quote=False) in page.replace("&#34;", '"').replace(
+        "&#39;", "'"
+    )
+    assert orjson.loads(format_json(document))["kind"] == "worker"
     metrics = WorkerMetrics()
     metrics.update(catalogue.DEAD_LETTERS, 1, text)
-    assert metrics.exposition().decode()
+    assert metrics.render_prometheus().decode()
 
 
 @given(text=TEXTS, time=st.integers() | st.floats() | st.sampled_from([10**400, 1e308]))
-def test_lines_become_records_or_are_named(text, time):
-    line = Line(3, json.dumps({"key": text, "at": time}))
+def test_input_lines_become_records_or_raise_a_config_error(text, time):
+    line = InputLine(3, json.dumps({"key": text, "at": time}))
     with suppress(ConfigError):
-        key, time_s = Fields("key", "at").of(line)
+        key, time_s = KeyTimeExtractor("key", "at").extract(line)
         assert (key.encode().decode(), round(time_s * 1000).bit_length() < 64) == (text, True)
 
 
 @pytest.mark.parametrize("levels", [200, *range(880, 1_000, 10), 2_000, 100_000])
 @pytest.mark.parametrize("output", ["table", "json"])
-def test_json_of_any_nesting_is_shown(levels, output):
+def test_json_of_any_nesting_depth_is_printed(levels, output):
     value = b"[" * levels + b"]" * levels
     assert value.decode() in printed(print_record, value, output)
 
 
-def test_not_a_number_and_arguments_in_other_encodings_are_taken():
+def test_nan_and_arguments_in_other_encodings_are_accepted():
     assert '["NaN",null]' in printed(print_record, b"[NaN, null]")
     odd = b'[NaN, "NaN", -Infinity, 1' + b"0" * 30 + b"]"
     document = orjson.loads(printed(print_record, odd, "json"))
     assert document["value"] == ["NaN", "NaN", "-Infinity", 1e30]
-    assert b"\xff" in forms_of_key("\udcff")
-    assert forms_of_prefix("\udcff")[0] == b"\xff"
+    assert b"\xff" in iter_key_encodings("\udcff")
+    assert prefix_encodings("\udcff")[0] == b"\xff"

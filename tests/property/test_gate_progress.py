@@ -1,4 +1,6 @@
-"""Readers at their own pace, a gate that closes at any moment: what is committable must hold."""
+"""Readers at different speeds and a gate that closes at any time: committable offsets must be
+correct.
+"""
 
 from __future__ import annotations
 
@@ -11,17 +13,17 @@ from hypothesis import strategies as st
 
 from harness.sampling import examples
 from onceflow.engine.execution.gate import Cursor, Gate
-from onceflow.engine.execution.stream_reader import Batch
+from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.errors import InvariantViolation
-from onceflow.ids import Partition, Stamp
-from onceflow.kafka.records import Run
+from onceflow.ids import AttemptId, Partition
+from onceflow.kafka.records import RecordRun
 
 PARTITIONS = (Partition("orders", 0), Partition("orders", 1), Partition("orders", 2))
 
 
-def run_of(partition: Partition, offsets: list[int]) -> Run:
+def run_of(partition: Partition, offsets: list[int]) -> RecordRun:
     values: list[bytes | None] = [b"v"] * len(offsets)
-    return Run(partition, offsets, list(values), values, [0] * len(offsets), None, 1, 0)
+    return RecordRun(partition, offsets, list(values), values, [0] * len(offsets), None, 1, 0)
 
 
 class World:
@@ -29,8 +31,8 @@ class World:
 
     def __init__(self, readers: int, seed: int) -> None:
         self.random = random.Random(seed)
-        self.gate = Gate(Stamp(1, 0))
-        self.freed: list[Batch] = []
+        self.gate = Gate(AttemptId(1, 0))
+        self.freed: list[InFlightBatch] = []
         self.cursors = [Cursor(self.gate, self.freed.append) for _ in range(readers)]
         self.handed: list[dict[Partition, list[int]]] = [{} for _ in self.cursors]
         for cursor in self.cursors:
@@ -49,7 +51,7 @@ class World:
             offsets.append(at)
             at += 1
         self.ends[partition] = at
-        batch = Batch(run_of(partition, offsets), self.gate.stamp, len(self.cursors))
+        batch = InFlightBatch(run_of(partition, offsets), self.gate.attempt_id, len(self.cursors))
         self.batches += 1
         for cursor in self.cursors:
             cursor.push(batch)
@@ -60,18 +62,18 @@ class World:
         while True:
             batch = await cursor.next_batch()
             while cursor.batch is batch:
-                if self.gate.closed and not await self.gate.admits(cursor, batch):
+                if self.gate.closed and not await self.gate.wait_for_admission(cursor, batch):
                     continue
                 index = cursor.index
                 cursor.in_progress += 1
                 cursor.index = index + 1
                 if cursor.index == len(batch.run):
-                    cursor.finish(batch)
+                    cursor.finish_batch(batch)
                 handed.setdefault(batch.partition, []).append(batch.run.offsets[index])
                 for _ in range(self.random.randint(0, 2)):
                     await asyncio.sleep(0)
                 cursor.in_progress -= 1
-                self.gate.progressed()
+                self.gate.signal_progress()
 
 
 @given(
@@ -101,7 +103,7 @@ def test_gate_commits_only_what_every_reader_has_finished(
                 world.gate.targets = {partition: world.ends[partition]}
             world.gate.close(PARTITIONS)
             await world.gate.wait_drained()
-            for partition, offset in world.gate.committable().items():
+            for partition, offset in world.gate.get_commit_offsets().items():
                 assert offset >= committed[partition]
                 committed[partition] = offset
                 for handed in world.handed:
@@ -133,26 +135,26 @@ def test_an_aborted_attempt_leaves_nothing_behind(seed: int, cut: int) -> None:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        world.gate.stamp = Stamp(1, 1)
+        world.gate.attempt_id = AttemptId(1, 1)
         for cursor in world.cursors:
             cursor.reset()
             assert cursor.in_progress == 0
-            assert cursor.unfinished() == []
-            assert cursor.position(PARTITIONS[0]) is None
+            assert cursor.list_unfinished_batches() == []
+            assert cursor.get_position(PARTITIONS[0]) is None
         assert len(world.freed) == world.batches, "every batch is accounted exactly once"
 
     asyncio.run(scenario())
 
 
-def test_offsets_are_refused_while_a_record_is_in_progress() -> None:
+def test_offsets_are_rejected_while_a_record_is_in_progress() -> None:
     async def scenario() -> None:
-        gate = Gate(Stamp(1, 0))
+        gate = Gate(AttemptId(1, 0))
         cursor = Cursor(gate, lambda _: None)
         gate.add(cursor)
         cursor.done[PARTITIONS[0]] = 0
         cursor.in_progress = 1
         gate.close(PARTITIONS)
         with pytest.raises(InvariantViolation, match="INV-EPOCH-2"):
-            gate.committable()
+            gate.get_commit_offsets()
 
     asyncio.run(scenario())

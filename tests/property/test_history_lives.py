@@ -1,4 +1,4 @@
-"""Values at a time under aborts, moving partitions and restarts equal a sort of the changes."""
+"""As-of lookups under aborts, rebalances and restarts match a sorted list of the changes."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from operator import itemgetter
 
 import pytest
 
-from harness.driver.event_time_scenarios import LONG, Life
+from harness.driver.event_time_scenarios import LONG, EventTimeScenario
 from onceflow.errors import HistoryGone
 
 SEEDS = 30
 GONE = "gone"
 
 
-class LifeOfHistories(Life):
+class LifeOfHistories(EventTimeScenario):
     """Clicks look up prices, which change in any order.
 
     Fields:

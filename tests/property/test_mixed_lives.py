@@ -1,4 +1,4 @@
-"""State of all kinds that follows event time, told into each other: nothing is lost or doubled."""
+"""Event-time state of all kinds, each emitting into the others: nothing is lost or duplicated."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from collections import Counter
 
 import pytest
 
-from harness.driver.event_time_scenarios import Life
+from harness.driver.event_time_scenarios import EventTimeScenario
 
 SEEDS = 10
 
 
-class LifeOfResults(Life):
+class LifeOfResults(EventTimeScenario):
     """Counts sessions, and passes the counts on to windows and timers.
 
     Fields:

@@ -1,4 +1,4 @@
-"""No record stops an application: each is processed, or set aside with a readable reason."""
+"""No record stops an application: each is processed, or dead-lettered with a readable reason."""
 
 from __future__ import annotations
 
@@ -310,7 +310,7 @@ async def batches(stream):
 
 
 @pytest.mark.parametrize("read", [single, lists, batches])
-async def test_an_error_of_any_class_sets_its_record_aside(read, tmp_path):
+async def test_an_error_of_any_class_dead_letters_its_record(read, tmp_path):
     app = onceflow.App("odd", topic_partitions=1, on_error="dead_letter")
     app.agent(app.topic("numbers", value_type=int))(read)
     async with TopologyDriver(app, tmp_path) as driver:
@@ -366,6 +366,6 @@ async def test_a_panic_in_any_user_code_follows_the_error_policy(declare, tmp_pa
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed_many("numbers", [(None, number) for number in range(5)])
         await driver.finish()
-        assert [len(agent.live_actors()) for agent in app.agents.values()] == [1]
+        assert [len(agent.get_live_actors()) for agent in app.agents.values()] == [1]
     assert caplog.text.count("PanicError: no") >= 5
     assert "Crashed" not in caplog.text, "Faust's supervisor must not restart the actor"

@@ -1,4 +1,4 @@
-"""Records that are made at once are those that their class makes of the same JSON."""
+"""Records built by the fast path equal those that their class builds from the same JSON."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from onceflow.engine.serde.json_codec import install_json_codec, is_plain, maker_of
+from onceflow.engine.serde.json_codec import (
+    build_record_factory,
+    install_json_codec,
+    is_plain_record,
+)
 
 
 class Plain(faust.Record):
@@ -97,18 +101,18 @@ def outcome(make, members):
 
 @pytest.mark.parametrize("record", RECORDS)
 @given(members=MEMBERS, is_whole=st.booleans())
-def test_a_record_is_what_its_class_makes(record, members, is_whole):
+def test_a_fast_path_record_equals_the_one_its_class_builds(record, members, is_whole):
     if is_whole:
         members = {name: members.get(name) for name in [*members, *record._options.fields]}
     wanted = outcome(lambda each: record(**each, __strict__=False), dict(members))
-    assert outcome(maker_of(record), dict(members)) == wanted
+    assert outcome(build_record_factory(record), dict(members)) == wanted
 
 
 def test_classes_with_code_of_their_own_are_not_plain():
-    assert [record for record in RECORDS if is_plain(record)] == [Plain, Filled, Derived]
+    assert [record for record in RECORDS if is_plain_record(record)] == [Plain, Filled, Derived]
 
 
 def test_no_code_of_a_plain_class_runs(monkeypatch):
-    make = maker_of(Filled)
+    make = build_record_factory(Filled)
     monkeypatch.delattr(Filled, "__init__")
     assert vars(make({"name": "a", "number": 1, "note": "b"})).keys() == {"name", "number", "note"}

@@ -1,4 +1,4 @@
-"""Secrets do not survive in what is logged or shown, and texts without any stay as they are."""
+"""Secrets are redacted from logs and output, and text without secrets is unchanged."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from onceflow.errors import ConfigError
 from onceflow.observe.redaction import redact_text
 from onceflow.settings import Settings
-from onceflow.sinks.mysql.session import parameters_of as parameters_of_mysql
-from onceflow.sinks.postgresql.session import DbSession
+from onceflow.sinks.mysql.session import parse_dsn as parameters_of_mysql
+from onceflow.sinks.postgresql.session import PostgreSQLSession
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -61,7 +61,7 @@ def test_no_password_in_a_connection_string_survives(password: str, around: str)
 
 
 @given(passwords)
-def test_no_login_of_http_survives(password: str):
+def test_http_credentials_are_redacted(password: str):
     login = base64.b64encode(f"shop:{password}".encode()).decode()
     for text in (f"Authorization: Basic {login}", f"sent Basic {login}, and got 401"):
         assert login not in redact_text(text)
@@ -83,8 +83,8 @@ def said_of(read: Callable[..., object], *arguments: object) -> str:
 def test_errors_about_a_connection_string_quote_no_password(password: str):
     assume("://" not in password)
     given = (
-        (DbSession, f"postgresql://shop:{password}@127.0.0.1/db"),
-        (DbSession, f"host=127.0.0.1 dbname=db password={password}"),
+        (PostgreSQLSession, f"postgresql://shop:{password}@127.0.0.1/db"),
+        (PostgreSQLSession, f"host=127.0.0.1 dbname=db password={password}"),
         (parameters_of_mysql, f"mysql://shop:{password}@127.0.0.1/db"),
         (Settings.load, {"schema_registry": f"shop:{password}@127.0.0.1"}, {}),
     )
@@ -92,9 +92,9 @@ def test_errors_about_a_connection_string_quote_no_password(password: str):
         assert MARK not in said_of(read, *arguments), (read, arguments)
 
 
-def test_an_at_sign_in_an_option_is_no_part_of_a_login():
+def test_an_at_sign_in_an_option_is_not_taken_for_credentials():
     azure = "postgresql://db:5432/shop?user=shop@db&sslmode=require"
-    assert DbSession(azure).where == "host=db port=5432 dbname=shop"
+    assert PostgreSQLSession(azure).where == "host=db port=5432 dbname=shop"
     assert parameters_of_mysql("mysql://shop:x@db/shop?ssl_ca=a@b")["ssl_ca"] == "a@b"
 
 

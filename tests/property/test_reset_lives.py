@@ -11,16 +11,23 @@ from contextlib import suppress
 import pytest
 
 import onceflow
-from harness.commands.in_memory import World, topic
+from harness.commands.in_memory import RestartableApp, topic
 from onceflow.engine.delivery import branch_resolution
-from onceflow.operate.reset.planning import ResetWish, StartAt, Tables
+from onceflow.operate.reset.planning import ResetRequest, StartAt, TableResetMode
 
 SEEDS = [*range(4), *[pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 40)]]
-ANEW = ResetWish()
-STANDING = ResetWish(StartAt.KEPT, tables=Tables.KEPT)
+ANEW = ResetRequest()
+STANDING = ResetRequest(StartAt.KEPT, tables=TableResetMode.KEPT)
 OUTPUTS = "told", "last"
 GRACE = 1000
-STEPS = (None, None, "_empty_changelogs", "_empty", "remove_stores", "commit_from_outside")
+STEPS = (
+    None,
+    None,
+    "_empty_changelogs",
+    "_empty_partition",
+    "remove_stores",
+    "commit_as_non_member",
+)
 """Where a reset dies before it is run again."""
 
 
@@ -125,7 +132,7 @@ class Life:
 
     def __init__(self, seed, directory, monkeypatch):
         self.random = random.Random(seed)
-        self.world = World(directory, monkeypatch, program)
+        self.world = RestartableApp(directory, monkeypatch, program)
         self.at, self.records = 1000, []
 
     def some(self):
@@ -144,10 +151,10 @@ class Life:
                 await driver.settle()
                 await driver.advance(self.random.choice((0, 5000)))
                 await feed(driver, self.some())
-            await driver._process()
+            await driver._wait_for_processing()
             await driver._end_epoch()
             if self.random.random() < 0.5:
-                driver._left(RuntimeError("killed"), 9)
+                driver._on_worker_exit(RuntimeError("killed"), 9)
 
     async def reset(self, wish):
         """Reset it, perhaps in two attempts."""
@@ -196,16 +203,20 @@ async def lived(seed, directory, monkeypatch, wish=None):
 @pytest.fixture(autouse=True)
 def _nobody_to_fence(monkeypatch):
     """Who was killed has no producer in the log in memory."""
-    monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)
+    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_a_reset_program_computes_what_a_new_one_does(seed, tmp_path, monkeypatch):
     life, found = await lived(seed, tmp_path / "old", monkeypatch, ANEW)
-    assert found == await results(World(tmp_path / "new", monkeypatch, program), life.records)
+    assert found == await results(
+        RestartableApp(tmp_path / "new", monkeypatch, program), life.records
+    )
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_a_program_that_keeps_all_computes_what_it_would_have(seed, tmp_path, monkeypatch):
+async def test_a_reset_that_keeps_all_state_does_not_change_the_results(
+    seed, tmp_path, monkeypatch
+):
     _, found = await lived(seed, tmp_path / "reset", monkeypatch, STANDING)
     assert found == (await lived(seed, tmp_path / "not", monkeypatch))[1]

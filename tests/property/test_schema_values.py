@@ -1,4 +1,4 @@
-"""Avro is read as fastavro reads it, and no bytes do more than fail."""
+"""Avro is decoded as fastavro decodes it, and arbitrary bytes at worst fail cleanly."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from harness.steps import at_most
-from onceflow.schemas.avro_reader import parse_avro, value_reader
-from onceflow.schemas.avro_writer import changes_nothing, choices
-from onceflow.schemas.registered_schema import Registered, SchemaText, of_number
-from onceflow.schemas.schema_cache import UNREADABLE, Schemas, Wish
-from onceflow.schemas.schema_cache import _writer as writer_of
+from harness.steps import limit_steps
+from onceflow.schemas.avro_reader import create_value_reader, parse_avro
+from onceflow.schemas.avro_writer import create_lossless_check, create_union_resolver
+from onceflow.schemas.registered_schema import RegisteredSchema, SchemaText, encode_schema_prefix
+from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, SchemaCache, SchemaWriterSpec
+from onceflow.schemas.schema_cache import _create_format_writer as writer_of
 
 LONG = st.integers(-(2**63), 2**63 - 1)
 SIMPLE = {
@@ -64,7 +64,7 @@ def types(draw, names, depth=0):
 
 def reader(schema, start=0):
     parsed, named = parse_avro(SchemaText("AVRO", json.dumps(schema), {}))
-    return parsed, value_reader(parsed, named, start)
+    return parsed, create_value_reader(parsed, named, start)
 
 
 @given(st.data())
@@ -73,7 +73,7 @@ def test_avro_is_read_as_fastavro_reads_it(data):
     schema, values = data.draw(types([]).filter(lambda found: found[0] != "bytes"))
     parsed, read = reader(schema)
     value = data.draw(values)
-    check = changes_nothing(*parse_avro(SchemaText("AVRO", json.dumps(schema), {})))
+    check = create_lossless_check(*parse_avro(SchemaText("AVRO", json.dumps(schema), {})))
     assert check is None or check(value) is None or schema in ("float", "double")
     written = io.BytesIO()
     fastavro.schemaless_writer(written, parsed, value)
@@ -84,7 +84,7 @@ def test_avro_is_read_as_fastavro_reads_it(data):
         cut = whole[: data.draw(st.integers(0, len(whole) - 1))]
         try:
             read(cut)
-        except UNREADABLE:
+        except SCHEMA_READ_ERRORS:
             pass
         else:
             raise AssertionError(cut)
@@ -105,7 +105,7 @@ GIVEN = (
     st.sampled_from(["array", "map", "record", "plain"]),
     GIVEN,
 )
-def test_avro_writes_what_it_was_given_or_nothing(kind, around, value):
+def test_avro_writes_the_given_value_exactly_or_fails(kind, around, value):
     schema = {
         "array": {"type": "array", "items": "long" if kind == "null" else kind},
         "map": {"type": "map", "values": kind},
@@ -114,11 +114,11 @@ def test_avro_writes_what_it_was_given_or_nothing(kind, around, value):
     }[around]
     value = {"a": value} if around == "record" else value
     _, read = reader(schema, 5)
-    wish = Wish("orders", "value", "AVRO", None, None, lambda _: None, bytes)
-    registered = Registered(1, SchemaText("AVRO", json.dumps(schema), {}))
+    wish = SchemaWriterSpec("orders", "value", "AVRO", None, None, lambda _: None, bytes)
+    registered = RegisteredSchema(1, SchemaText("AVRO", json.dumps(schema), {}))
     try:
         written = writer_of(registered, wish)(value)
-    except UNREADABLE:
+    except SCHEMA_READ_ERRORS:
         return
     assert read(written) == value
 
@@ -181,7 +181,7 @@ def test_the_types_of_unions_are_those_that_fastavro_chooses(draw):
         expected = written(value)
     except (ValueError, TypeError, AttributeError):
         expected = None
-    choose = choices(parsed, named) or (lambda given: given)
+    choose = create_union_resolver(parsed, named) or (lambda given: given)
     with pytest.raises(ValueError) if expected is None else nullcontext():  # noqa: PT011
         assert written(choose(value)) == expected
 
@@ -193,15 +193,18 @@ def chain(name):
 
 
 @pytest.mark.parametrize("last", [1, "1"])
-def test_records_that_may_hold_each_other_are_written_in_few_steps(last):
+def test_mutually_recursive_records_are_written_in_few_steps(last):
     first = chain("A")
     first["fields"][0] = {"name": "next", "type": ["null", "A", chain("B")]}
-    wish = Wish("orders", "value", "AVRO", None, None, lambda _: None, bytes)
-    write = writer_of(Registered(1, SchemaText("AVRO", json.dumps(first), {})), wish)
+    wish = SchemaWriterSpec("orders", "value", "AVRO", None, None, lambda _: None, bytes)
+    write = writer_of(RegisteredSchema(1, SchemaText("AVRO", json.dumps(first), {})), wish)
     value = {"next": None, "last": last}
     for _ in range(60):
         value = {"next": value | {"-type": "A"}, "last": 1}
-    with at_most(100_000), nullcontext() if last == 1 else pytest.raises(ValueError, match="union"):
+    with (
+        limit_steps(100_000),
+        nullcontext() if last == 1 else pytest.raises(ValueError, match="union"),
+    ):
         assert reader(first, 5)[1](write(value)) == value
 
 
@@ -220,27 +223,27 @@ PROTO = 'syntax = "proto3"; message Tree { int64 value = 1; repeated Tree more =
 class Known:
     """A registry that has one schema per format."""
 
-    def named(self, prefix):
+    def fetch_by_prefix(self, prefix):
         texts = {
-            of_number(1): SchemaText("AVRO", json.dumps(RECURSIVE), {}),
-            of_number(2): SchemaText("PROTOBUF", PROTO, {}),
-            of_number(3): SchemaText("JSON", "{}", {}),
+            encode_schema_prefix(1): SchemaText("AVRO", json.dumps(RECURSIVE), {}),
+            encode_schema_prefix(2): SchemaText("PROTOBUF", PROTO, {}),
+            encode_schema_prefix(3): SchemaText("JSON", "{}", {}),
         }
         return texts.get(prefix)
 
 
-SCHEMAS = Schemas(Known)
+SCHEMAS = SchemaCache(Known)
 for number in (1, 2, 3, 4):
-    SCHEMAS.learn(of_number(number))
+    SCHEMAS.fetch_schema(encode_schema_prefix(number))
 
 
 @given(
-    st.sampled_from([b"", b"\1", *map(of_number, (1, 2, 3, 4))]),
+    st.sampled_from([b"", b"\1", *map(encode_schema_prefix, (1, 2, 3, 4))]),
     st.binary(max_size=60),
     st.sampled_from([1, 20_000]),
 )
-def test_no_bytes_do_more_than_fail(prefix, rest, times):
-    with suppress(*UNREADABLE):
+def test_arbitrary_bytes_are_decoded_or_fail_cleanly(prefix, rest, times):
+    with suppress(*SCHEMA_READ_ERRORS):
         SCHEMAS.read(prefix + rest * times)
 
 
@@ -266,12 +269,12 @@ def with_a_flag(part):
         (doubled(), b""),
     ],
 )
-def test_values_without_data_of_which_a_few_bytes_announce_many_are_refused(schema, value):
-    with at_most(300_000), pytest.raises(ValueError, match="too many zero-length values"):
+def test_a_huge_count_of_zero_size_values_is_rejected(schema, value):
+    with limit_steps(300_000), pytest.raises(ValueError, match="too many zero-length values"):
         reader(schema)[1](value)
 
 
-def test_a_few_values_without_data_are_read():
+def test_a_small_count_of_zero_size_values_is_read():
     assert reader({"type": "array", "items": "null"})[1](b"\6\0") == [None] * 3
     found = reader({"type": "array", "items": with_a_flag(doubled(0))})[1](b"\4\1\0\0")
     assert found == [{"flag": flag, "part": {"a": None, "b": None}} for flag in (True, False)]

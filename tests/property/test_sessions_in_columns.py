@@ -1,4 +1,4 @@
-"""Sessions in columns equal those of a session table, for any order of records and any epochs."""
+"""Columnar session aggregates match a session table, for any record order and epoch boundaries."""
 
 from __future__ import annotations
 
@@ -12,9 +12,13 @@ from harness.sampling import seeds
 from onceflow.columns import sessions
 from onceflow.columns.aggregate_spec import AggregateSpec
 from onceflow.columns.batch import RecordBatch
-from onceflow.columns.sessions import ROWS_FROM, Session, SessionFold
+from onceflow.columns.sessions import (
+    SESSION_KEY_PREFIX,
+    ColumnarSessionAggregator,
+    SessionAggregate,
+)
 from onceflow.decisions.event_time.session_windows import SessionWindows
-from onceflow.decisions.event_time.timer_index import Span
+from onceflow.decisions.event_time.timer_index import TimerOrSession
 
 SEEDS = 150
 
@@ -24,13 +28,13 @@ class Model:
 
     def __init__(self, windows):
         self.windows = windows
-        self.over_ms = windows.over_ms(None)
+        self.over_ms = windows.closed_until_ms(None)
         self.spans = defaultdict(list)
 
     def add(self, key, at_ms, value):
         """Return whether the record counts."""
         spans = self.spans[key]
-        begin, end = self.windows.met(spans, at_ms, self.over_ms)
+        begin, end = self.windows.find_touched_sessions(spans, at_ms, self.over_ms)
         touched = spans[begin:end]
         if not touched and at_ms <= self.over_ms:
             return False
@@ -38,13 +42,13 @@ class Model:
         if touched:
             first_ms, last_ms = min(touched[0][0], at_ms), max(touched[-1][1], at_ms)
         values = [value, *(each for span in touched for each in span.row)]
-        changed = [*spans[:begin], *spans[end:], Span(first_ms, last_ms, values)]
+        changed = [*spans[:begin], *spans[end:], TimerOrSession(first_ms, last_ms, values)]
         self.spans[key] = sorted(changed, key=itemgetter(1))
         return True
 
     def end(self, clock_ms):
         """Return what is over, as (key, first, last, values)."""
-        over_ms, ended = self.windows.over_ms(clock_ms), []
+        over_ms, ended = self.windows.closed_until_ms(clock_ms), []
         for key, spans in self.spans.items():
             ended += [(key, *span) for span in spans if span.last_ms <= over_ms]
             self.spans[key] = [span for span in spans if span.last_ms > over_ms]
@@ -75,7 +79,7 @@ class Life:
 
     def begin(self):
         """Start the worker."""
-        self.fold = SessionFold(self.spec, self.windows, self.fetch)
+        self.fold = ColumnarSessionAggregator(self.spec, self.windows, self.fetch)
 
     def fetch(self, keys):
         return [self.store.get(key) for key in keys]
@@ -95,7 +99,7 @@ class Life:
     def epoch(self, now_ms):
         """Process some batches; commit them perhaps at the second try."""
         batches = [self.batch(now_ms) for _ in range(self.random.choice((0, 1, 3)))]
-        over_ms = self.windows.over_ms(self.clock_ms)
+        over_ms = self.windows.closed_until_ms(self.clock_ms)
         clock_ms = max(self.clock_ms or 0, now_ms) if self.random.random() < 0.8 else self.clock_ms
         ringing = self.ringing(clock_ms)
         while self.random.random() < 0.2:
@@ -108,7 +112,7 @@ class Life:
             for _, records in batches
         ]
         assert late == expected
-        for key, session in changes.gone:
+        for key, session in changes.removed:
             del self.shown[key, session.first_ms]
         for key, session in changes.changed:
             self.shown[key, session.first_ms] = session
@@ -121,23 +125,23 @@ class Life:
                 del self.store[store_key]
             else:
                 self.store[store_key] = row
-        self.fold.committed()
+        self.fold.on_commit()
         self.clock_ms = clock_ms
         self.check_rows()
 
     def attempt(self, batches, over_ms, clock_ms, ringing):
-        self.fold.judge_by(over_ms)
+        self.fold.set_close_time(over_ms)
         late = [self.fold.update(batch) for batch, _ in batches]
-        return late, self.fold.changes(clock_ms, ringing)
+        return late, self.fold.collect_changes(clock_ms, ringing)
 
     def ringing(self, clock_ms):
         """Return keys whose alarms ring."""
         return [
-            sessions.split_alarm(key)
+            sessions.extract_key_from_timer_index(key)
             for key in sorted(self.store)
-            if key < ROWS_FROM
+            if key < SESSION_KEY_PREFIX
             and clock_ms is not None
-            and sessions.window_prefix(clock_ms + 1) > key
+            and sessions.encode_window_key_prefix(clock_ms + 1) > key
         ]
 
     def expected(self, ended):
@@ -152,24 +156,24 @@ class Life:
         """Compare the store with the model, and each row with its alarm."""
         found, alarms = [], set()
         for store_key, row in self.store.items():
-            if store_key >= ROWS_FROM:
+            if store_key >= SESSION_KEY_PREFIX:
                 alarm_ms, held = self.fold.rows.unpack(row)
-                key = store_key[len(ROWS_FROM) :]
-                alarms.add(sessions.window_prefix(alarm_ms) + key)
-                assert alarm_ms <= min(each.last_ms for each in held) + self.windows.rest_ms
+                key = store_key[len(SESSION_KEY_PREFIX) :]
+                alarms.add(sessions.encode_window_key_prefix(alarm_ms) + key)
+                assert alarm_ms <= min(each.last_ms for each in held) + self.windows.close_delay_ms
                 found += [(key, *told_of(each)) for each in held]
-        assert alarms == {key for key in self.store if key < ROWS_FROM}
+        assert alarms == {key for key in self.store if key < SESSION_KEY_PREFIX}
         spans = [(key, *span) for key, spans in self.model.spans.items() for span in spans]
         assert sorted(found) == sorted(self.expected(spans))
         assert sorted(self.shown) == sorted((key, first_ms) for key, first_ms, *_ in spans)
 
 
-def told_of(session: Session):
+def told_of(session: SessionAggregate):
     return session.first_ms, session.last_ms, session.records, session.numbers
 
 
 @pytest.mark.parametrize("seed", seeds(SEEDS, regular=50))
-def test_sessions_in_columns_are_those_of_a_table(seed, monkeypatch):
+def test_columnar_sessions_match_a_session_table(seed, monkeypatch):
     life, now_ms = Life(seed, monkeypatch), 1_000
     for _ in range(20):
         now_ms += life.random.choice((0, 1, 4, 20))

@@ -1,4 +1,4 @@
-"""Whatever shape a program has, what it sends for a record is committed once, over every abort."""
+"""For any program structure, the output of a record is committed once, across any aborts."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 import onceflow
 from onceflow.decisions.commit import events as ev
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 from onceflow.testing.driver import WorkerFailed
 
@@ -138,12 +138,12 @@ class Program:
         if number == 0:
             raise ValueError("no zeros")
         if number == 6 and self.worked.count(6) == 1:
-            epochs = runtime_of(self.app).epochs
-            epochs.inbox.post(ev.RecordFailed(epochs.machine.stamp, 0.0, None))
+            epochs = get_runtime(self.app).epochs
+            epochs.inbox.post(ev.RecordFailed(epochs.machine.attempt_id, 0.0, None))
 
 
 @pytest.mark.parametrize("shape", SHAPES, ids=lambda shape: shape.__name__)
-async def test_what_is_sent_for_a_record_is_committed_once(shape, tmp_path):
+async def test_output_of_a_record_is_committed_once(shape, tmp_path):
     program = Program(shape)
     async with TopologyDriver(program.app, tmp_path) as driver:
         await driver.feed_many("numbers", [(None, number) for number in (1, 2, 0, 3)])
@@ -158,7 +158,7 @@ async def test_what_is_sent_for_a_record_is_committed_once(shape, tmp_path):
     assert program.worked.count(6) > 1
 
 
-async def test_what_is_sent_for_a_value_in_memory_is_committed_once(tmp_path):
+async def test_output_of_an_in_memory_channel_value_is_committed_once(tmp_path):
     app = onceflow.App("shapes", topic_partitions=1)
     in_memory, outputs = app.channel(), app.topic("outputs", value_serializer="json")
     seen, arrived = [], asyncio.Event()
@@ -179,14 +179,14 @@ async def test_what_is_sent_for_a_value_in_memory_is_committed_once(tmp_path):
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed_many("numbers", [(None, number) for number in (1, 2, 3)])
         await arrived.wait()
-        epochs = runtime_of(app).epochs
-        epochs.inbox.post(ev.RecordFailed(epochs.machine.stamp, 0.0, None))
+        epochs = get_runtime(app).epochs
+        epochs.inbox.post(ev.RecordFailed(epochs.machine.attempt_id, 0.0, None))
         await driver.settle()
         assert [int(record.value) for record in driver.outputs("outputs")] == [1, 2, 3]
     assert seen == [1, 2, 3, 1, 2, 3]
 
 
-async def test_a_worker_ends_whose_agent_reads_values_in_memory_by_hand(tmp_path):
+async def test_a_worker_stops_when_its_agent_iterates_an_in_memory_channel_manually(tmp_path):
     app = onceflow.App("shapes", topic_partitions=1)
     in_memory, arrived = app.channel(), asyncio.Event()
 
@@ -227,7 +227,7 @@ async def by_a_worker(_, stream, work):
     await worker
 
 
-async def test_what_is_read_by_tasks_that_know_no_record_is_refused_and_kept(tmp_path):
+async def test_a_record_read_by_a_task_without_record_context_is_dead_lettered(tmp_path):
     program = Program(by_waiting)
     async with TopologyDriver(program.app, tmp_path) as driver:
         await driver.feed("numbers", 1)
@@ -237,7 +237,7 @@ async def test_what_is_read_by_tasks_that_know_no_record_is_refused_and_kept(tmp
         assert b"asyncio.wait_for(anext(...))" in dict(letter.headers)["onceflow-error"]
 
 
-async def test_a_worker_of_an_agent_that_sends_without_a_record_ends_the_process(tmp_path):
+async def test_a_send_from_a_task_without_record_context_stops_the_worker(tmp_path):
     program = Program(by_a_worker)
     async with TopologyDriver(program.app, tmp_path) as driver:
         await driver.feed("numbers", 1)
@@ -257,7 +257,7 @@ async def test_a_worker_of_an_agent_that_sends_without_a_record_ends_the_process
     ],
 )
 @pytest.mark.parametrize("is_in_memory", [False, True])
-async def test_what_would_drop_the_values_of_a_generator_is_refused(
+async def test_stream_operations_that_would_drop_generator_values_are_rejected(
     name, derive, is_in_memory, tmp_path
 ):
     app = onceflow.App("shapes", topic_partitions=1)

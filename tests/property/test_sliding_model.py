@@ -1,4 +1,6 @@
-"""Values of a key in blocks of time: any stretch of it equals a sort, and no row grows."""
+"""A key's values stored in time blocks: any time range matches a sorted list, and entry size is
+limited.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +13,10 @@ from hypothesis import strategies as st
 from harness.sampling import examples
 from onceflow.decisions.event_time import sliding_windows
 from onceflow.decisions.event_time.sliding_windows import (
-    Blocks,
+    SlidingBlockUpdater,
     SlidingWindows,
-    part_at,
-    values_between,
+    find_sub_block,
+    read_values_between,
 )
 
 
@@ -32,14 +34,14 @@ class Key:
 
     def add(self, at_ms, name):
         """Add a name to the value at a time; return how many blocks that changed."""
-        blocks = Blocks(self.blocks.get, joined, self.size_ms)
-        changed = blocks.changed(at_ms, lambda value: (*(value or ()), name))
+        blocks = SlidingBlockUpdater(self.blocks.get, joined, self.size_ms)
+        changed = blocks.plan_update(at_ms, lambda value: (*(value or ()), name))
         self.blocks |= changed
         return len(changed)
 
     def between(self, first_ms, last_ms):
         """Return the names of a stretch of time, and of how many values they were merged."""
-        values = values_between(self.blocks.get, self.size_ms, first_ms, last_ms)
+        values = read_values_between(self.blocks.get, self.size_ms, first_ms, last_ms)
         return joined([(), *values]), len(values)
 
 
@@ -51,10 +53,10 @@ class Key:
     st.lists(st.integers(-400, 400), max_size=60),
     st.lists(st.tuples(st.integers(-500, 500), st.integers(0, 300)), min_size=1, max_size=10),
 )
-def test_a_stretch_of_time_equals_a_sort(size_ms, values_max, parts, times, stretches):
+def test_any_time_range_matches_a_sorted_list(size_ms, values_max, parts, times, stretches):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sliding_windows, "VALUES_MAX", values_max)
-        patch.setattr(sliding_windows, "PARTS", parts)
+        patch.setattr(sliding_windows, "SUB_BLOCKS_MAX", parts)
         key = Key(size_ms)
         for name, at_ms in enumerate(times):
             key.add(at_ms, name)
@@ -66,25 +68,27 @@ def test_a_stretch_of_time_equals_a_sort(size_ms, values_max, parts, times, stre
             assert len(content.values) <= max(values_max, parts)
 
 
-def test_a_busy_key_merges_dozens_of_values_where_it_has_thousands():
+def test_a_hot_key_with_thousands_of_values_merges_only_dozens():
     key = Key(600_000)
     for n in range(12_000):
         changed = key.add(n * 60, n)
     names, merged_count = key.between(119_940, 719_940)
     assert len(names) == 10_001
-    assert merged_count <= 2 * (sliding_windows.VALUES_MAX + 2 * sliding_windows.PARTS)
+    assert merged_count <= 2 * (sliding_windows.VALUES_MAX + 2 * sliding_windows.SUB_BLOCKS_MAX)
     assert changed <= 3
     assert max(len(content.values) for content in key.blocks.values()) <= sliding_windows.VALUES_MAX
 
 
 @given(st.integers(1, 50), st.integers(0, 50), st.integers(-300, 300), st.integers(-300, 300))
-def test_blocks_go_when_no_record_on_time_can_reach_them(size_ms, grace_ms, clock_ms, at_ms):
+def test_blocks_are_deleted_when_no_on_time_record_can_reach_them(
+    size_ms, grace_ms, clock_ms, at_ms
+):
     windows = SlidingWindows(size_ms, max, grace_ms)
     bounds = windows.bounds(clock_ms)
-    start_ms = part_at((at_ms - at_ms % size_ms, size_ms), at_ms)[0]
+    start_ms = find_sub_block((at_ms - at_ms % size_ms, size_ms), at_ms)[0]
     is_gone = start_ms / 1000 < bounds.first_open_s
     assert is_gone == (windows.due_ms(start_ms / 1000) <= clock_ms)
     if is_gone:
         assert at_ms + size_ms < clock_ms - grace_ms
-    assert (at_ms / 1000 < bounds.some_before_s) == (at_ms + grace_ms < clock_ms)
-    assert windows.bounds(None).some_before_s < -(10**12)
+    assert (at_ms / 1000 < bounds.late_before_s) == (at_ms + grace_ms < clock_ms)
+    assert windows.bounds(None).late_before_s < -(10**12)

@@ -21,16 +21,16 @@ from hypothesis.stateful import (
 from harness.sampling import examples
 from harness.state.task_stores import open_store
 from onceflow.errors import DeserializationError
-from onceflow.state.database import MemoryBudget
+from onceflow.state.database import StoreMemoryBudget
 from onceflow.state.keys import (
     decode_seconds,
     encode_seconds,
-    from_changelog,
+    from_changelog_key,
     split_window_key,
-    to_changelog,
+    to_changelog_key,
     window_key,
 )
-from onceflow.state.task_store import Changes
+from onceflow.state.task_store import TableChanges
 
 BOUNDS = st.floats(allow_nan=False, allow_infinity=False)
 JSON = st.recursive(
@@ -66,18 +66,18 @@ def test_window_keys_sort_as_start_end_and_inner_bytes(one, other):
 @given(JSON, BOUNDS, BOUNDS)
 def test_windowed_changelog_keys_round_trip(key, start, end):
     changelog_key = orjson.dumps([key, [start, end]])
-    store_key = from_changelog(changelog_key)
+    store_key = from_changelog_key(changelog_key)
     assert store_key == window_key(orjson.dumps(key), start, end)
-    assert to_changelog(store_key) == changelog_key
+    assert to_changelog_key(store_key) == changelog_key
 
 
 @given(st.binary() | st.binary().map(lambda key: b"[" + key + b",[1.0,2.0]]"))
-def test_any_bytes_round_trip_or_are_refused(key):
+def test_any_bytes_round_trip_or_are_rejected(key):
     try:
-        store_key = from_changelog(key)
+        store_key = from_changelog_key(key)
     except DeserializationError:
         return
-    assert to_changelog(store_key) == key
+    assert to_changelog_key(store_key) == key
 
 
 class StoreModel(RuleBasedStateMachine):
@@ -86,7 +86,7 @@ class StoreModel(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
         self.root = Path(tempfile.mkdtemp(prefix="onceflow-store-"))
-        self.budget = MemoryBudget(16 * 1024 * 1024)
+        self.budget = StoreMemoryBudget(16 * 1024 * 1024)
         self.writes: dict[bytes, bytes | None] = {}
         self.deleted_ranges: list[tuple[bytes, bytes]] = []
         self.committed: dict[bytes, bytes] = {}
@@ -118,7 +118,7 @@ class StoreModel(RuleBasedStateMachine):
     def commit(self, moves, waits_ms):
         self.position += moves
         self.clock_ms += waits_ms
-        changes = Changes(self.writes.items(), self.deleted_ranges, self.position)
+        changes = TableChanges(self.writes.items(), self.deleted_ranges, self.position)
         self.store.apply({"counts": changes}, now_ms=self.clock_ms)
         self.committed = self.seen
         self.abort()
@@ -140,7 +140,7 @@ class StoreModel(RuleBasedStateMachine):
     def lose_the_changelogs_end(self):
         self.abort()
         if self.store.changelog_position("counts") is not None:
-            assert not self.store.check_position("counts", self.position - 1)
+            assert not self.store.validate_position_or_clear("counts", self.position - 1)
         self.store.rebuild_reasons.clear()
         self.position = 0
         self.committed = {}

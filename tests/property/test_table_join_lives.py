@@ -1,5 +1,6 @@
-"""Joins of tables under aborts, moving partitions and restarts: the last result of each key is that
-of the last rows, whatever order these came in."""
+"""Table-table joins under aborts, rebalances and restarts: each key's final result is the join of
+the final entries, in any arrival order.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +10,12 @@ from operator import itemgetter
 
 import pytest
 
-from harness.driver.event_time_scenarios import Life
+from harness.driver.event_time_scenarios import EventTimeScenario
 
 SEEDS = 30
 
 
-class LifeOfTables(Life):
+class LifeOfTables(EventTimeScenario):
     """Joins two tables by their keys, or by what the left values begin with.
 
     Fields:
@@ -108,7 +109,9 @@ class LifeOfTables(Life):
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_the_last_results_are_the_join_of_the_last_rows(seed, tmp_path, monkeypatch):
     life = LifeOfTables(seed)
-    monkeypatch.setattr("onceflow.engine.joins.foreign_key_join.TOLD_BYTES_MAX", life.told_bytes)
+    monkeypatch.setattr(
+        "onceflow.engine.joins.foreign_key_join.RESPONSE_BYTES_MAX", life.told_bytes
+    )
     rows = life.random.choice((1, 2, 2_000))
-    monkeypatch.setattr("onceflow.engine.joins.table_join.BEGUN_ROWS_MAX", rows)
+    monkeypatch.setattr("onceflow.engine.joins.table_join.BACKFILL_ROWS_MAX", rows)
     await life.run(tmp_path, monkeypatch)

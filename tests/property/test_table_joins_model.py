@@ -1,5 +1,6 @@
-"""Joins by a foreign key: whatever order changes, questions and answers come in, the last result of
-each row is that of the last rows, and no result is taken back twice."""
+"""Foreign-key joins: for any order of changes, subscriptions and responses, each entry's final
+result is the join of the final entries, and no result is retracted twice.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +11,15 @@ import pytest
 
 from onceflow.decisions.joins.stream_join import JoinKind
 from onceflow.decisions.joins.table_join import (
-    Answer,
-    Asked,
-    Change,
-    Pair,
-    Question,
-    last_sent,
-    pair_of,
-    step,
-    told_again,
+    JoinedPair,
+    Subscription,
+    SubscriptionResponseStatus,
+    SubscriptionState,
+    ValueChange,
+    join_values,
+    last_emitted_result,
+    plan_foreign_key_effects,
+    restart_notification_ranges,
 )
 
 SEEDS = 300
@@ -56,23 +57,23 @@ class World:
             )
         )
         heard = self.hear(key) if self.random.random() < 0.3 else self.asked.get(key)
-        self.end_epoch(key, Change(before, now), heard)
+        self.end_epoch(key, ValueChange(before, now), heard)
 
     def end_epoch(self, key, row, heard):
         """Do what an epoch does for a left row."""
         named = None if row.now is None or row.now[:1] == b"-" else row.now[:1]
-        question = named and Question(named, 0, self.versions)
+        question = named and Subscription(named, 0, self.versions)
         before = self.asked.get(key)
-        stood = last_sent(self.kind, row.before, before)
-        after = step(self.kind, row.now, question, before, heard, stood)
-        if after.left is not None:
-            self.questions[after.left.key].append((key, None))
+        stood = last_emitted_result(self.kind, row.before, before)
+        after = plan_foreign_key_effects(self.kind, row.now, question, before, heard, stood)
+        if after.cancelled is not None:
+            self.questions[after.cancelled.key].append((key, None))
         if after.is_new:
-            self.questions[after.asked.question.key].append((key, after.asked.question))
+            self.questions[after.state.subscription.key].append((key, after.state.subscription))
         if after.is_sent:
             assert after.pair is not None or self.sent[key][-1] is not None, "taken back twice"
             self.sent[key].append(after.pair)
-        self.left[key], self.asked[key] = row.now, after.asked
+        self.left[key], self.asked[key] = row.now, after.state
 
     def hear(self, key):
         """Return what is known of a left row after its next answer, if there is one."""
@@ -80,7 +81,7 @@ class World:
         queue = self.answers[key, self.random.choice(RIGHT)]
         if queue:
             told = queue.popleft()
-            if known is not None and known.question == told.question:
+            if known is not None and known.subscription == told.subscription:
                 return told
         return known
 
@@ -89,7 +90,7 @@ class World:
         key = self.random.choice(RIGHT)
         self.versions += 1
         self.right[key] = self.random.choice((None, b"%d" % self.versions))
-        self.untold[key] = told_again(self.untold[key], EVERYONE)
+        self.untold[key] = restart_notification_ranges(self.untold[key], EVERYONE)
 
     def tell(self, key, most):
         """Tell some of those who ask for a right row that it has changed."""
@@ -116,8 +117,10 @@ class World:
     def answer(self, key, asker):
         """Send an asker the right row as it is now."""
         row = self.right.get(key)
-        answer = Answer.MISSING if row is None else Answer.FOUND
-        self.answers[asker, key].append(Asked(self.askers[key][asker], answer, row))
+        answer = (
+            SubscriptionResponseStatus.MISSING if row is None else SubscriptionResponseStatus.FOUND
+        )
+        self.answers[asker, key].append(SubscriptionState(self.askers[key][asker], answer, row))
 
     def act(self):
         """Do anything."""
@@ -134,7 +137,7 @@ class World:
             case _:
                 asker = self.random.choice(LEFT)
                 row = self.left.get(asker)
-                self.end_epoch(asker, Change(row, row), self.hear(asker))
+                self.end_epoch(asker, ValueChange(row, row), self.hear(asker))
 
     def finish(self):
         """Deliver everything."""
@@ -146,11 +149,11 @@ class World:
                 self.tell(key, 1)
             for asker in LEFT:
                 row = self.left.get(asker)
-                self.end_epoch(asker, Change(row, row), self.hear(asker))
+                self.end_epoch(asker, ValueChange(row, row), self.hear(asker))
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, 100))
-def test_the_last_results_are_those_of_the_last_rows(first):
+def test_final_results_are_the_join_of_the_final_entries(first):
     for seed in range(first, first + 100):
         world = World(seed)
         for _ in range(world.random.choice((5, 50, 300))):
@@ -158,20 +161,20 @@ def test_the_last_results_are_those_of_the_last_rows(first):
         world.finish()
         last = {key: sent[-1] for key, sent in world.sent.items() if sent and sent[-1]}
         wanted = {
-            key: pair_of(world.kind, row, world.right.get(row[:1]))
+            key: join_values(world.kind, row, world.right.get(row[:1]))
             for key, row in world.left.items()
             if row is not None
         }
         assert last == {key: pair for key, pair in wanted.items() if pair is not None}
         asking = {(k, each) for k, askers in world.askers.items() for each in askers}
-        assert asking == {(a.question.key, key) for key, a in world.asked.items() if a}
+        assert asking == {(a.subscription.key, key) for key, a in world.asked.items() if a}
 
 
-def test_a_result_is_what_the_kind_of_the_join_says():
+def test_results_follow_the_join_type():
     left, right = b"left", b"right"
     shown = {
         kind: [
-            pair_of(kind, *rows) is not None
+            join_values(kind, *rows) is not None
             for rows in ((left, right), (left, None), (None, right), (None, None))
         ]
         for kind in JoinKind
@@ -182,4 +185,4 @@ def test_a_result_is_what_the_kind_of_the_join_says():
         JoinKind.RIGHT: [True, False, True, False],
         JoinKind.OUTER: [True, True, True, False],
     }
-    assert pair_of(JoinKind.OUTER, None, right) == Pair(None, right)
+    assert join_values(JoinKind.OUTER, None, right) == JoinedPair(None, right)

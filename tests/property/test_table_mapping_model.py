@@ -185,7 +185,7 @@ TestTableModel.settings = settings(
 )
 
 
-def test_a_deleted_key_that_is_still_cached_does_not_split_its_equal_keys():
+def test_a_cached_deleted_key_does_not_split_equal_keys_into_two_entries():
     state = TableModel()
     state.begin()
     try:

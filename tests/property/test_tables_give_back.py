@@ -1,4 +1,6 @@
-"""A table gives back what it was given, in each life of a row: epoch, store, changelog."""
+"""A table returns the value that was written, whether it comes from the epoch, the store or the
+changelog.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from hypothesis import strategies as st
 
 from harness.driver.table_driver import TableDriver, make_app
 from harness.sampling import examples
-from onceflow.engine.serde.typed_json import read_value, write_value
+from onceflow.engine.serde.typed_json import decode_typed_value, encode_typed_value
 
 
 class Tick(faust.Record):
@@ -159,8 +161,8 @@ def tables():
 @example(value=[time(0, 0, 0, 10_000), None, -math.inf])
 @example(value=2**64)
 def test_a_value_is_read_as_it_was_written(value):
-    row, copy = write_value(value)
-    same(read_value(row), value)
+    row, copy = encode_typed_value(value)
+    same(decode_typed_value(row), value)
     if copy is not None:
         same(copy, value)
     # Readers that know of no notes see a document of JSON.
@@ -174,10 +176,10 @@ def test_a_value_is_read_as_it_was_written(value):
 @example(key=b"ann", is_windowed=True)
 @example(key="b'ann'", is_windowed=True)
 def test_a_key_is_read_as_it_was_written(tables, key, is_windowed):
-    codec = tables[is_windowed].codec()
+    codec = tables[is_windowed].create_codec()
     full = (key, (0.0, 9.9)) if is_windowed else key
-    row = codec.key_mark(full) + codec.encode_value(1)
-    same(codec.key_of(codec.store_key(full), row), full)
+    row = codec.key_type_hint(full) + codec.encode_value(1)
+    same(codec.decode_key(codec.store_key(full), row), full)
     assert codec.decode_value(row) == 1
 
 
@@ -196,7 +198,7 @@ VALUES = {
 }
 
 
-def test_values_come_back_in_each_life_of_a_row():
+def test_values_round_trip_through_epoch_store_and_changelog():
     def write(table):
         for name, value in VALUES.items():
             table[name] = value
@@ -210,7 +212,7 @@ def test_values_come_back_in_each_life_of_a_row():
 
 
 @pytest.mark.parametrize("typed", [None, str])
-def test_keys_of_bytes_come_back_in_each_life_of_a_row(typed):
+def test_bytes_keys_round_trip_through_epoch_store_and_changelog(typed):
     """Faust gives the keys of a topic without ``key_type`` as bytes."""
 
     def declare(app):

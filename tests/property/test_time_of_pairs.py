@@ -1,6 +1,8 @@
-"""Event time with every pair of inputs: live, past, silent, never used, restarted. However long
-they pause, no record is late that is in time for its own partition, and live data closes its
-windows."""
+"""Event time with every pair of inputs: live, historical, idle, never used, restarted.
+
+However long the inputs pause, a record that is on time for its own partition is never late, and
+live data closes its windows.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +12,23 @@ from itertools import combinations_with_replacement, product
 
 import pytest
 
-from onceflow.decisions.event_time.watermark_propagation import Look, Marks, SourceClocks
-from onceflow.decisions.event_time.watermarks import InputClock, Patience, Progress, TaskClock
+from onceflow.decisions.event_time.watermark_propagation import (
+    PendingWatermarks,
+    SourcePartitionSnapshot,
+    SourceWatermarks,
+)
+from onceflow.decisions.event_time.watermarks import (
+    IdleTimeout,
+    InputWatermark,
+    Progress,
+    WatermarkState,
+)
 from onceflow.ids import Partition
 
 SIZE_MS, GRACE_MS = 600_000, 2_000
 NOW_MS, DAY_MS = 1_800_000_000_000, 86_400_000
 PAUSE_MS_MAX = 50 * 60_000
-PATIENCE = Patience(5_000)
+PATIENCE = IdleTimeout(5_000)
 KINDS = ("live", "live restarted", "past", "past restarted", "silent", "never used")
 SHAPES = ("one table", "group_by", "joined after group_by")
 
@@ -29,7 +40,7 @@ class Input:
         self.partition, self.kind, self.world = Partition(f"input-{number}", 0), kind, world
         self.at_ms = NOW_MS - (5 * DAY_MS if "past" in kind else 0)
         self.came_ms = 0
-        self.log, self.offset, self.clock = [], 0, InputClock()
+        self.log, self.offset, self.clock = [], 0, InputWatermark()
 
     def receive(self):
         """Let records come as the kind says."""
@@ -46,10 +57,10 @@ class Input:
 
     def restart(self):
         """Go on with what a marker and the note beside the positions have."""
-        if "restarted" in self.kind and self.clock.clock_ms is not None:
-            age_ms = self.world.age_ms(self.clock.clock_ms)
+        if "restarted" in self.kind and self.clock.watermark_ms is not None:
+            age_ms = self.world.age_ms(self.clock.watermark_ms)
             noted_ms = self.clock.delay_ms if self.clock.ages_ms else None
-            self.clock = InputClock.restored(self.clock.clock_ms, age_ms, noted_ms)
+            self.clock = InputWatermark.from_takeover(self.clock.watermark_ms, age_ms, noted_ms)
 
     def read(self):
         """Return the records of an epoch, with its progress."""
@@ -67,21 +78,21 @@ class Table:
 
     def __init__(self, world, inputs):
         self.world, self.inputs = world, inputs
-        self.clock = TaskClock({each.partition: each.clock for each in inputs})
+        self.clock = WatermarkState({each.partition: each.clock for each in inputs})
         self.feeds = frozenset(each.partition.topic for each in inputs)
         self.windows, self.told, self.late = Counter(), {}, []
 
     def advance(self, read, progress):
-        reached_ms = self.clock.reached.get(self.feeds, 0)
+        reached_ms = self.clock.table_watermarks.get(self.feeds, 0)
         for at_ms in read:
             end_ms = at_ms - at_ms % SIZE_MS + SIZE_MS
             if end_ms + GRACE_MS <= reached_ms:
                 self.late.append(at_ms)
             self.windows[end_ms] += 1
-        self.clock = self.clock.advanced(
+        self.clock = self.clock.after_epoch(
             progress, self.world.now_ms, lambda _: PATIENCE, [self.feeds]
         )
-        reached_ms = self.clock.reached.get(self.feeds, 0)
+        reached_ms = self.clock.table_watermarks.get(self.feeds, 0)
         for end_ms in [each for each in self.windows if each + GRACE_MS <= reached_ms]:
             self.told[end_ms] = self.world.wall_ms()
             del self.windows[end_ms]
@@ -97,7 +108,7 @@ class Direct:
     def turn(self):
         found = {each: each.read() for each in self.inputs}
         clocks = {each.partition: each.clock for each in self.inputs}
-        self.table.clock = TaskClock(clocks, self.table.clock.reached)
+        self.table.clock = WatermarkState(clocks, self.table.clock.table_watermarks)
         self.table.advance(
             [at_ms for read, _ in found.values() for at_ms in read],
             {each.partition: progress for each, (_, progress) in found.items()},
@@ -111,20 +122,22 @@ class Behind:
 
     def __init__(self, world, number, sources):
         self.world, self.sources = world, sources
-        self.partition, self.clock = Partition(f"grouped-{number}", 0), InputClock()
-        self.log, self.marks, self.known = [], Marks(), SourceClocks.none()
+        self.partition, self.clock = Partition(f"grouped-{number}", 0), InputWatermark()
+        self.log, self.marks, self.known = [], PendingWatermarks(), SourceWatermarks.initial()
 
     def read(self):
         looks = {
-            each.partition: Look(each.offset, each.clock.clock_ms, each.offset == len(each.log))
+            each.partition: SourcePartitionSnapshot(
+                each.offset, each.clock.watermark_ms, each.offset == len(each.log)
+            )
             for each in self.sources
         }
-        self.known = self.known.looked(looks, self.world.now_ms, self.world.age_ms, PATIENCE)
+        self.known = self.known.after_poll(looks, self.world.now_ms, self.world.age_ms, PATIENCE)
         self.marks.add(0, self.known)
         read, self.log = self.log, []
-        followed = self.marks.passed(0)
-        age_ms = None if followed.clock_ms is None else self.world.age_ms(followed.clock_ms)
-        return read, Progress(latest_age_ms=age_ms, followed=followed)
+        followed = self.marks.progress_at(0)
+        age_ms = None if followed.watermark_ms is None else self.world.age_ms(followed.watermark_ms)
+        return read, Progress(latest_age_ms=age_ms, upstream=followed)
 
 
 class Regrouped:
@@ -140,7 +153,7 @@ class Regrouped:
     def turn(self):
         for each in self.inputs:
             read, progress = each.read()
-            each.clock = each.clock.advanced(progress, self.world.now_ms, PATIENCE)
+            each.clock = each.clock.after_epoch(progress, self.world.now_ms, PATIENCE)
             behind = next(at for at in self.behind if each in at.sources)
             behind.log += read
         if self.world.random.random() < 0.7:
@@ -181,7 +194,7 @@ class World:
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_nothing_is_late_that_is_in_time_for_its_own_partition(shape):
+def test_a_record_on_time_for_its_own_partition_is_never_late(shape):
     told = 0
     for kinds, seed in product(combinations_with_replacement(KINDS, 2), range(2)):
         world = World(seed, kinds, shape)

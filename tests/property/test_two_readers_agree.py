@@ -1,4 +1,4 @@
-"""Columns of a batch hold what an agent gets that takes the same records singly."""
+"""The columns of a batch hold the same values that a per-record agent receives."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from harness.sampling import examples
 from onceflow.columns.batch import RecordBatch
-from onceflow.engine.adapter.record_fields import record_fields
+from onceflow.engine.adapter.record_fields import describe_record_fields
 from onceflow.engine.serde.json_codec import write_json
 from onceflow.errors import ColumnDecodeError
 
@@ -136,12 +136,19 @@ def instant(value):
 @pytest.mark.parametrize("cls", CLASSES, ids=lambda cls: cls.__name__)
 @given(data=st.data())
 @settings(max_examples=examples(60), deadline=None)
-def test_columns_hold_what_single_records_have(cls, data):
+def test_batch_columns_match_per_record_values(cls, data):
     raws = data.draw(st.lists(documents(cls), min_size=1, max_size=3))
     topic = TOPICS[cls]
     numbers = list(range(len(raws)))
     batch = RecordBatch(
-        "t", 0, [None] * len(raws), raws, numbers, numbers, None, lambda: record_fields(topic)
+        "t",
+        0,
+        [None] * len(raws),
+        raws,
+        numbers,
+        numbers,
+        None,
+        lambda: describe_record_fields(topic),
     )
     unfit = [index for index, raw in enumerate(raws) if not fits(topic, raw)]
     if unfit:
@@ -162,7 +169,7 @@ def fits(topic, raw):
     """Whether an agent gets the record, and its columns could hold it."""
     try:
         one = topic.codecs.decode_value(raw)
-        for field in record_fields(topic).schema:
+        for field in describe_record_fields(topic).schema:
             value = getattr(one, field.name)
             is_time = "timestamp" in str(field.type)
             value = instant(value) if is_time else value
@@ -176,8 +183,10 @@ def fits(topic, raw):
     return True
 
 
-def test_filebeats_names_are_read():
+def test_filebeat_field_names_are_read():
     raw = json.dumps({"@timestamp": "2024-05-01T10:00:00.000Z", "message": "GET /"}).encode()
-    batch = RecordBatch("t", 0, [None], [raw], [0], [0], None, lambda: record_fields(TOPICS[Beats]))
+    batch = RecordBatch(
+        "t", 0, [None], [raw], [0], [0], None, lambda: describe_record_fields(TOPICS[Beats])
+    )
     [row] = batch.to_arrow().to_pylist()
     assert (row["timestamp"], row["host"]) == ("2024-05-01T10:00:00.000Z", "-")

@@ -1,4 +1,6 @@
-"""Versions of a key: a look at any time equals a sort, or says that the version is gone."""
+"""Versions of a key: an as-of lookup matches a sorted list, or reports that the version has
+expired.
+"""
 
 from __future__ import annotations
 
@@ -11,21 +13,26 @@ from hypothesis import strategies as st
 from harness.sampling import examples
 from onceflow.decisions.event_time import versioned_values
 from onceflow.decisions.event_time.versioned_values import (
-    GRAVE,
-    Changes,
-    History,
-    Version,
-    version_at,
+    TOMBSTONE_LEVEL,
+    HistoryRetention,
+    ValueVersion,
+    VersionTreeWriter,
+    find_version_at,
 )
 from onceflow.errors import ConfigError
-from onceflow.state.versioned_rows import pack, row_key, split_row_key, unpack
+from onceflow.state.versioned_rows import (
+    node_store_key,
+    pack_version_row,
+    split_node_key,
+    unpack_version_row,
+)
 
 
 class Key:
     """The rows of one key, as a store has them, and what was given."""
 
     def __init__(self, history_ms):
-        self.history, self.clock_ms = History(history_ms), 0
+        self.history, self.clock_ms = HistoryRetention(history_ms), 0
         self.rows, self.head = {}, None
         self.given = {}
         self.written = 0
@@ -35,36 +42,36 @@ class Key:
         return self.clock_ms - self.history.grace_ms
 
     def _read(self, place):
-        row = self.rows.get(row_key(place, b'"a"'))
-        return None if row is None else unpack(row)
+        row = self.rows.get(node_store_key(place, b'"a"'))
+        return None if row is None else unpack_version_row(row)
 
     def _write(self, place, node):
-        self.rows[row_key(place, b'"a"')] = pack(node)
+        self.rows[node_store_key(place, b'"a"')] = pack_version_row(node)
         self.written += 1
 
     def add(self, at_ms, row):
-        head = None if self.head is None else unpack(self.head)
+        head = None if self.head is None else unpack_version_row(self.head)
         if head is not None:
-            head.forget(self.kept_from_ms + 1)
-        changes = Changes(self.history, self.clock_ms, self._read, self._write)
-        self.head = pack(changes.add(head, Version(at_ms, row)))
+            head.drop_expired_nodes(self.kept_from_ms + 1)
+        changes = VersionTreeWriter(self.history, self.clock_ms, self._read, self._write)
+        self.head = pack_version_row(changes.add(head, ValueVersion(at_ms, row)))
         self.given[at_ms] = row
 
     def pass_time(self, length_ms):
         """Delete what an epoch deletes."""
         self.clock_ms += length_ms
         for key in sorted(self.rows):
-            place, _ = split_row_key(key)
+            place, _ = split_node_key(key)
             if self.history.due_ms(place.end_ms / 1000) <= self.clock_ms:
                 del self.rows[key]
-                if place.level == GRAVE and self.head is not None:
-                    head = unpack(self.head)
-                    if head.is_over(self.kept_from_ms):
+                if place.level == TOMBSTONE_LEVEL and self.head is not None:
+                    head = unpack_version_row(self.head)
+                    if head.is_expired(self.kept_from_ms):
                         self.head = None
 
     def at(self, at_ms):
-        head = None if self.head is None else unpack(self.head)
-        return version_at(head, at_ms, self.kept_from_ms, self._read)
+        head = None if self.head is None else unpack_version_row(self.head)
+        return find_version_at(head, at_ms, self.kept_from_ms, self._read)
 
     def sorted_at(self, at_ms):
         times = sorted(self.given)
@@ -80,7 +87,7 @@ STEPS = st.lists(
 
 @settings(max_examples=examples(300), deadline=None)
 @given(st.integers(1, 200), st.integers(2, 5), STEPS, st.booleans())
-def test_a_look_at_any_time_equals_a_sort(history_ms, entries_max, steps, has_deletions):
+def test_an_as_of_lookup_matches_a_sorted_list(history_ms, entries_max, steps, has_deletions):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(versioned_values, "ENTRIES_MAX", entries_max)
         patch.setattr(versioned_values, "BYTES_MAX", 20)
@@ -103,7 +110,7 @@ def test_a_look_at_any_time_equals_a_sort(history_ms, entries_max, steps, has_de
         assert (key.head is None) == (key.sorted_at(key.clock_ms) is None)
 
 
-def test_a_busy_key_reads_and_writes_few_rows_however_many_versions_it_has():
+def test_a_hot_key_touches_few_rows_however_many_versions_it_has():
     key = Key(100_000_000)
     for n in range(20_000):
         key.add(n * 1000, b"%06d" % n)
@@ -120,7 +127,7 @@ def test_a_busy_key_reads_and_writes_few_rows_however_many_versions_it_has():
     assert len(key.head) < 2_000
 
 
-def test_a_large_value_takes_no_others_into_its_row():
+def test_a_large_value_gets_its_own_row():
     key = Key(100_000_000)
     for n in range(100):
         key.add(n * 1000, bytes(1_000_000 if n % 40 == 5 else 1_900))
@@ -128,6 +135,6 @@ def test_a_large_value_takes_no_others_into_its_row():
     assert max(map(len, key.rows.values())) < 1_000_100, "Kafka takes no more than 1,048,588"
 
 
-def test_a_history_of_no_time_is_refused():
+def test_a_history_of_zero_length_is_rejected():
     with pytest.raises(ConfigError, match="would retain no versions"):
-        History(0)
+        HistoryRetention(0)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from harness.sampling import examples
 from onceflow.columns import aggregate
 from onceflow.columns.aggregate import AggregateSpec, WindowedFold
-from onceflow.columns.aggregate_rows import window_start_ms
+from onceflow.columns.aggregate_rows import decode_window_start_ms
 from onceflow.columns.aggregate_spec import json_object, key_at_start
 from onceflow.columns.batch import RecordBatch
 
@@ -141,18 +141,18 @@ class Run:
                 else None,
             )
         sealed_count = {End.ABORT_OPEN: 0, End.ABORT_HALF: 1}.get(end, 2)
-        sealed = [self.fold.changed(partition) for partition in range(sealed_count)]
+        sealed = [self.fold.collect_changes(partition) for partition in range(sealed_count)]
         if end in (End.ABORT_OPEN, End.ABORT_HALF, End.ABORT_SEALED):
             self.fold.abort()
             return
         for partition, folded in enumerate(sealed):
             self.check(partition, positions[partition], folded)
         self.positions = positions
-        self.fold.committed()
+        self.fold.on_commit()
         if end is End.RESTART:
             self.fold = self.new_fold()
         elif end is End.MOVE:
-            self.fold.forget(0)
+            self.fold.drop_partition(0)
             here, self.fold = self.fold, self.new_fold()
             self.epoch(End.COMMIT, [(0, 3)])
             self.fold = here
@@ -169,7 +169,7 @@ class Run:
             assert types == {name: type(number) for name, number in expected[key].items()}
         assert len(folded) == len(outputs)
         rows = dict(zip(folded.store_keys, folded.rows, strict=True))
-        *results, times_ms = self.fold.results(rows, key_at_start, json_object)
+        *results, times_ms = self.fold.build_results(rows, key_at_start, json_object)
         size_ms = self.spec.size_ms
         assert times_ms == [int(key.split(b"@")[1]) + size_ms - 1 for key in results[0]]
         assert dict(zip(*results, strict=True)) == dict(
@@ -178,10 +178,10 @@ class Run:
         store.update(zip(folded.store_keys, folded.rows, strict=True))
         if self.expires_ms is not None and model.latest_ms is not None:
             model.expire(self.expires_ms)
-            horizon = self.fold.expired(partition, model.latest_ms)
+            horizon = self.fold.expire_windows(partition, model.latest_ms)
             for key in [key for key in store if key < horizon]:
                 del store[key]
-        stored = {(window_start_ms(key), key[8:].decode()) for key in store}
+        stored = {(decode_window_start_ms(key), key[8:].decode()) for key in store}
         assert stored == set(model.windows)
 
 

@@ -9,7 +9,7 @@ import inspect
 import re
 from typing import Any
 
-from harness.commands.command_line import commands
+from harness.commands.command_line import walk_commands
 from onceflow import cli, limits
 from reference.markdown import inline, page, paragraphs, table, with_code
 
@@ -109,8 +109,10 @@ def section(name: str, command: Any, names: list[str]) -> str:
 
 
 def pages() -> dict[str, str]:
-    found = {name: command for name, command in commands() if not command.hidden}
-    summaries = [(link(f"onceflow {name}"), inline(it.summary)) for name, it in cli.NOUNS.items()]
+    found = {name: command for name, command in walk_commands() if not command.hidden}
+    summaries = [
+        (link(f"onceflow {name}"), inline(it.summary)) for name, it in cli.COMMANDS.items()
+    ]
     text = page(
         INTRODUCTION,
         table(("Command", "Purpose"), summaries),

@@ -8,7 +8,7 @@ from onceflow.limits import METRIC_SERIES_MAX
 from onceflow.observe import catalogue
 from onceflow.observe.catalogue import MetricSpec
 from onceflow.observe.health import TaskState, WorkerState
-from onceflow.observe.node_monitoring import MemberRole
+from onceflow.observe.node_monitoring import NodeRole
 from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 from reference.markdown import inline, page, paragraphs, sections, table, with_code
 
@@ -32,8 +32,8 @@ VALUES = {
     catalogue.RECORDS_DROPPED: {"reason": catalogue.DropReason},
     catalogue.TRANSACTIONS: {"outcome": catalogue.TransactionOutcome},
     catalogue.REBALANCES: {"kind": catalogue.RebalanceKind},
-    catalogue.BRANCHES_RESOLVED: {"outcome": catalogue.BranchEnd},
-    catalogue.MEMBER_ROLE: {"role": MemberRole},
+    catalogue.BRANCHES_RESOLVED: {"outcome": catalogue.BranchResolution},
+    catalogue.MEMBER_ROLE: {"role": NodeRole},
 }
 """The labels that have a fixed set of values."""
 

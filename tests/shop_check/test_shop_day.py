@@ -1,4 +1,4 @@
-"""The program of the guide to the shop: a day of its events comes to what DuckDB computes."""
+"""The program of the shop guide: one day of events matches the DuckDB results."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from shop_check.judge import comparable, records_of, rows_of
 EVENTS = 3_000
 
 
-async def test_a_day_in_the_shop_comes_to_what_duckdb_computes(tmp_path):
+async def test_a_day_in_the_shop_matches_the_duckdb_results(tmp_path):
     write(tmp_path, datetime(2026, 12, 20, tzinfo=UTC), EVENTS)
     sys.modules.pop("shop", None)  # its app runs once
     app = importlib.import_module("shop").app

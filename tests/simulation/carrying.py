@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 
-from onceflow.decisions.event_time.bounded_run import RunUntil
-from onceflow.decisions.upgrade.cutover import Stage
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+from onceflow.decisions.upgrade.cutover import UpgradeStage
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.observe.logs import EventLine
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
-from onceflow.simulation.runner import run_directory
+from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.rebuilds import Upgrade, balances
 
@@ -28,7 +28,7 @@ def _pause_s(upgrade):
 
     async def run():
         options = CutoverOptions(wait_s=3)
-        return await cut_over(runtime_of(upgrade.makers[2]()), options, lambda _: None)
+        return await cut_over(get_runtime(upgrade.makers[2]()), options, lambda _: None)
 
     try:
         return upgrade.simulation.run_command(run)
@@ -203,8 +203,8 @@ def bounded_standby(upgrade):
     upgrade.start(1, _windows)
     upgrade.send(("ann", 1, 0))
     upgrade.start(2, _windows, _CARRY)
-    upgrade.workers[2].runtime.ending.until = RunUntil.CLOSED
-    upgrade.workers[2].call(lambda app: runtime_of(app).ending.reached(), 10)
+    upgrade.workers[2].runtime.bounded_run.until = WorkerExitCondition.CLOSED
+    upgrade.workers[2].call(lambda app: get_runtime(app).bounded_run.run_to_end(), 10)
     upgrade.switch()
     upgrade.send(("ann", 2, 1))
     upgrade.send(("ann", 4, 70))
@@ -237,8 +237,10 @@ def cancelled_cutover(upgrade):
     cancelled = _logged(upgrade, "cutover_cancelled")
 
     def stall():
-        succession = active.runtime.context.succession
-        upgrade.simulation.wait_until(lambda: succession.heard.stage is Stage.FINISHES, 20)
+        succession = active.runtime.context.upgrade
+        upgrade.simulation.wait_until(
+            lambda: succession.latest_role.stage is UpgradeStage.DRAINING, 20
+        )
         standby.pause()
 
     upgrade.simulation.spawn(stall, "stall")
@@ -256,7 +258,7 @@ def copy_lag(upgrade):
         while True:
             standby = upgrade.workers.get(2)
             if standby is not None and standby.app is not None:
-                lines = standby.runtime.context.metrics.exposition().decode().splitlines()
+                lines = standby.runtime.context.metrics.render_prometheus().decode().splitlines()
                 lags.extend(each for each in lines if each.startswith("onceflow_upgrade_copy_lag"))
             upgrade.simulation.sleep(1)
 
@@ -267,7 +269,7 @@ def copy_lag(upgrade):
 
 def play(name: str) -> str:
     """Run the scenario with this name, and return its result and any unexpected exits."""
-    with run_directory() as directory:
+    with temporary_run_directory() as directory:
         simulation = Simulation(0, directory)
         result = simulation.run(lambda: globals()[name](Upgrade(simulation)))
         return " ".join([result, *map(str, simulation.problems)])

@@ -8,17 +8,17 @@ import operator
 from contextlib import closing
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
-from onceflow.operate.reset.execute import look
-from onceflow.operate.reset.planning import ResetWish
-from onceflow.operate.state.table_reader import find_source
-from onceflow.operate.state_edit import do_change, plan_change, upgrade_caveat
+from onceflow.operate.reset.execute import collect_app_state
+from onceflow.operate.reset.planning import ResetRequest
+from onceflow.operate.state.table_reader import find_table_changelog
+from onceflow.operate.state_edit import apply_state_edit, describe_upgrade_caveat, plan_state_edit
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
-from onceflow.operate.upgrade.rebuild_checks import RebuildChecks
-from onceflow.operate.upgrade.versions import versions_of
-from onceflow.simulation.runner import run_directory
+from onceflow.operate.upgrade.rebuild_checks import RebuiltTableChecker
+from onceflow.operate.upgrade.versions import open_version_pair
+from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 
 _START_S = 1_700_000_400
@@ -185,10 +185,12 @@ class Upgrade:
 
         async def command():
             app = self.makers[version]()
-            caveat = await upgrade_caveat(app, table)
-            source = await find_source(app, table, None)
-            change = await asyncio.to_thread(plan_change, app, source, key, value)
-            await asyncio.to_thread(do_change, app, change, await look(app, ResetWish(), []))
+            caveat = await describe_upgrade_caveat(app, table)
+            source = await find_table_changelog(app, table, None)
+            change = await asyncio.to_thread(plan_state_edit, app, source, key, value)
+            await asyncio.to_thread(
+                apply_state_edit, app, change, await collect_app_state(app, ResetRequest(), [])
+            )
             return caveat
 
         try:
@@ -204,7 +206,7 @@ class Upgrade:
         """Return "switched", or why the command refused."""
 
         async def run():
-            runtime = runtime_of(self.makers[version]())
+            runtime = get_runtime(self.makers[version]())
             await command(runtime, CutoverOptions(now=True), lambda _: None)
 
         try:
@@ -217,10 +219,10 @@ class Upgrade:
         """Return the report on the only computed table of version 2."""
 
         async def run():
-            runtime = runtime_of(self.makers[2]())
-            with closing(await versions_of(runtime)) as versions:
-                both = await versions.both()
-                with closing(RebuildChecks(runtime, *both)) as checks:
+            runtime = get_runtime(self.makers[2]())
+            with closing(await open_version_pair(runtime)) as versions:
+                both = await versions.read_both()
+                with closing(RebuiltTableChecker(runtime, *both)) as checks:
                     return await checks.refresh(*both, is_paused=False)
 
         (report,) = self.simulation.run_command(run)
@@ -429,7 +431,7 @@ def rollback_after_a_correction(upgrade):
 
 def play(name: str) -> str:
     """Run the scenario with this name, and return its result and any unexpected exits."""
-    with run_directory() as directory:
+    with temporary_run_directory() as directory:
         simulation = Simulation(0, directory)
         result = simulation.run(lambda: globals()[name](Upgrade(simulation)))
         return " ".join([result, *map(str, simulation.problems)])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import onceflow
-from onceflow.simulation.runner import run_directory
+from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 
 _KEYS = 40
@@ -27,7 +27,7 @@ def _make_app(partitions: int) -> onceflow.App:
 
 def measure(request: dict[str, float]) -> dict[str, tuple[float, int]]:
     """Return the seconds and the number of new clients of each kind of start."""
-    with run_directory() as directory:
+    with temporary_run_directory() as directory:
         simulation = Simulation(0, directory)
         kafka, partitions = simulation.kafka, int(request["partitions"])
         kafka.network.latency_s = (request["round_trip_s"] / 2,)

@@ -1,6 +1,6 @@
-"""Known bugs put back one by one: each fits the code, and a quick part of them is found.
+"""Known bugs are reintroduced one by one: each patch applies, and a quick subset is detected.
 
-All of them are looked for by ``make sim ARGS=--mutations``.
+``make sim ARGS=--mutations`` checks all of them.
 """
 
 from __future__ import annotations
@@ -10,9 +10,9 @@ import pytest
 from onceflow_consensus.testing.simulator.__main__ import main
 from onceflow_consensus.testing.simulator.engines import ENGINES
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
-from onceflow_consensus.testing.simulator.mutations import Mutation, MutationStale, mutated
+from onceflow_consensus.testing.simulator.mutations import Mutation, MutationStale, apply_mutation
 from onceflow_consensus.testing.simulator.plan import draw_plan
-from onceflow_consensus.testing.simulator.runner import play, seed_that_kills
+from onceflow_consensus.testing.simulator.runner import find_seed_that_detects_bug, run_plan
 
 QUICK = (
     "majority-minus-one",
@@ -52,10 +52,10 @@ def test_there_are_at_least_twenty_known_bugs():
 
 
 @pytest.mark.parametrize("bug", KNOWN_BUGS.values(), ids=KNOWN_BUGS)
-def test_a_bug_fits_the_code_and_is_taken_out_again(bug):
-    with mutated(bug):
+def test_a_bug_patch_applies_and_is_reverted(bug):
+    with apply_mutation(bug):
         pass
-    with mutated(bug):
+    with apply_mutation(bug):
         pass
 
 
@@ -63,30 +63,30 @@ def test_a_bug_fits_the_code_and_is_taken_out_again(bug):
 def test_a_quick_bug_is_found(name):
     bug = KNOWN_BUGS[name]
     engine = bug.engine if bug.engine in ENGINES else "raft"
-    with mutated(bug):
-        assert any(play(draw_plan(engine, seed, 500)).violation for seed in FIRST_SEEDS)
+    with apply_mutation(bug):
+        assert any(run_plan(draw_plan(engine, seed, 500)).violation for seed in FIRST_SEEDS)
 
 
 @pytest.mark.parametrize("name", SEEDS_THAT_KILL)
 def test_a_bug_that_hides_well_is_found(name):
     bug = KNOWN_BUGS[name]
-    with mutated(bug):
-        assert play(draw_plan(bug.engine, SEEDS_THAT_KILL[name], 500)).violation
+    with apply_mutation(bug):
+        assert run_plan(draw_plan(bug.engine, SEEDS_THAT_KILL[name], 500)).violation
 
 
-def test_a_bug_that_does_not_fit_the_code_is_an_error():
+def test_a_bug_patch_that_does_not_apply_is_an_error():
     stale = Mutation("stale", "raft", "raft.log:is_up_to_date", "no such text", "")
-    with pytest.raises(MutationStale, match="stands 0 times"), mutated(stale):
+    with pytest.raises(MutationStale, match="stands 0 times"), apply_mutation(stale):
         pass
 
 
 def test_a_bug_is_found_in_a_process_of_its_own():
-    assert seed_that_kills("vote-not-written", "raft", 100, range(3)) is not None
-    assert play(draw_plan("raft", 0, 100)).violation is None
+    assert find_seed_that_detects_bug("vote-not-written", "raft", 100, range(3)) is not None
+    assert run_plan(draw_plan("raft", 0, 100)).violation is None
 
 
-def test_a_sweep_with_a_bug_fails_and_tells_the_seed(capsys):
+def test_a_sweep_with_a_bug_fails_and_reports_the_seed(capsys):
     wanted = ["--engine", "raft", "--seeds", "3", "--steps", "60", "--mutation", "vote-not-written"]
-    with mutated(KNOWN_BUGS["vote-not-written"]):
+    with apply_mutation(KNOWN_BUGS["vote-not-written"]):
         assert main(wanted) == 1
     assert "FAILED seed 0" in capsys.readouterr().out

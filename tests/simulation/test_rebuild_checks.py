@@ -1,4 +1,4 @@
-"""A cutover to rebuilt tables is refused where results would be silently wrong, and only there."""
+"""A cutover to rebuilt tables is rejected exactly when its results would be silently wrong."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ REGULAR = (
     [REGULAR, pytest.param(sorted(EXPECTED.keys() - {*REGULAR}), marks=pytest.mark.long)],
     ids=["regular", "others"],
 )
-def test_a_rebuild_is_refused_only_if_its_result_would_be_wrong(scenarios):
+def test_a_rebuild_is_rejected_only_if_its_result_would_be_wrong(scenarios):
     unexpected = {
         name: result
         for name, result in run_in_subprocesses("simulation.rebuilds:play", scenarios)

@@ -17,7 +17,7 @@ import onceflow
 from onceflow.cli import main
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.operate.simulation.checker import RECORDS_MAX
-from onceflow.operate.simulation.launcher import Launcher
+from onceflow.operate.simulation.launcher import SandboxLauncher
 from onceflow.operate.simulation.protocol import Inspect
 from onceflow.operate.simulation.report import FindingKind
 
@@ -216,7 +216,7 @@ def test_the_sandbox_blocks_python_code_and_c_libraries_at_import_time(directory
         socket.create_server(("127.0.0.1", 0)) as listener,
         socket.socket(socket.AF_UNIX) as local,
         tempfile.TemporaryDirectory() as sockets,
-        Launcher("attempt:app") as launcher,
+        SandboxLauncher("attempt:app") as launcher,
     ):
         port = listener.getsockname()[1]
         local.bind(path := f"{sockets}/.s.PGSQL.5432")
@@ -258,7 +258,7 @@ def test_the_sandbox_blocks_python_code_and_c_libraries_at_import_time(directory
         ({"order": ORDERS}, {}, "does not read the topic order. .* are: orders"),
     ],
 )
-def test_invalid_arguments_are_refused(inputs, options, message):
+def test_invalid_arguments_are_rejected(inputs, options, message):
     write_agent("pass")
     with pytest.raises(ConfigError, match=message):
         onceflow.simulate("billing:app", inputs, **options)

@@ -1,4 +1,4 @@
-"""The simulator: that it repeats itself and shrinks, and a portion of its seeds.
+"""The simulator is deterministic, shrinks failures, and passes a sample of seeds.
 
 The long sweep is ``make sim``.
 """
@@ -10,24 +10,29 @@ import random
 import pytest
 
 from onceflow_consensus.errors import StorageFailed
-from onceflow_consensus.raft.confchange import configuration_of
+from onceflow_consensus.raft.confchange import create_configuration
 from onceflow_consensus.raft.messages import Entry, EntryKind, RaftSnapshot
 from onceflow_consensus.storage import WriteRequest
 from onceflow_consensus.testing.memory_disk import MemoryDisk, PowerCutError
 from onceflow_consensus.testing.simulator.__main__ import main
-from onceflow_consensus.testing.simulator.disks import new_disk
+from onceflow_consensus.testing.simulator.disks import create_disk
 from onceflow_consensus.testing.simulator.engines import ENGINES
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
-from onceflow_consensus.testing.simulator.mutations import mutated
+from onceflow_consensus.testing.simulator.mutations import apply_mutation
 from onceflow_consensus.testing.simulator.plan import DiskKind, draw_plan
 from onceflow_consensus.testing.simulator.runner import (
-    numbers_of,
-    play,
-    ranges,
-    shrink,
-    sweep_here,
+    format_number_ranges,
+    parse_number_ranges,
+    run_plan,
+    run_seeds_in_this_process,
+    shrink_plan,
 )
-from onceflow_consensus.testing.simulator.safety_checker import Ledger, Machine, Property, Violation
+from onceflow_consensus.testing.simulator.safety_checker import (
+    CheckedProperty,
+    ChecksumStateMachine,
+    SafetyPropertyChecker,
+    SafetyViolation,
+)
 
 SEEDS = 30
 STEPS = 500
@@ -60,7 +65,7 @@ COMMON = (
 
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_portion_of_the_seeds_violates_nothing_and_no_fault_is_rare(engine):
-    result = sweep_here(engine, STEPS, range(SEEDS))
+    result = run_seeds_in_this_process(engine, STEPS, range(SEEDS))
     assert result.failures == []
     assert result.steps == SEEDS * STEPS
     rare = {name: result.seeds_with[name] for name in COMMON if result.seeds_with[name] < 2}
@@ -70,7 +75,7 @@ def test_a_portion_of_the_seeds_violates_nothing_and_no_fault_is_rare(engine):
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_seed_repeats_itself(engine, seed):
-    first, second = (play(draw_plan(engine, seed, 200)) for _ in range(2))
+    first, second = (run_plan(draw_plan(engine, seed, 200)) for _ in range(2))
     assert first.counts == second.counts
 
 
@@ -79,21 +84,21 @@ def test_a_shorter_plan_is_the_beginning_of_a_longer_one():
 
 
 def test_a_failure_shrinks_to_few_actions_that_still_fail(capsys):
-    with mutated(KNOWN_BUGS["vote-not-written"]):
+    with apply_mutation(KNOWN_BUGS["vote-not-written"]):
         plan = draw_plan("raft", 0, STEPS)
-        outcome = play(plan)
-        smallest = shrink(plan, outcome)
-        again = play(smallest)
+        outcome = run_plan(plan)
+        smallest = shrink_plan(plan, outcome)
+        again = run_plan(smallest)
         assert len(smallest.actions) < 30
         assert again.violation.broken is outcome.violation.broken
-        kept = ranges(smallest.numbers)
+        kept = format_number_ranges(smallest.numbers)
         assert main(["--engine", "raft", "--seed", "0", "--only", kept]) == 1
     told = capsys.readouterr().out
     assert f"--engine raft --seed 0 --steps 500 --only {kept}" in told
     assert main(["--engine", "raft", "--seed", "0", "--only", kept]) == 0
 
 
-def test_a_sweep_and_a_seed_are_told_as_tables(capsys):
+def test_a_sweep_and_a_seed_are_printed_as_tables(capsys):
     assert main(["--engine", "raft", "--seeds", "2", "--steps", "50"]) == 0
     assert main(["--engine", "raft", "--seed", "1", "--steps", "50"]) == 0
     told = capsys.readouterr().out
@@ -103,73 +108,79 @@ def test_a_sweep_and_a_seed_are_told_as_tables(capsys):
 
 def test_numbers_are_written_as_ranges_and_read_back():
     numbers = [1, 2, 3, 7, 9, 10]
-    assert ranges(numbers) == "1-3,7,9-10"
-    assert numbers_of("1-3,7,9-10") == numbers
+    assert format_number_ranges(numbers) == "1-3,7,9-10"
+    assert parse_number_ranges("1-3,7,9-10") == numbers
 
 
-MEMBERS = configuration_of(frozenset({1, 2, 3}))
+MEMBERS = create_configuration(frozenset({1, 2, 3}))
 
 
 def test_the_ledger_names_what_is_violated():
-    ledger = Ledger(1)
-    ledger.voted(1, 2, 3)
-    with pytest.raises(Violation, match="votes once"):
-        ledger.voted(1, 2, 4)
-    assert ledger.commits(1, 2, Entry(2, 2))
-    assert not ledger.commits(3, 2, Entry(2, 2))
-    with pytest.raises(Violation, match="never changes"):
-        ledger.commits(2, 3, Entry(3, 2))
-    ledger.elected(1, 2, lambda index, term: True)
-    with pytest.raises(Violation, match="at most one"):
-        ledger.elected(2, 2, lambda index, term: True)
-    with pytest.raises(Violation, match="earlier terms"):
-        ledger.elected(2, 3, lambda index, term: False)
+    ledger = SafetyPropertyChecker(1)
+    ledger.record_vote(1, 2, 3)
+    with pytest.raises(SafetyViolation, match="votes once"):
+        ledger.record_vote(1, 2, 4)
+    assert ledger.record_commit(1, 2, Entry(2, 2))
+    assert not ledger.record_commit(3, 2, Entry(2, 2))
+    with pytest.raises(SafetyViolation, match="never changes"):
+        ledger.record_commit(2, 3, Entry(3, 2))
+    ledger.record_election(1, 2, lambda index, term: True)
+    with pytest.raises(SafetyViolation, match="at most one"):
+        ledger.record_election(2, 2, lambda index, term: True)
+    with pytest.raises(SafetyViolation, match="earlier terms"):
+        ledger.record_election(2, 3, lambda index, term: False)
     ledger.read_floors[b"r"] = 5
-    ledger.answered(1, b"r", 5)
-    with pytest.raises(Violation) as found:
-        ledger.answered(1, b"r", 4)
-    assert found.value.broken is Property.READ
-    ledger.held(1, (Entry(1, 2), Entry(2, 3)), 1)
-    with pytest.raises(Violation, match="below it"):
-        ledger.held(2, (Entry(2, 3),), 2)
-    with pytest.raises(Violation, match="below it"):
-        ledger.held(2, (Entry(2, 3, data=b"x"),), 1)
+    ledger.check_read_index(1, b"r", 5)
+    with pytest.raises(SafetyViolation) as found:
+        ledger.check_read_index(1, b"r", 4)
+    assert found.value.broken is CheckedProperty.READ
+    ledger.check_log_matching(1, (Entry(1, 2), Entry(2, 3)), 1)
+    with pytest.raises(SafetyViolation, match="below it"):
+        ledger.check_log_matching(2, (Entry(2, 3),), 2)
+    with pytest.raises(SafetyViolation, match="below it"):
+        ledger.check_log_matching(2, (Entry(2, 3, data=b"x"),), 1)
 
 
-def test_a_machine_refuses_what_does_not_follow():
+def test_a_state_machine_rejects_out_of_order_entries():
     begun = RaftSnapshot(1, 1, MEMBERS, bytes(4))
-    machine = Machine(1, Ledger(1), lambda entry: MEMBERS, begun)
+    machine = ChecksumStateMachine(1, SafetyPropertyChecker(1), lambda entry: MEMBERS, begun)
     machine.apply((Entry(1, 2, data=b"a"),))
-    with pytest.raises(Violation, match="in order, once"):
+    with pytest.raises(SafetyViolation, match="in order, once"):
         machine.apply((Entry(1, 2, data=b"a"),))
-    with pytest.raises(Violation, match="in order, once"):
+    with pytest.raises(SafetyViolation, match="in order, once"):
         machine.apply((Entry(1, 4),))
-    with pytest.raises(Violation, match="in order, once"):
-        Machine(1, Ledger(1), lambda entry: MEMBERS, begun).apply((Entry(1, 1),))
+    with pytest.raises(SafetyViolation, match="in order, once"):
+        ChecksumStateMachine(1, SafetyPropertyChecker(1), lambda entry: MEMBERS, begun).apply(
+            (Entry(1, 1),)
+        )
 
 
-def test_a_machine_skips_what_a_snapshot_brought():
-    machine = Machine(1, Ledger(1), lambda entry: MEMBERS, RaftSnapshot())
+def test_a_state_machine_skips_entries_covered_by_a_snapshot():
+    machine = ChecksumStateMachine(
+        1, SafetyPropertyChecker(1), lambda entry: MEMBERS, RaftSnapshot()
+    )
     machine.restore(RaftSnapshot(3, 1, MEMBERS, bytes(4)))
     machine.apply((Entry(1, 2), Entry(1, 3), Entry(1, 4)))
-    assert machine.state().index == 4
+    assert machine.take_snapshot().index == 4
 
 
-def test_a_machine_that_a_snapshot_overtook_waits_for_it():
-    machine = Machine(1, Ledger(1), lambda entry: None, RaftSnapshot(1, 1, MEMBERS, bytes(4)))
+def test_a_state_machine_overtaken_by_a_snapshot_waits_for_it():
+    machine = ChecksumStateMachine(
+        1, SafetyPropertyChecker(1), lambda entry: None, RaftSnapshot(1, 1, MEMBERS, bytes(4))
+    )
     machine.apply((Entry(1, 2, EntryKind.CONF_CHANGE_V2), Entry(1, 3)))
     machine.apply((Entry(1, 4),))
-    assert machine.state().index == 1
+    assert machine.take_snapshot().index == 1
     machine.restore(RaftSnapshot(5, 1, MEMBERS, bytes(4)))
     machine.apply((Entry(1, 6),))
-    assert machine.state().index == 6
+    assert machine.take_snapshot().index == 6
 
 
 @pytest.mark.parametrize("kind", DiskKind)
 def test_a_disk_keeps_what_was_synced_and_perhaps_what_was_not(kind):
     kept = set()
     for seed in range(40):
-        disk = new_disk(kind, RaftSnapshot(1, 1, MEMBERS))
+        disk = create_disk(kind, RaftSnapshot(1, 1, MEMBERS))
         disk.persist([WriteRequest((Entry(1, 2),))])
         disk.crash([WriteRequest((Entry(1, 3),))], random.Random(seed))
         kept.add(disk.log.last_index)
@@ -178,7 +189,7 @@ def test_a_disk_keeps_what_was_synced_and_perhaps_what_was_not(kind):
     assert kept == {2, 3}
 
 
-def test_a_failed_sync_loses_the_pages_for_good():
+def test_a_failed_sync_loses_the_pages_permanently():
     disk = MemoryDisk({"a": b"....."})
     disk.write("a", 0, b"x")
     disk.fail_next = "sync"

@@ -1,10 +1,10 @@
 """The command line: one module per command, imported only when that command runs.
 
-Rules of this room:
+Rules for this package:
 
 - Results go to standard output, messages for people to standard error.
 - Errors are raised. Only ``main`` turns them into exit codes, by the ``exit_code`` of their class.
-- Slow imports stand inside functions, so that ``onceflow --help`` is quick.
+- Slow imports go inside functions, so that ``onceflow --help`` is fast.
 """
 
 from __future__ import annotations
@@ -22,78 +22,88 @@ import typer
 from typer.core import TyperGroup
 from typer.main import get_command
 
-from onceflow.cli.printing import print_text, say
+from onceflow.cli.printing import print_message, print_text
 from onceflow.errors import InvariantViolation, OnceflowError
 from onceflow.limits import STARTING_OBJECTS_MAX
 from onceflow.observe.redaction import redact_text
 
 
-class _Noun(NamedTuple):
+class _CommandInfo(NamedTuple):
     module: str
     summary: str
 
 
-NOUNS: dict[str, _Noun] = {
-    "try": _Noun(
+COMMANDS: dict[str, _CommandInfo] = {
+    "try": _CommandInfo(
         "onceflow.cli.try_command", "Run an application on records from a file, without Kafka."
     ),
-    "simulate": _Noun(
+    "simulate": _CommandInfo(
         "onceflow.cli.simulate", "Find mistakes in an application with simulated crashes."
     ),
-    "worker": _Noun("onceflow.cli.worker", "Run workers of an application."),
-    "dev": _Noun("onceflow.cli.dev", "Start a local Kafka broker and run workers against it."),
-    "demo": _Noun("onceflow.cli.demo", "Kill workers under load, then verify every result."),
-    "kafka": _Noun("onceflow.cli.kafka", "Start, stop or inspect a local Kafka for development."),
-    "handback": _Noun(
+    "worker": _CommandInfo("onceflow.cli.worker", "Run workers of an application."),
+    "dev": _CommandInfo(
+        "onceflow.cli.dev", "Start a local Kafka broker and run workers against it."
+    ),
+    "demo": _CommandInfo("onceflow.cli.demo", "Kill workers under load, then verify every result."),
+    "kafka": _CommandInfo(
+        "onceflow.cli.kafka", "Start, stop or inspect a local Kafka for development."
+    ),
+    "handback": _CommandInfo(
         "onceflow.cli.handback", "Prepare a stopped application to roll back to Faust."
     ),
-    "meta": _Noun("onceflow.cli.meta", "Run and manage the coordinator cluster (Raft)."),
-    "check": _Noun("onceflow.cli.check", "Check that workers can start, and suggest fixes."),
-    "lag": _Noun("onceflow.cli.lag", "Show an application's consumer lag."),
-    "topology": _Noun(
+    "meta": _CommandInfo("onceflow.cli.meta", "Run and manage the coordinator cluster (Raft)."),
+    "check": _CommandInfo("onceflow.cli.check", "Check that workers can start, and suggest fixes."),
+    "lag": _CommandInfo("onceflow.cli.lag", "Show an application's consumer lag."),
+    "topology": _CommandInfo(
         "onceflow.cli.topology", "Show the topology, or the required topics and ACLs."
     ),
-    "txn": _Noun("onceflow.cli.txn", "List, inspect and resolve in-doubt sink transactions."),
-    "topic": _Noun("onceflow.cli.topic", "Read records from topics, or send records."),
-    "state": _Noun("onceflow.cli.state", "Read or edit entries of state tables."),
-    "dlq": _Noun("onceflow.cli.dlq", "List, inspect and replay dead-letter records."),
-    "agent": _Noun("onceflow.cli.agent", "Pause or resume an agent."),
-    "reset": _Noun("onceflow.cli.reset", "Reset the offsets and state of a stopped application."),
-    "rescale": _Noun(
+    "txn": _CommandInfo(
+        "onceflow.cli.txn", "List, inspect and resolve in-doubt sink transactions."
+    ),
+    "topic": _CommandInfo("onceflow.cli.topic", "Read records from topics, or send records."),
+    "state": _CommandInfo("onceflow.cli.state", "Read or edit entries of state tables."),
+    "dlq": _CommandInfo("onceflow.cli.dlq", "List, inspect and replay dead-letter records."),
+    "agent": _CommandInfo("onceflow.cli.agent", "Pause or resume an agent."),
+    "reset": _CommandInfo(
+        "onceflow.cli.reset", "Reset the offsets and state of a stopped application."
+    ),
+    "rescale": _CommandInfo(
         "onceflow.cli.rescale", "Increase the partition count and redistribute state."
     ),
-    "upgrade": _Noun("onceflow.cli.upgrade", "Replace a running application with a new version."),
-    "succession": _Noun(
+    "upgrade": _CommandInfo(
+        "onceflow.cli.upgrade", "Replace a running application with a new version."
+    ),
+    "succession": _CommandInfo(
         "onceflow.cli.succession", "Blue/green upgrade: show status, cut over or roll back."
     ),
-    "replay": _Noun(
+    "replay": _CommandInfo(
         "onceflow.cli.replay", "Re-run past input locally against the state of that time."
     ),
-    "audit": _Noun(
+    "audit": _CommandInfo(
         "onceflow.cli.audit", "Recompute recent state from the input and report differences."
     ),
-    "config": _Noun("onceflow.cli.config", "Show the effective settings and their sources."),
+    "config": _CommandInfo("onceflow.cli.config", "Show the effective settings and their sources."),
 }
-"""Every command, in the order of ``--help``. Each module holds a ``typer.Typer`` named ``app``."""
+"""All commands, in ``--help`` order. Each module has a ``typer.Typer`` named ``app``."""
 
 
-class _LazyGroup(TyperGroup):
+class _LazyCommandGroup(TyperGroup):
     """Imports a command's module only when that command is used. Listing needs no import.
 
-    Typer calls these methods, so it decides the names of methods and parameters.
+    The method and parameter names are fixed by Typer, which calls these methods.
     """
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self.commands = dict.fromkeys(NOUNS, cast("TyperGroup", None))  # for "Did you mean" only
+        self.commands = dict.fromkeys(COMMANDS, cast("TyperGroup", None))  # for "Did you mean" only
 
     def list_commands(self, ctx: object) -> list[str]:  # noqa: ARG002
-        return list(NOUNS)
+        return list(COMMANDS)
 
     def get_command(self, ctx: object, cmd_name: str) -> Any:  # noqa: ARG002
-        if cmd_name not in NOUNS:
+        if cmd_name not in COMMANDS:
             return None
-        module = import_module(NOUNS[cmd_name].module)
+        module = import_module(COMMANDS[cmd_name].module)
         command = get_command(cast("typer.Typer", module.app))
         # Completion is installed once, for the whole command line.
         command.params = [p for p in command.params if not str(p.name).endswith("_completion")]
@@ -101,12 +111,12 @@ class _LazyGroup(TyperGroup):
 
     def format_commands(self, ctx: object, formatter: Any) -> None:  # noqa: ARG002
         with formatter.section("Commands"):
-            formatter.write_dl([(name, noun.summary) for name, noun in NOUNS.items()])
+            formatter.write_dl([(name, info.summary) for name, info in COMMANDS.items()])
 
 
 app = typer.Typer(
     name="onceflow",
-    cls=_LazyGroup,
+    cls=_LazyCommandGroup,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     rich_markup_mode=None,
@@ -134,21 +144,23 @@ def onceflow(
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the command line and exit. Only here do errors become exit codes.
+    """Run the command line and exit. This is the only place that maps errors to exit codes.
 
     Raises:
         SystemExit: always, with one of the exit codes of `onceflow.errors`.
     """
-    if arguments is None:  # the process is this command's own
+    if arguments is None:  # not embedded in another program
         gc.set_threshold(STARTING_OBJECTS_MAX)
-        # Terminals need not know all characters, and arguments may have bytes that are none.
+        # The terminal may not support every character, and arguments may have invalid bytes.
         cast("TextIOWrapper", sys.stdout).reconfigure(errors="backslashreplace")
     try:
         app(None if arguments is None else list(arguments))
     except OnceflowError as error:
-        say(f"onceflow: {redact_text(str(error))}")
+        print_message(f"onceflow: {redact_text(str(error))}")
         sys.exit(error.exit_code)
     except InvariantViolation as error:
         traceback.print_exc()
-        say("onceflow: this is a bug in onceflow. Please report it with the traceback above.")
+        print_message(
+            "onceflow: this is a bug in onceflow. Please report it with the traceback above."
+        )
         sys.exit(error.exit_code)

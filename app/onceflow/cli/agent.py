@@ -1,4 +1,4 @@
-"""``onceflow agent``: pauses one agent while workers run, and lets it go on."""
+"""``onceflow agent``: pauses and resumes one agent while the workers keep running."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Annotated
 import typer
 
 from onceflow.cli.option_groups import ByOption
-from onceflow.cli.printing import say
-from onceflow.cli.target import AppPath, BrokerOption, operated_app
-from onceflow.limits import TOPICS_LOOK_S
+from onceflow.cli.printing import print_message
+from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
+from onceflow.limits import TOPICS_CHECK_INTERVAL_S
 
 app = typer.Typer(
     help="Pause or resume one agent while the workers keep running. Running workers apply the "
@@ -18,13 +18,15 @@ app = typer.Typer(
     epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka is not reachable.",
 )
 
-Name = Annotated[
+AgentArgument = Annotated[
     str, typer.Argument(metavar="AGENT", help="The agent's name, as shown by 'onceflow topology'.")
 ]
 
 
 @app.command()
-def pause(app_path: AppPath, agent: Name, broker: BrokerOption = None, by: ByOption = "") -> None:
+def pause(
+    app_path: AppPath, agent: AgentArgument, broker: BrokerOption = None, by: ByOption = ""
+) -> None:
     """Stop delivering records to an agent until it is resumed.
 
     Other agents that read the same topics wait too, as do the windows that
@@ -32,19 +34,28 @@ def pause(app_path: AppPath, agent: Name, broker: BrokerOption = None, by: ByOpt
 
     Example: onceflow agent pause shop:app add
     """
-    from onceflow.operate.agent_pause import Pause, tell_workers
+    from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
 
-    name = tell_workers(operated_app(app_path, broker), agent, Pause.BEGINS, by)
-    say(f"{name} is paused; running workers apply the change within {TOPICS_LOOK_S:.0f} s")
+    name = pause_or_resume_agent(load_connected_app(app_path, broker), agent, PauseAction.PAUSE, by)
+    print_message(
+        f"{name} is paused; running workers apply the change within {TOPICS_CHECK_INTERVAL_S:.0f} s"
+    )
 
 
 @app.command()
-def resume(app_path: AppPath, agent: Name, broker: BrokerOption = None, by: ByOption = "") -> None:
+def resume(
+    app_path: AppPath, agent: AgentArgument, broker: BrokerOption = None, by: ByOption = ""
+) -> None:
     """Resume a paused agent from where it stopped.
 
     Example: onceflow agent resume shop:app add
     """
-    from onceflow.operate.agent_pause import Pause, tell_workers
+    from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
 
-    name = tell_workers(operated_app(app_path, broker), agent, Pause.ENDS, by)
-    say(f"{name} is resumed; running workers apply the change within {TOPICS_LOOK_S:.0f} s")
+    name = pause_or_resume_agent(
+        load_connected_app(app_path, broker), agent, PauseAction.RESUME, by
+    )
+    print_message(
+        f"{name} is resumed; running workers apply the change within {TOPICS_CHECK_INTERVAL_S:.0f} "
+        "s"
+    )

@@ -1,4 +1,4 @@
-"""``onceflow audit``: checks tables against the records that made them."""
+"""``onceflow audit``: recomputes recent state from the input and reports differences."""
 
 from __future__ import annotations
 
@@ -12,19 +12,24 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from onceflow.cli.option_groups import OutputOption, now_ms, span_option
-from onceflow.cli.printing import print_result, print_text, shown_moment
-from onceflow.cli.replay import CallsOption, replayed_again, telling, within_history
-from onceflow.cli.target import AppPath, BrokerOption, operated_app
+from onceflow.cli.option_groups import OutputOption, duration_option, now_ms
+from onceflow.cli.printing import format_utc_time, print_result, print_text
+from onceflow.cli.replay import (
+    CallsOption,
+    clamp_start_to_state_history,
+    replay_with_progress,
+    run_cli_in_subprocess,
+)
+from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
 
 if TYPE_CHECKING:
-    from onceflow.operate.replay.audit import Audit
+    from onceflow.operate.replay.audit import AuditResult
 
 app = typer.Typer()
 
-_LAST_MS = 600_000
-_SHOWN = 50
-"""Differences that are shown to people."""
+_DEFAULT_PERIOD_MS = 600_000
+_PRINTED_DIFFERENCES_MAX = 50
+"""Maximum number of differences in human-readable output."""
 
 
 @app.command()
@@ -33,7 +38,7 @@ def audit(
     *,
     last_ms: Annotated[
         int | None,
-        span_option("--last", "Length of the most recent period to audit (10m by default)"),
+        duration_option("--last", "Length of the most recent period to audit (10m by default)"),
     ] = None,
     with_calls: CallsOption = False,
     metrics: Annotated[
@@ -59,46 +64,54 @@ def audit(
     Example: onceflow audit shop:app --last 1h --metrics /var/lib/node_exporter/shop.prom
     """
     from onceflow.observe.catalogue import AUDIT_DIFFERENCES, AUDIT_TIMESTAMP
-    from onceflow.observe.logs import configure
+    from onceflow.observe.logs import configure_logging
     from onceflow.observe.textfile_exporter import write_textfile
-    from onceflow.operate.replay.audit import audit as audited
-    from onceflow.operate.replay.audit import document_of
-    from onceflow.operate.replay.runner import Wish
-    from onceflow.operate.replay.state_history import read_past
+    from onceflow.operate.replay.audit import build_audit_document
+    from onceflow.operate.replay.audit import run_state_audit as audited
+    from onceflow.operate.replay.runner import ReplayRequest
+    from onceflow.operate.replay.state_history import read_state_history
 
     os.nice(10)
-    found = operated_app(app_path, broker)
-    configure(level="CRITICAL", stream=sys.stderr)
-    past = read_past(found, None if again is None else again[0])
-    until_ms = max(note.at_ms for note in past.notes)
-    from_ms = min(until_ms, now_ms() - (last_ms or _LAST_MS))
-    from_ms = again[1] if again else min(until_ms, within_history(past, from_ms, now_ms()))
-    wish = Wish(from_ms, until_ms, is_reversed=again is not None, with_calls=with_calls)
+    application = load_connected_app(app_path, broker)
+    configure_logging(level="CRITICAL", stream=sys.stderr)
+    history = read_state_history(application, None if again is None else again[0])
+    until_ms = max(note.at_ms for note in history.notes)
+    from_ms = min(until_ms, now_ms() - (last_ms or _DEFAULT_PERIOD_MS))
+    from_ms = (
+        again[1]
+        if again
+        else min(until_ms, clamp_start_to_state_history(history, from_ms, now_ms()))
+    )
+    request = ReplayRequest(from_ms, until_ms, is_reversed=again is not None, with_calls=with_calls)
     with tempfile.TemporaryDirectory(prefix="onceflow-audit-") as folder:
-        result = asyncio.run(audited(found, Path(folder), past, wish, telling))
+        result = asyncio.run(
+            audited(application, Path(folder), history, request, replay_with_progress)
+        )
     if result.differences and again is None:
-        # By the same notes, although the application goes on.
-        options = ["--again", str(past.noted), str(from_ms), "-o", "json"]
+        # Use the same checkpoints, even if the application has written newer ones since.
+        options = ["--again", str(history.noted), str(from_ms), "-o", "json"]
         calls = ["--with-calls"] if with_calls else []
-        other = replayed_again(["audit", app_path, *options, *calls])
-        result = result.beside(json.loads(other)["differences"])
+        second_output = run_cli_in_subprocess(["audit", app_path, *options, *calls])
+        result = result.exclude_nondeterministic(json.loads(second_output)["differences"])
     if metrics is not None:
         values = {AUDIT_DIFFERENCES: len(result.differences), AUDIT_TIMESTAMP: now_ms() / 1000}
-        write_textfile(metrics, values, found.conf.id)
-    print_result(document_of(result), output, lambda _: _print(result))
+        write_textfile(metrics, values, application.conf.id)
+    print_result(build_audit_document(result), output, lambda _: _print_audit_result(result))
     raise typer.Exit(int(bool(result.differences)))
 
 
-def _print(result: Audit) -> None:
-    from onceflow.cli.record_output import text_of
+def _print_audit_result(result: AuditResult) -> None:
+    from onceflow.cli.record_output import format_json_value
 
-    span = f"{shown_moment(result.from_ms)} to {shown_moment(result.until_ms)}"
+    span = f"{format_utc_time(result.from_ms)} to {format_utc_time(result.until_ms)}"
     print_text(f"{span}: changed entries compared: {sum(result.rows.values()):,}")
-    for each in result.differences[:_SHOWN]:
-        since = f" in the window from {shown_moment(each.window.start_ms)}" if each.window else ""
-        place = f"{each.table}[{each.partition}] {text_of(each.key)}{since}"
-        stored, made = text_of(each.stored), text_of(each.replayed)
-        print_text(f"{place}: stored {stored}, recomputed {made}")
+    for each in result.differences[:_PRINTED_DIFFERENCES_MAX]:
+        since = (
+            f" in the window from {format_utc_time(each.window.start_ms)}" if each.window else ""
+        )
+        location = f"{each.table}[{each.partition}] {format_json_value(each.key)}{since}"
+        stored, recomputed = format_json_value(each.stored), format_json_value(each.replayed)
+        print_text(f"{location}: stored {stored}, recomputed {recomputed}")
     print_text(f"entries that differ: {len(result.differences):,}")
     if result.unsteady:
         print_text(

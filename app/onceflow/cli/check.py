@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from onceflow.cli.option_groups import OutputOption, with_options
-from onceflow.cli.printing import print_result, wide_console
-from onceflow.cli.target import MaybeAppPath, TargetOptions, with_names
-from onceflow.safe_text import on_one_line
+from onceflow.cli.printing import create_console, print_result
+from onceflow.cli.target import MaybeAppPath, TargetOptions, adopt_existing_topic_names
+from onceflow.safe_text import format_one_line
 
 if TYPE_CHECKING:
     from onceflow.operate.check.rules import CheckReport
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 _STYLES = {"ok": "green", "skipped": "dim", "warning": "yellow", "failure": "bold red"}
-"""How each level of findings is shown."""
+"""The Rich style for each severity level."""
 
 _INDENT = 9
 
@@ -61,38 +61,38 @@ def check(
 
     Example: onceflow check --broker localhost:9092 -o json
     """
-    from onceflow.operate.check.collect import Attempt, run_checks
+    from onceflow.operate.check.collect import OptionalPreflightCheck, run_preflight_checks
 
-    wanted = {Attempt.TRANSACTION: probe, Attempt.SINKS: sinks}
-    attempts = frozenset(each for each, is_wanted in wanted.items() if is_wanted)
-    target = options.target(app_path)
+    wanted = {OptionalPreflightCheck.TRANSACTION: probe, OptionalPreflightCheck.SINKS: sinks}
+    probes = frozenset(each for each, is_wanted in wanted.items() if is_wanted)
+    target = options.resolve_target(app_path)
     if target.runtime is not None:
-        with_names(target.runtime)
-    report = asyncio.run(run_checks(target, attempts, options.timeout_s))
-    print_result(report, output, print_report)
+        adopt_existing_topic_names(target.runtime)
+    report = asyncio.run(run_preflight_checks(target, probes, options.timeout_s))
+    print_result(report, output, print_check_report)
     raise typer.Exit(report.exit_code)
 
 
-def print_report(report: CheckReport) -> None:
-    """Print one line per finding, and below it the advice."""
+def print_check_report(report: CheckReport) -> None:
+    """Print one line per finding, followed by the suggested fix."""
     from rich.padding import Padding
     from rich.text import Text
 
-    console = wide_console()
+    console = create_console()
     for each in report.findings:
-        about = f"{each.check} ({each.subject})" if each.subject else each.check
+        heading = f"{each.check} ({each.subject})" if each.subject else each.check
         line = Text.assemble(
             (f"{each.level.value:<{_INDENT}}", _STYLES[each.level]),
-            (on_one_line(about), "bold"),
+            (format_one_line(heading), "bold"),
             ": ",
-            on_one_line(each.message),
+            format_one_line(each.message),
         )
         console.print(line, soft_wrap=True)
         if each.action:
-            advice = Text(f"-> {on_one_line(each.action)}")
+            advice = Text(f"-> {format_one_line(each.action)}")
             console.print(Padding(advice, (0, 0, 0, _INDENT), expand=False))
     for trace in report.traces:
-        console.print(Text(f"probe: {on_one_line(trace)}", style="dim"))
+        console.print(Text(f"probe: {format_one_line(trace)}", style="dim"))
     counts = Counter(str(each.level) for each in report.findings)
-    shown = ", ".join(f"{counts[level]} {level}" for level in _STYLES)
-    console.print(Text(f"{report.outcome.value}: {shown}"))
+    summary = ", ".join(f"{counts[level]} {level}" for level in _STYLES)
+    console.print(Text(f"{report.outcome.value}: {summary}"))

@@ -1,4 +1,4 @@
-"""``onceflow config``: the settings in effect, and where each came from."""
+"""``onceflow config``: shows the effective settings and the source of each value."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import typer
 
 from onceflow.cli.option_groups import OutputOption
 from onceflow.cli.printing import print_result, print_table
-from onceflow.cli.target import MaybeAppPath, effective_settings, runtime_at
+from onceflow.cli.target import MaybeAppPath, load_effective_settings, load_runtime
 
 app = typer.Typer()
 
@@ -35,7 +35,9 @@ def config(
 
     Example: onceflow config shop:app --explain
     """
-    settings = effective_settings() if app_path is None else runtime_at(app_path).context.settings
+    settings = (
+        load_effective_settings() if app_path is None else load_runtime(app_path).context.settings
+    )
     columns = ("name", "value", "source", "doc") if explain else ("name", "value")
     rows = [{column: row._asdict()[column] for column in columns} for row in settings.explain()]
     print_result(rows, output, print_table)

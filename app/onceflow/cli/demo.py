@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from onceflow.cli.printing import print_text, say
+from onceflow.cli.printing import print_message, print_text
 from onceflow.errors import OnceflowError
 
 app = typer.Typer()
@@ -22,7 +22,7 @@ Seed = Annotated[
 
 
 Break = Literal["drop", "double", "stale", "misplace", "early", "twice", "miscopy"]
-"""Ways to break a run on purpose."""
+"""The faults that ``--break`` can inject."""
 
 
 @app.callback(invoke_without_command=True)
@@ -72,26 +72,26 @@ def demo(
     """
     if context.invoked_subcommand is not None:
         return
-    from onceflow.demo.fault_injection import Breakage
-    from onceflow.demo.run import Plan, run_demo
+    from onceflow.demo.fault_injection import InjectedFault
+    from onceflow.demo.run import DemoPlan, run_demo
 
-    # A broker that lives for a minute or two would spend most of it on compiling itself well.
+    # The broker runs for only a minute or two, so full JIT optimization would not pay off.
     os.environ.setdefault("JAVA_TOOL_OPTIONS", "-XX:TieredStopAtLevel=1")
-    plan = Plan(
+    plan = DemoPlan(
         flights=flights,
         kills=kills,
         workers=workers,
-        breakage=None if breakage is None else Breakage(breakage),
+        breakage=None if breakage is None else InjectedFault(breakage),
         seed=seed,
     )
     try:
-        outcome = run_demo(plan.quick() if quick else plan)
+        outcome = run_demo(plan.to_quick_plan() if quick else plan)
     except OnceflowError as error:
-        # A verdict is the last line, whatever happened.
-        say(f"onceflow: {error}")
+        # The last line of output must be a verdict, even after an error.
+        print_message(f"onceflow: {error}")
         print_text("FAILED the demo did not finish")
         raise typer.Exit(error.exit_code) from error
-    print_text(outcome.verdict())
+    print_text(outcome.format_verdict())
     raise typer.Exit(0 if outcome.verified else 1)
 
 
@@ -117,7 +117,9 @@ def publish(
 
     Example: onceflow demo publish --broker localhost:9092 --rate 500
     """
-    from onceflow.demo.input_producer import PacedPlan, publish_paced
+    from onceflow.demo.input_producer import PublishOptions, publish_paced
     from onceflow.kafka.configuration import ClientConfig
 
-    asyncio.run(publish_paced(ClientConfig(broker), PacedPlan(flights, rate, seed), say))
+    asyncio.run(
+        publish_paced(ClientConfig(broker), PublishOptions(flights, rate, seed), print_message)
+    )

@@ -7,14 +7,14 @@ from typing import Annotated
 
 import typer
 
-from onceflow.cli.printing import say
-from onceflow.cli.target import AppPath, effective_settings
+from onceflow.cli.printing import print_message
+from onceflow.cli.target import AppPath, load_effective_settings
 from onceflow.cli.worker import LogLevelOption, Processes
 
 app = typer.Typer()
 
 PORT = 9092
-"""Kafka's usual port."""
+"""Default port of the local Kafka broker."""
 
 
 @app.command()
@@ -36,17 +36,21 @@ def dev(
 
     Example: onceflow dev shop:app
     """
-    from onceflow.localkafka.cluster import LocalKafka, directory_for
-    from onceflow.supervisor.worker_supervisor import Fleet, supervise_hosted
+    from onceflow.localkafka.cluster import LocalKafka, resolve_cluster_directory
+    from onceflow.supervisor.worker_supervisor import WorkerPoolConfig, supervise_with_coordinator
 
-    settings = effective_settings(processes=processes)
-    with LocalKafka(directory_for(None, port), port=port, progress=_tell) as kafka:
-        _tell(f"Kafka is running at {kafka.bootstrap}")
-        # Kafka outlives the workers' drain, which needs it.
-        fleet = Fleet(app_path, log_level, settings, os.environ, broker=kafka.bootstrap)
-        code = supervise_hosted(fleet)
+    settings = load_effective_settings(processes=processes)
+    with LocalKafka(
+        resolve_cluster_directory(None, port), port=port, progress=_print_progress
+    ) as kafka:
+        _print_progress(f"Kafka is running at {kafka.bootstrap}")
+        # Kafka stops last, because the workers need it while they drain.
+        pool_config = WorkerPoolConfig(
+            app_path, log_level, settings, os.environ, broker=kafka.bootstrap
+        )
+        code = supervise_with_coordinator(pool_config)
     raise typer.Exit(code)
 
 
-def _tell(step: str) -> None:
-    say(f"onceflow dev: {step}")
+def _print_progress(step: str) -> None:
+    print_message(f"onceflow dev: {step}")

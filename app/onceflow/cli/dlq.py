@@ -1,6 +1,6 @@
-"""``onceflow dlq``: lists and shows dead letters, and sends them back.
+"""``onceflow dlq``: lists, shows and replays dead letters.
 
-The work is done in ``operate``, the output is made in ``records_shown``.
+The logic is in ``operate.dlq``, and the output formatting in ``record_output``.
 """
 
 from __future__ import annotations
@@ -20,24 +20,27 @@ from onceflow.cli.option_groups import (
     ByOption,
     ExecuteOption,
     OutputOption,
-    moment_option,
     now_ms,
-    parts_of,
+    parse_argument_with_regex,
+    timestamp_option,
     with_options,
 )
-from onceflow.cli.printing import print_result, say
-from onceflow.cli.target import AppPath, BrokerOption, operated_app
+from onceflow.cli.printing import print_message, print_result
+from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
 from onceflow.errors import ConfigError, OnceflowError
 
 if TYPE_CHECKING:
-    from onceflow.operate.dlq.dead_letters import Letter, LetterBox, LetterId
-    from onceflow.operate.dlq.redrive import Planned
+    from onceflow.operate.dlq.dead_letters import DeadLetter, DeadLetterId, DeadLetterQueue
+    from onceflow.operate.dlq.redrive import PlannedRedrive
 
-_SECONDS = range(10**9, 10**10)
-"""Times since 2001 in seconds. As milliseconds they would be in 1970."""
+_UNIX_SECONDS_RANGE = range(10**9, 10**10)
+"""Plausible Unix timestamps in seconds. Read as milliseconds, they would all fall in 1970."""
 
-_AHEAD_MS_MAX = 366 * 86_400_000
-"""A later ``--time`` has another unit, or is a date written as digits."""
+_FUTURE_MS_MAX = 366 * 86_400_000
+"""The limit on how far in the future ``--time`` may be.
+
+A later time is probably in the wrong unit, or is a date written as digits.
+"""
 
 app = typer.Typer(
     help="List, inspect and replay dead-letter records.\n\nThe dead-letter queue (DLQ) holds the "
@@ -50,18 +53,18 @@ app = typer.Typer(
 
 
 @dataclass(frozen=True, slots=True)
-class Chosen:
-    """Filters for letters. A letter must match all of them; without filters, every letter matches.
+class DeadLetterFilter:
+    """Options that select dead letters. A record must match every filter that is set.
 
     Attributes:
-        since_ms, until_ms: written at or after the first time, and before the second.
+        since_ms, until_ms: the range of dead-lettering times; ``until_ms`` is exclusive.
     """
 
     since_ms: Annotated[
-        int | None, moment_option("--since", "Only records dead-lettered at or after this time")
+        int | None, timestamp_option("--since", "Only records dead-lettered at or after this time")
     ] = None
     until_ms: Annotated[
-        int | None, moment_option("--until", "Only records dead-lettered before this time")
+        int | None, timestamp_option("--until", "Only records dead-lettered before this time")
     ] = None
     topic: Annotated[
         str | None, typer.Option("--topic", help="Only records that came from this topic.")
@@ -83,26 +86,26 @@ class Chosen:
     ] = None
 
     @property
-    def is_everything(self) -> bool:
+    def is_empty(self) -> bool:
         return {self.since_ms, self.until_ms, self.topic, self.agent, self.error} == {None}
 
-    def takes(self, letter: Letter) -> bool:
-        topic = None if letter.origin is None else letter.origin.topic
+    def matches(self, dead_letter: DeadLetter) -> bool:
+        topic = None if dead_letter.origin is None else dead_letter.origin.topic
         return (
-            (self.since_ms is None or letter.timestamp_ms >= self.since_ms)
-            and (self.until_ms is None or letter.timestamp_ms < self.until_ms)
+            (self.since_ms is None or dead_letter.timestamp_ms >= self.since_ms)
+            and (self.until_ms is None or dead_letter.timestamp_ms < self.until_ms)
             and self.topic in {None, topic}
-            and self.agent in {None, letter.agent}
-            and (self.error is None or self.error in letter.error)
+            and self.agent in {None, dead_letter.agent}
+            and (self.error is None or self.error in dead_letter.error)
         )
 
 
 @dataclass(frozen=True, slots=True)
-class ToReplay(Chosen):
-    """Letters to send back, and the name of the person who does it.
+class RedriveOptions(DeadLetterFilter):
+    """Options of ``dlq replay``: the dead letters to replay, and the operator's name.
 
     Attributes:
-        time_ms: the time that the records get; None for their own.
+        time_ms: the new event time of the records; None keeps their original time.
     """
 
     everything: Annotated[
@@ -113,7 +116,7 @@ class ToReplay(Chosen):
     ] = False
     time_ms: Annotated[
         int | None,
-        moment_option(
+        timestamp_option(
             "--time",
             "Replace the records' event times with this time, also on topics with time=, so that "
             "they count in windows that are still open",
@@ -123,9 +126,9 @@ class ToReplay(Chosen):
 
 
 @app.command("list")
-@with_options(Chosen)
-def list_letters(
-    chosen: Chosen,
+@with_options(DeadLetterFilter)
+def list_records(
+    chosen: DeadLetterFilter,
     app_path: AppPath,
     *,
     limit: Annotated[
@@ -141,26 +144,26 @@ def list_letters(
 
     Example: onceflow dlq list shop:app --since 2h
     """
-    from onceflow.cli.record_output import print_letters, summary_of
+    from onceflow.cli.record_output import print_dead_letters, summarize_dead_letter
 
-    box = _box_of(operated_app(app_path, broker), chosen.of)
-    kept: deque[Letter] = deque(maxlen=limit)
+    dlq = _open_dlq(load_connected_app(app_path, broker), chosen.of)
+    newest: deque[DeadLetter] = deque(maxlen=limit)
     total = 0
-    for letter in _letters(box, None):
-        if chosen.takes(letter):
+    for dead_letter in _read_dead_letters(dlq, None):
+        if chosen.matches(dead_letter):
             total += 1
-            kept.append(letter)
-    notes = box.notes()
-    letters = [
-        summary_of(letter, notes.get(letter.place))
-        | ({"standing": "reprocessed"} if box.is_obsolete(letter) else {})
-        for letter in kept
+            newest.append(dead_letter)
+    receipts = dlq.read_receipts()
+    summaries = [
+        summarize_dead_letter(dead_letter, receipts.get(dead_letter.place))
+        | ({"standing": "reprocessed"} if dlq.is_reprocessed_by_reset(dead_letter) else {})
+        for dead_letter in newest
     ]
-    document = {"topic": box.topic, "letters": letters, "total": total}
-    print_result(document, output, print_letters)
-    if total > len(kept):
-        say(
-            f"showing the newest {len(kept)} of {total}; use --limit or --until to see older "
+    document = {"topic": dlq.topic, "letters": summaries, "total": total}
+    print_result(document, output, print_dead_letters)
+    if total > len(newest):
+        print_message(
+            f"showing the newest {len(newest)} of {total}; use --limit or --until to see older "
             "records"
         )
 
@@ -185,29 +188,34 @@ def show(
 
     Example: onceflow dlq show shop:app 0:12
     """
-    from onceflow.cli.record_output import document_of_letter
+    from onceflow.cli.record_output import describe_dead_letter
     from onceflow.cli.txn_actions import print_document
-    from onceflow.operate.schema_decoding import decoded_parts
+    from onceflow.operate.schema_decoding import decode_key_and_value
 
-    wanted = read_place(place)
-    found = operated_app(app_path, broker)
-    box = _box_of(found)
-    letter = next((each for each in _letters(box, wanted) if each.place == wanted), None)
-    if letter is None:
-        say(f"{box.topic} has no dead-letter record {place}; 'onceflow dlq list' shows the ids")
+    dead_letter_id = parse_dead_letter_id(place)
+    application = load_connected_app(app_path, broker)
+    dlq = _open_dlq(application)
+    dead_letter = next(
+        (each for each in _read_dead_letters(dlq, dead_letter_id) if each.place == dead_letter_id),
+        None,
+    )
+    if dead_letter is None:
+        print_message(
+            f"{dlq.topic} has no dead-letter record {place}; 'onceflow dlq list' shows the ids"
+        )
         raise typer.Exit(1)
-    document = document_of_letter(letter, box.notes().get(wanted), box.topic)
+    document = describe_dead_letter(dead_letter, dlq.read_receipts().get(dead_letter_id), dlq.topic)
     try:
-        document |= decoded_parts(found, letter.key, letter.value)
+        document |= decode_key_and_value(application, dead_letter.key, dead_letter.value)
     except OnceflowError as error:
-        say(str(error))
+        print_message(str(error))
     print_result(document, output, print_document)
 
 
 @app.command()
-@with_options(ToReplay)
+@with_options(RedriveOptions)
 def replay(
-    chosen: ToReplay,
+    chosen: RedriveOptions,
     app_path: AppPath,
     places: Annotated[
         list[str] | None,
@@ -246,151 +254,175 @@ def replay(
 
     Example: onceflow dlq replay shop:app --error KeyError --since 2h --execute
     """
-    from onceflow.cli.record_output import document_of_replay, print_replay, said_of_late
-    from onceflow.operate.dlq.dead_letters import Replayed, find_late
+    from onceflow.cli.record_output import (
+        build_redrive_document,
+        format_late_record_warnings,
+        print_redrive_result,
+    )
+    from onceflow.operate.dlq.dead_letters import RedriveReceipt, find_late_dead_letters
     from onceflow.operate.dlq.redrive import (
-        Readiness,
-        cutover_in_progress,
-        ensure_notes,
-        oldest_ages_ms,
-        replay_letters,
+        RedriveStatus,
+        build_cutover_in_progress_error,
+        ensure_receipt_topic,
+        fetch_max_record_ages_ms,
+        redrive_dead_letters,
     )
 
-    named = frozenset(read_place(each) for each in places or [])
-    _check_selection(chosen, named)
-    _check_time(chosen.time_ms)
-    found = operated_app(app_path, broker)
-    box = _box_of(found, chosen.of)
-    if execute and box.routing is not None and box.routing.family.is_cutting_over:
-        raise cutover_in_progress(box.routing.family.active)
-    plan, is_cut = _plan(found, box, chosen, named, limit)
-    ready = [each.letter for each in plan if each.standing is Readiness.READY]
-    late = asyncio.run(find_late(found, ready, chosen.time_ms))
-    for line in said_of_late(late):
-        say(line)
+    selected_ids = frozenset(parse_dead_letter_id(each) for each in places or [])
+    _check_dead_letter_selection(chosen, selected_ids)
+    _check_replay_time_plausible(chosen.time_ms)
+    application = load_connected_app(app_path, broker)
+    dlq = _open_dlq(application, chosen.of)
+    if execute and dlq.routing is not None and dlq.routing.family.is_cutting_over:
+        raise build_cutover_in_progress_error(dlq.routing.family.active)
+    plan, is_truncated = _plan_redrive(application, dlq, chosen, selected_ids, limit)
+    ready = [each.letter for each in plan if each.standing is RedriveStatus.READY]
+    late = asyncio.run(find_late_dead_letters(application, ready, chosen.time_ms))
+    for line in format_late_record_warnings(late):
+        print_message(line)
     sent = 0
 
-    def tell(done: int, left: int) -> None:
-        say(f"{done} replayed, {left} remaining")
+    def report_progress(done: int, left: int) -> None:
+        print_message(f"{done} replayed, {left} remaining")
 
     if execute and ready:
-        box = asyncio.run(ensure_notes(found, box))
-        note = Replayed(now_ms(), f"{chosen.by}@{socket.gethostname()}")
-        oldest_ms = asyncio.run(oldest_ages_ms(box.config, ready))
-        sent = replay_letters(box, ready, note, tell, chosen.time_ms, oldest_ms)
-    document = document_of_replay(box, plan, late, execute, sent, is_cut)
-    print_result(document, output, partial(print_replay, is_each=is_each))
-    _tell_of_the_rest(document, named)
+        dlq = asyncio.run(ensure_receipt_topic(application, dlq))
+        receipt = RedriveReceipt(now_ms(), f"{chosen.by}@{socket.gethostname()}")
+        oldest_ms = asyncio.run(fetch_max_record_ages_ms(dlq.config, ready))
+        sent = redrive_dead_letters(dlq, ready, receipt, report_progress, chosen.time_ms, oldest_ms)
+    document = build_redrive_document(dlq, plan, late, execute, sent, is_truncated)
+    print_result(document, output, partial(print_redrive_result, is_each=is_each))
+    _report_unreplayed_records(document, selected_ids)
 
 
-def _check_time(time_ms: int | None) -> None:
-    """Reject a ``--time`` that was meant as seconds or as digits; a letter goes back only once."""
-    if time_ms is not None and (time_ms in _SECONDS or time_ms > now_ms() + _AHEAD_MS_MAX):
+def _check_replay_time_plausible(time_ms: int | None) -> None:
+    """Reject a ``--time`` that looks like Unix seconds, or like a date in digits.
+
+    A dead letter can be replayed only once, so a wrong time could not be corrected.
+    """
+    if time_ms is not None and (
+        time_ms in _UNIX_SECONDS_RANGE or time_ms > now_ms() + _FUTURE_MS_MAX
+    ):
         raise ConfigError(
             f"--time is {time_ms} ms since 1970, which is in 1970 or far in the future. Nothing "
             "was sent. Use 'now', an age such as 2h, or ISO 8601 with a time zone."
         )
 
 
-def _check_selection(chosen: ToReplay, named: Collection[LetterId]) -> None:
-    """Require either ``--all``, or ids or filters."""
-    is_selected = bool(named) or not chosen.is_everything
-    if is_selected and chosen.everything:
+def _check_dead_letter_selection(
+    filters: RedriveOptions, selected_ids: Collection[DeadLetterId]
+) -> None:
+    """Check that records are selected either by ``--all`` or by ids and filters."""
+    is_selected = bool(selected_ids) or not filters.is_empty
+    if is_selected and filters.everything:
         raise ConfigError("--all cannot be combined with ids or filters. Nothing was sent.")
-    if not is_selected and not chosen.everything:
+    if not is_selected and not filters.everything:
         raise ConfigError(
             "No dead-letter records were selected. Nothing was sent. Specify ids, a filter "
             "(--since, --until, --topic, --agent or --error), or --all."
         )
 
 
-def _plan(
-    found: Any, box: LetterBox, chosen: Chosen, named: Collection[LetterId], limit: int
-) -> tuple[list[Planned], bool]:
-    """Return the plan, and whether more letters match than the limit allows.
+def _plan_redrive(
+    application: Any,
+    dlq: DeadLetterQueue,
+    filters: DeadLetterFilter,
+    selected_ids: Collection[DeadLetterId],
+    limit: int,
+) -> tuple[list[PlannedRedrive], bool]:
+    """Return the replay plan, and whether more dead letters match than the limit allows.
 
-    ``named`` are the only letters that are meant; empty for all.
+    ``selected_ids`` restricts the plan to these ids. If it is empty, the filters alone select
+    records.
     """
-    from onceflow.engine.runtime.runtime import runtime_of
-    from onceflow.engine.runtime.topology_description import without_reader
-    from onceflow.operate.dlq.redrive import original_of, partition_counts, plan_replay
+    from onceflow.engine.runtime.runtime import get_runtime
+    from onceflow.engine.runtime.topology_description import find_orphaned_topics
+    from onceflow.operate.dlq.redrive import (
+        fetch_source_partition_counts,
+        plan_redrive,
+        recover_original_record,
+    )
 
-    notes, routing = box.notes(), box.shared
+    receipts, routing = dlq.read_receipts(), dlq.shared_routing
 
-    def is_meant(letter: Letter) -> bool:
-        if named:
-            return letter.place in named
-        # Letters that are dealt with do not count, so that the next run takes the rest.
-        return letter.place not in notes and not box.is_obsolete(letter)
+    def is_selected(dead_letter: DeadLetter) -> bool:
+        if selected_ids:
+            return dead_letter.place in selected_ids
+        # Skip replayed and obsolete records, so that the next run continues with the rest.
+        return dead_letter.place not in receipts and not dlq.is_reprocessed_by_reset(dead_letter)
 
     matching = (
-        letter if routing is None else routing.redirected(letter)
-        for letter in _letters(box, None)
-        if chosen.takes(letter) and is_meant(letter)
+        dead_letter if routing is None else routing.redirect_to_recipient(dead_letter)
+        for dead_letter in _read_dead_letters(dlq, None)
+        if filters.matches(dead_letter) and is_selected(dead_letter)
     )
-    meant = list(islice(matching, limit + 1))
-    is_cut = len(meant) > limit
-    meant = meant[:limit]
-    counts = asyncio.run(partition_counts(box.config, meant))
-    unread = without_reader(runtime_of(found), counts)
-    plan = plan_replay(
-        meant,
-        notes,
+    selected = list(islice(matching, limit + 1))
+    is_truncated = len(selected) > limit
+    selected = selected[:limit]
+    counts = asyncio.run(fetch_source_partition_counts(dlq.config, selected))
+    orphaned_topics = find_orphaned_topics(get_runtime(application), counts)
+    plan = plan_redrive(
+        selected,
+        receipts,
         counts,
-        lambda letter: original_of(box.config, letter) is not None,
-        unread,
-        box,
+        lambda dead_letter: recover_original_record(dlq.config, dead_letter) is not None,
+        orphaned_topics,
+        dlq,
     )
-    return plan, is_cut
+    return plan, is_truncated
 
 
-def _tell_of_the_rest(document: dict[str, Any], named: Collection[LetterId]) -> None:
-    """Say what is left to do. Exit with 1 if a letter is missing or cannot be sent back."""
-    from onceflow.operate.progress import counted
+def _report_unreplayed_records(
+    document: dict[str, Any], selected_ids: Collection[DeadLetterId]
+) -> None:
+    """Print the remaining steps. Exit with 1 if a dead letter is missing or cannot be replayed."""
+    from onceflow.operate.progress import pluralize
 
     if document["is_cut"]:
-        say("more records match than --limit allows; run the command again for the rest")
+        print_message("more records match than --limit allows; run the command again for the rest")
     if not document["is_executed"] and document["ready"]:
-        say("dry run: nothing was sent; add --execute to replay the records")
+        print_message("dry run: nothing was sent; add --execute to replay the records")
     known = {each["id"] for each in document["letters"]}
-    missing = sorted({str(each) for each in named} - known)
+    missing = sorted({str(each) for each in selected_ids} - known)
     if missing:
-        say(
+        print_message(
             f"there is no dead-letter record {', '.join(missing)}; 'onceflow dlq list' shows the "
             "ids"
         )
     if document["refused"]:
-        say(
-            f"{counted(document['refused'], 'dead-letter record')} cannot be replayed; the status "
-            "in the output gives the reason. See app/docs/error-handling.md."
+        print_message(
+            f"{pluralize(document['refused'], 'dead-letter record')} cannot be replayed; the "
+            "status in the output gives the reason. See app/docs/error-handling.md."
         )
     if missing or document["refused"]:
         raise typer.Exit(1)
 
 
-def read_place(text: str) -> LetterId:
-    """Parse ``PARTITION:OFFSET``."""
-    from onceflow.operate.dlq.dead_letters import LetterId
+def parse_dead_letter_id(text: str) -> DeadLetterId:
+    """Parse a dead-letter id of the form ``PARTITION:OFFSET``."""
+    from onceflow.operate.dlq.dead_letters import DeadLetterId
 
     what = "dead-letter record id (PARTITION:OFFSET, as shown by 'onceflow dlq list')"
-    number, offset = parts_of(text, r"([0-9]+):([0-9]+)", what)
-    return LetterId(int(number), int(offset))
+    number, offset = parse_argument_with_regex(text, r"([0-9]+):([0-9]+)", what)
+    return DeadLetterId(int(number), int(offset))
 
 
-def _box_of(found: Any, version: str | None = None) -> LetterBox:
-    """Open the dead-letter topic of an application. Say so if it does not exist."""
-    from onceflow.operate.dlq.dead_letters import open_letter_box
+def _open_dlq(application: Any, version: str | None = None) -> DeadLetterQueue:
+    """Open the application's dead-letter topic. Print a message if it does not exist."""
+    from onceflow.operate.dlq.dead_letters import open_dead_letter_queue
 
-    box = asyncio.run(open_letter_box(found, version))
-    if box.topic_id is None:
-        say(
-            f"{box.topic} does not exist: no worker of the application has ever started on this "
+    dlq = asyncio.run(open_dead_letter_queue(application, version))
+    if dlq.topic_id is None:
+        print_message(
+            f"{dlq.topic} does not exist: no worker of the application has ever started on this "
             "cluster"
         )
-    return box
+    return dlq
 
 
-def _letters(box: LetterBox, start: LetterId | None) -> Iterator[Letter]:
-    from onceflow.operate.progress import progress
+def _read_dead_letters(dlq: DeadLetterQueue, start: DeadLetterId | None) -> Iterator[DeadLetter]:
+    from onceflow.operate.progress import create_progress_reporter
 
-    return box.letters(start, progress(f"reading {box.topic}", say))
+    return dlq.read_dead_letters(
+        start, create_progress_reporter(f"reading {dlq.topic}", print_message)
+    )

@@ -1,4 +1,4 @@
-"""``onceflow handback``: make the changelogs of an application readable for stock Faust."""
+"""``onceflow handback``: makes an application's changelogs readable by plain Faust."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import asyncio
 import typer
 
 from onceflow.cli.printing import print_text
-from onceflow.cli.target import AppPath, operated_app
+from onceflow.cli.target import AppPath, load_connected_app
 
 app = typer.Typer()
 
@@ -25,8 +25,10 @@ def handback(app_path: AppPath) -> None:
 
     Example: onceflow handback shop:app
     """
-    from onceflow.operate.handback import hand_back
+    from onceflow.operate.handback import prepare_changelogs_for_faust
 
-    for partition, records in asyncio.run(hand_back(operated_app(app_path, None))):
+    for partition, records in asyncio.run(
+        prepare_changelogs_for_faust(load_connected_app(app_path, None))
+    ):
         noun = "record" if records == 1 else "records"
         print_text(f"{partition.topic}[{partition.number}]: {records} {noun} added")

@@ -12,16 +12,16 @@ from typing import Annotated
 import typer
 
 from onceflow.cli.option_groups import OutputOption
-from onceflow.cli.printing import print_result, print_table, print_text, say
+from onceflow.cli.printing import print_message, print_result, print_table, print_text
 from onceflow.errors import Unreachable
 from onceflow.localkafka import cluster
-from onceflow.localkafka.cluster import ClusterStatus, LocalKafka, directory_for
+from onceflow.localkafka.cluster import ClusterStatus, LocalKafka, resolve_cluster_directory
 
 EXIT_NOT_RUNNING = 3
-"""Exit code of ``status`` if Kafka does not answer: that of any server that is not reachable."""
+"""Exit code of ``status`` if Kafka is not running; the same as for any unreachable server."""
 
-_LOOK_S = 0.5
-"""How often a command in the foreground checks its brokers and its parent process."""
+_CHECK_INTERVAL_S = 0.5
+"""Interval at which ``start --foreground`` checks its brokers and its parent process."""
 
 app = typer.Typer(
     help="Manage a local Apache Kafka cluster for development and tests.",
@@ -70,12 +70,12 @@ def start(
     Example: onceflow kafka start --port 9092
     """
     if foreground:
-        _run_in_foreground(directory_for(directory, port), port, brokers, heap_mb)
+        _run_kafka_in_foreground(resolve_cluster_directory(directory, port), port, brokers, heap_mb)
         return
     started = cluster.start_detached(
-        directory, brokers=brokers, port=port, heap_mb=heap_mb, progress=_tell
+        directory, brokers=brokers, port=port, heap_mb=heap_mb, progress=_print_progress
     )
-    print_result(started, output, _show)
+    print_result(started, output, _print_cluster_status)
 
 
 @app.command()
@@ -98,30 +98,30 @@ def status(
 
     Example: onceflow kafka status -o json
     """
-    found = cluster.status(directory, port=port)
-    print_result(found, output, _show)
-    if not found.running:
+    cluster_status = cluster.status(directory, port=port)
+    print_result(cluster_status, output, _print_cluster_status)
+    if not cluster_status.running:
         raise typer.Exit(EXIT_NOT_RUNNING)
 
 
-def _run_in_foreground(place: Path, port: int, brokers: int, heap_mb: int) -> None:
+def _run_kafka_in_foreground(cluster_dir: Path, port: int, brokers: int, heap_mb: int) -> None:
     kafka = LocalKafka(
-        place,
+        cluster_dir,
         brokers=brokers,
-        port=port or cluster.preferred_port(place, brokers),
+        port=port or cluster.choose_default_port(cluster_dir, brokers),
         heap_mb=heap_mb,
-        progress=_tell,
+        progress=_print_progress,
     )
-    ended = threading.Event()
+    stop_requested = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, lambda _number, _frame: ended.set())
+        signal.signal(number, lambda _number, _frame: stop_requested.set())
     parent = os.getppid()
     with kafka:
         if kafka.owned:
-            cluster.remember_ports(place)
+            cluster.record_cluster_ports(cluster_dir)
         print_text(f"Kafka is running at {kafka.bootstrap}. Press Ctrl-C to stop it.")
-        while not ended.wait(_LOOK_S):
-            # If the parent process was killed, another one becomes the parent. Nobody waits then.
+        while not stop_requested.wait(_CHECK_INTERVAL_S):
+            # A new parent pid means that the parent was killed, so the brokers are not needed.
             if os.getppid() != parent:
                 return
             dead = [each for each in kafka.brokers if kafka.pid(each) is None]
@@ -129,18 +129,20 @@ def _run_in_foreground(place: Path, port: int, brokers: int, heap_mb: int) -> No
                 raise Unreachable(
                     f"Broker {dead[0]} exited unexpectedly. See its log: {kafka.log_path(dead[0])}"
                 )
-        _tell("stopping Apache Kafka")
+        _print_progress("stopping Apache Kafka")
 
 
-def _show(found: ClusterStatus) -> None:
-    if not found.bootstrap:
-        print_text(f"no local Kafka has been started in {found.directory}")
+def _print_cluster_status(cluster_status: ClusterStatus) -> None:
+    if not cluster_status.bootstrap:
+        print_text(f"no local Kafka has been started in {cluster_status.directory}")
         return
-    print_text(f"{'running' if found.running else 'not running'}: {found.bootstrap}")
-    if found.directory is not None:
-        print_text(f"directory: {found.directory}")
-    print_table(map(asdict, found.brokers), title="brokers")
+    print_text(
+        f"{'running' if cluster_status.running else 'not running'}: {cluster_status.bootstrap}"
+    )
+    if cluster_status.directory is not None:
+        print_text(f"directory: {cluster_status.directory}")
+    print_table(map(asdict, cluster_status.brokers), title="brokers")
 
 
-def _tell(step: str) -> None:
-    say(f"{step} ...")
+def _print_progress(step: str) -> None:
+    print_message(f"{step} ...")

@@ -1,4 +1,4 @@
-"""``onceflow lag``: shows how far an application is behind, and for how long."""
+"""``onceflow lag``: shows an application's consumer lag, in offsets and in time."""
 
 from __future__ import annotations
 
@@ -10,15 +10,20 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from onceflow.cli.option_groups import PARTITIONS_SHOWN, EachOption, OutputOption, with_options
-from onceflow.cli.printing import print_result, print_table, print_text, say
+from onceflow.cli.option_groups import (
+    LISTED_PARTITIONS_MAX,
+    AllPartitionsOption,
+    OutputOption,
+    with_options,
+)
+from onceflow.cli.printing import print_message, print_result, print_table, print_text
 from onceflow.cli.target import MaybeAppPath, TargetOptions
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
-from onceflow.safe_text import duration, moment
+from onceflow.safe_text import format_duration, format_timestamp
 
 if TYPE_CHECKING:
-    from onceflow.operate.lag import LagReport, LastCommit, PartitionLag
+    from onceflow.operate.lag import LagReport, LastCommitInfo, PartitionLag
 
 app = typer.Typer()
 
@@ -45,7 +50,7 @@ def lag(
         float | None,
         typer.Option("--watch", min=0.5, help="Repeat every N seconds, until Ctrl-C."),
     ] = None,
-    is_each: EachOption = False,
+    is_each: AllPartitionsOption = False,
     output: OutputOption = "table",
 ) -> None:
     """Show consumer lag, in offsets and as the age of the next record.
@@ -58,70 +63,72 @@ def lag(
 
     Example: onceflow lag --app shop --broker localhost:9092 -o json
     """
-    from onceflow.operate.lag import read_lag, refuse
+    from onceflow.operate.lag import check_workers_can_resume, read_lag
 
     if (app_path is None) == (group is None):
         raise ConfigError(
             "Specify the application either as MODULE:APP or by its id with --app, but not both."
         )
-    target = options.answering(app_path)
+    target = options.connect_to_target(app_path)
     while True:
         report = asyncio.run(read_lag(target, group, options.timeout_s))
-        print_result(report, output, partial(print_report, is_each=is_each))
+        print_result(report, output, partial(print_lag_report, is_each=is_each))
         if watch_s is None:
             break
         time.sleep(watch_s)
-    refuse(report)
+    check_workers_can_resume(report)
 
 
-_AHEAD_MS = 60_000
-"""How far the newest partition has to be ahead for the slowest one to be named."""
+_WATERMARK_SKEW_MS = 60_000
+"""How far apart the partitions' watermarks must be before the slowest is reported."""
 
-_REMARKS = {"out_of_log": " (out of log)", "not_ours": " (not ours)", "unknown": " (at most)"}
+_LAG_SUFFIXES = {"out_of_log": " (out of log)", "not_ours": " (not ours)", "unknown": " (at most)"}
 
 
-def print_report(report: LagReport, *, is_each: bool = False) -> None:
-    """Print how far an application is behind, the state of its consumer group, and a table."""
-    shown = [each for each in report.partitions if not each.topic.endswith(LEADER_SUFFIX)]
-    is_each = is_each or len(shown) <= PARTITIONS_SHOWN
+def print_lag_report(report: LagReport, *, is_each: bool = False) -> None:
+    """Print the total lag, the consumer group's state, and a table of details."""
+    visible = [each for each in report.partitions if not each.topic.endswith(LEADER_SUFFIX)]
+    is_each = is_each or len(visible) <= LISTED_PARTITIONS_MAX
     age = (
         ""
         if report.age_s is None
-        else f", the next record has been waiting for {duration(report.age_s)}"
+        else f", the next record has been waiting for {format_duration(report.age_s)}"
     )
     print_text(f"{report.app}: lag {report.lag}{age}, group {report.group_state.replace('_', ' ')}")
     if report.is_pending:
         print_text("pending: a transaction is still open and may commit newer offsets")
-    if slowest := _slowest(report):
+    if slowest := _describe_slowest_partition(report):
         print_text(slowest)
-    print_table(_by_partition(shown) if is_each else _by_topic(shown))
+    print_table(_build_partition_rows(visible) if is_each else _build_topic_rows(visible))
     if not is_each:
-        say("--all shows each partition")
+        print_message("--all shows each partition")
 
 
-def _by_topic(partitions: Sequence[PartitionLag]) -> list[dict[str, object]]:
-    """Return a line per topic: sums, the longest wait, and the smallest event time."""
+def _build_topic_rows(partitions: Sequence[PartitionLag]) -> list[dict[str, object]]:
+    """Return one row per topic: total lag, greatest age and lowest watermark."""
     topics: dict[str, list[PartitionLag]] = {}
     for row in partitions:
         topics.setdefault(row.topic, []).append(row)
-    return [_summed(topic, rows) for topic, rows in topics.items()]
+    return [_summarize_topic(topic, rows) for topic, rows in topics.items()]
 
 
-def _summed(topic: str, rows: Sequence[PartitionLag]) -> dict[str, object]:
+def _summarize_topic(topic: str, rows: Sequence[PartitionLag]) -> dict[str, object]:
     ages_s = [row.age_s for row in rows if row.age_s is not None]
-    clocks = [clock for clock in [_shown_clock(row.last_commit) for row in rows] if clock]
-    remarks = {_REMARKS[row.state] for row in rows if row.state in _REMARKS}
+    watermarks = [
+        watermark for watermark in [_format_watermark(row.last_commit) for row in rows] if watermark
+    ]
+    remarks = {_LAG_SUFFIXES[row.state] for row in rows if row.state in _LAG_SUFFIXES}
     return {
         "topic": topic,
         "partitions": len(rows),
         "lag": f"{sum([row.lag for row in rows])}{''.join(sorted(remarks))}",
-        "age": duration(max(ages_s)) if ages_s else None,
+        "age": format_duration(max(ages_s)) if ages_s else None,
         "without owner": sum(row.owner is None for row in rows) or None,
-        "event time (UTC)": min(clocks, default=None),
+        "event time (UTC)": min(watermarks, default=None),
     }
 
 
-def _by_partition(partitions: Sequence[PartitionLag]) -> list[dict[str, object]]:
+def _build_partition_rows(partitions: Sequence[PartitionLag]) -> list[dict[str, object]]:
     return [
         {
             "topic": row.topic,
@@ -129,24 +136,24 @@ def _by_partition(partitions: Sequence[PartitionLag]) -> list[dict[str, object]]
             "committed": row.committed,
             "stable end": row.last_stable_offset,
             "end": row.high_watermark,
-            "lag": f"{row.lag}{_REMARKS.get(row.state, '')}",
-            "age": None if row.age_s is None else duration(row.age_s),
-            "owner": _shown_owner(row),
-            "event time (UTC)": _shown_clock(row.last_commit),
+            "lag": f"{row.lag}{_LAG_SUFFIXES.get(row.state, '')}",
+            "age": None if row.age_s is None else format_duration(row.age_s),
+            "owner": _format_owner(row),
+            "event time (UTC)": _format_watermark(row.last_commit),
         }
         for row in partitions
     ]
 
 
-def _slowest(report: LagReport) -> str:
-    """Return which partition event time waits for, if others are well ahead of it."""
-    clocks_ms = {
+def _describe_slowest_partition(report: LagReport) -> str:
+    """Return a message that names the partition whose watermark is far behind the others, or ""."""
+    watermarks_ms = {
         f"{row.topic}[{row.partition}]": row.last_commit.clock_ms
         for row in report.partitions
         if row.last_commit is not None and row.last_commit.clock_ms is not None
     }
-    slowest = min(clocks_ms, key=clocks_ms.__getitem__, default="")
-    if not slowest or max(clocks_ms.values()) - clocks_ms[slowest] < _AHEAD_MS:
+    slowest = min(watermarks_ms, key=watermarks_ms.__getitem__, default="")
+    if not slowest or max(watermarks_ms.values()) - watermarks_ms[slowest] < _WATERMARK_SKEW_MS:
         return ""
     return (
         f"the watermark is furthest behind in {slowest}: windows that depend on this partition "
@@ -154,16 +161,16 @@ def _slowest(report: LagReport) -> str:
     )
 
 
-def _shown_clock(last: LastCommit | None) -> str:
-    """Return how far event time was at the last commit, nothing if that is not known."""
-    return "" if last is None or last.clock_ms is None else moment(last.clock_ms / 1000)
+def _format_watermark(last: LastCommitInfo | None) -> str:
+    """Format the watermark of the last commit, or return "" if it is unknown."""
+    return "" if last is None or last.clock_ms is None else format_timestamp(last.clock_ms / 1000)
 
 
-def _shown_owner(row: PartitionLag) -> str:
+def _format_owner(row: PartitionLag) -> str:
     """Return the owner of a partition. If it has none, return its last owner."""
     last = row.last_commit
     if row.owner is not None:
-        # Workers without a name share a client id, so show the incarnation, as pages and logs do.
+        # Workers without a worker id share a client id, so show the incarnation, as the logs do.
         unnamed = last.incarnation if last and last.is_held else row.owner.client_id
         return f"{row.owner.worker_id or unnamed} {row.owner.host}"
     if last is None:

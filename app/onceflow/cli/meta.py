@@ -1,6 +1,6 @@
-"""``onceflow meta``: runs members of a replicated group, shows their state, and changes the group.
+"""``onceflow meta``: runs coordinator nodes, shows their status, and changes the membership.
 
-The modules of the group are imported only when a command runs, so that ``--help`` is quick.
+The consensus modules are imported only when a command runs, so that ``--help`` is fast.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import orjson
 import typer
 
 from onceflow.cli import meta_kv
-from onceflow.cli.meta_options import Connection, Serving, parse_member
+from onceflow.cli.meta_options import ConnectionOptions, NodeOptions, parse_member
 from onceflow.cli.option_groups import OutputOption, with_options
 from onceflow.cli.printing import print_result, print_table, print_text
 
@@ -31,8 +31,8 @@ app.add_typer(meta_kv.app, name="kv")
 
 
 @app.command()
-@with_options(Serving)
-def serve(serving: Serving) -> None:
+@with_options(NodeOptions)
+def serve(serving: NodeOptions) -> None:
     """Run a coordinator node until SIGTERM or Ctrl-C.
 
     Without --member, the node forms a single-node cluster, for development. A
@@ -42,31 +42,37 @@ def serve(serving: Serving) -> None:
     Example: onceflow meta serve --id 1 --dir data/meta --member 1=10.0.0.1:7400,10.0.0.1:7401
     --member 2=10.0.0.2:7400,10.0.0.2:7401 --member 3=10.0.0.3:7400,10.0.0.3:7401
     """
-    from onceflow.cli.meta_serve import run_member
+    from onceflow.cli.meta_serve import run_node
 
-    run_member(serving.to_options(), serving.http, serving.protection(), serving.trace)
+    run_node(
+        serving.to_server_options(), serving.http, serving.build_http_security(), serving.trace
+    )
 
 
 @app.command()
-@with_options(Connection)
-def status(connection: Connection, output: OutputOption = "table") -> None:
+@with_options(ConnectionOptions)
+def status(connection: ConnectionOptions, output: OutputOption = "table") -> None:
     """Show the status of the first node that responds, and its view of the cluster.
 
     The exit code is 3 if no node responds.
 
     Example: onceflow meta status --endpoints 10.0.0.1:7401 -o json
     """
-    found = ask_status(connection)
-    lines = [f"{name:<16}{found[name]}" for name in found if name not in ("members", "metrics")]
-    print_result(found, output, "\n".join(lines))
+    node_status = fetch_node_status(connection)
+    lines = [
+        f"{name:<16}{node_status[name]}"
+        for name in node_status
+        if name not in ("members", "metrics")
+    ]
+    print_result(node_status, output, "\n".join(lines))
     if output == "table":
-        _print_members(found["members"])
+        _print_members(node_status["members"])
 
 
 @app.command()
-@with_options(Connection)
+@with_options(ConnectionOptions)
 def transfer(
-    connection: Connection,
+    connection: ConnectionOptions,
     peer_id: Annotated[int, typer.Argument(metavar="ID", min=1, help="Node id of the new leader.")],
     output: OutputOption = "table",
 ) -> None:
@@ -74,17 +80,20 @@ def transfer(
 
     Example: onceflow meta transfer 2
     """
-    from onceflow.cli.meta_requests import run
-    from onceflow_consensus.transport.codec import Transfer
+    from onceflow.cli.meta_requests import run_with_coordinator_client
+    from onceflow_consensus.transport.codec import TransferLeadershipRequest
 
-    run(connection, lambda client: client.ask(lambda number: Transfer(number, peer_id)))
+    run_with_coordinator_client(
+        connection,
+        lambda client: client.ask(lambda number: TransferLeadershipRequest(number, peer_id)),
+    )
     print_result({"leader": peer_id}, output, f"node {peer_id} is now the leader")
 
 
 @app.command()
-@with_options(Connection)
+@with_options(ConnectionOptions)
 def backup(
-    connection: Connection,
+    connection: ConnectionOptions,
     file: Annotated[Path, typer.Argument(help="File to write. It must not exist.")],
     *,
     stale: Annotated[
@@ -103,15 +112,15 @@ def backup(
     """
     from onceflow.cli.meta_backup import take_backup
 
-    taken = take_backup(connection, file, is_stale_enough=stale)
-    said = f"{file}: {taken['bytes']} bytes, state at log index {taken['index']}"
-    print_result(taken, output, said)
+    result = take_backup(connection, file, is_stale_enough=stale)
+    summary = f"{file}: {result['bytes']} bytes, state at log index {result['index']}"
+    print_result(result, output, summary)
 
 
 @app.command()
-@with_options(Serving)
+@with_options(NodeOptions)
 def restore(
-    serving: Serving,
+    serving: NodeOptions,
     file: Annotated[Path, typer.Argument(help="A file written by 'meta backup'.")],
 ) -> None:
     """Restore a backup into the empty data directory of one node of a new cluster.
@@ -124,7 +133,7 @@ def restore(
     """
     from onceflow.cli.meta_backup import restore_backup
 
-    index = restore_backup(serving.to_options(), file)
+    index = restore_backup(serving.to_server_options(), file)
     print_text(
         f"Restored node {serving.peer_id} of cluster {serving.cluster!r} at log index {index}. "
         "Restore the other nodes in the same way, then start all nodes."
@@ -145,19 +154,19 @@ MemberId = Annotated[int, typer.Argument(metavar="ID", min=1, help="The node id.
 
 
 @members.callback()
-@with_options(Connection)
+@with_options(ConnectionOptions)
 def show_members(
-    connection: Connection, ctx: typer.Context, output: OutputOption = "table"
+    connection: ConnectionOptions, ctx: typer.Context, output: OutputOption = "table"
 ) -> None:
     """List the nodes, as seen by the first node that responds."""
     if ctx.invoked_subcommand is None:
-        print_result(ask_status(connection)["members"], output, _print_members)
+        print_result(fetch_node_status(connection)["members"], output, _print_members)
 
 
 @members.command()
-@with_options(Connection)
+@with_options(ConnectionOptions)
 def add(
-    connection: Connection,
+    connection: ConnectionOptions,
     member: Annotated[
         str,
         typer.Argument(
@@ -174,61 +183,61 @@ def add(
     Example: onceflow meta members add 4=10.0.0.4:7400,10.0.0.4:7401
     """
     peer_id, addresses = parse_member(member)
-    _change(connection, "ADD_LEARNER", peer_id, addresses.peer, addresses.client)
+    _change_membership(connection, "ADD_LEARNER", peer_id, addresses.peer, addresses.client)
     print_text(f"Added node {peer_id} as a learner. Promote it when it has caught up.")
 
 
 @members.command()
-@with_options(Connection)
-def promote(connection: Connection, peer_id: MemberId) -> None:
+@with_options(ConnectionOptions)
+def promote(connection: ConnectionOptions, peer_id: MemberId) -> None:
     """Promote a learner to a voting node.
 
     Example: onceflow meta members promote 4
     """
-    _change(connection, "ADD_VOTER", peer_id)
+    _change_membership(connection, "ADD_VOTER", peer_id)
     print_text(f"node {peer_id} is now a voter")
 
 
 @members.command()
-@with_options(Connection)
-def remove(connection: Connection, peer_id: MemberId) -> None:
+@with_options(ConnectionOptions)
+def remove(connection: ConnectionOptions, peer_id: MemberId) -> None:
     """Remove a node permanently. Its id must never be reused.
 
     If the node is still running, stop it only after this command has succeeded.
 
     Example: onceflow meta members remove 2
     """
-    _change(connection, "REMOVE", peer_id)
+    _change_membership(connection, "REMOVE", peer_id)
     print_text(f"Removed node {peer_id}. Stop it and delete its data directory.")
 
 
-def _change(
-    connection: Connection, op: str, peer_id: int, peer: object = "", client: object = ""
+def _change_membership(
+    connection: ConnectionOptions, op: str, peer_id: int, peer: object = "", client: object = ""
 ) -> None:
-    from onceflow.cli.meta_requests import run
+    from onceflow.cli.meta_requests import run_with_coordinator_client
     from onceflow_consensus.raft.confchange import ChangeOp
     from onceflow_consensus.transport.codec import ChangeMember
 
-    def change(number: int) -> ChangeMember:
+    def build_request(number: int) -> ChangeMember:
         return ChangeMember(number, ChangeOp[op].value, peer_id, str(peer), str(client))
 
-    run(connection, lambda group: group.ask(change))
+    run_with_coordinator_client(connection, lambda group: group.ask(build_request))
 
 
-def ask_status(connection: Connection) -> dict[str, Any]:
-    """Return the status of the first member that answers."""
-    from onceflow.cli.meta_requests import run
+def fetch_node_status(connection: ConnectionOptions) -> dict[str, Any]:
+    """Return the status of the first node that responds."""
+    from onceflow.cli.meta_requests import run_with_coordinator_client
     from onceflow.coordinator.client import ROLES
-    from onceflow_consensus.transport.codec import GetStatus
+    from onceflow_consensus.transport.codec import StatusRequest
 
-    done = run(connection, lambda client: client.ask(GetStatus))
-    found: dict[str, Any] = orjson.loads(done.body)
-    return found | {"role": ROLES.get(found["role"], found["role"])}
+    response = run_with_coordinator_client(connection, lambda client: client.ask(StatusRequest))
+    node_status: dict[str, Any] = orjson.loads(response.body)
+    return node_status | {"role": ROLES.get(node_status["role"], node_status["role"])}
 
 
-def _print_members(listed: list[dict[str, Any]]) -> None:
-    """Print the members in a status as a table."""
-    print_table({name.replace("_", " "): each[name] for name in _COLUMNS} for each in listed)
+def _print_members(nodes: list[dict[str, Any]]) -> None:
+    """Print the cluster's nodes as a table."""
+    print_table({name.replace("_", " "): each[name] for name in _COLUMNS} for each in nodes)
 
 
 app.add_typer(members, name="members")

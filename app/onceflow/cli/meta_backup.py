@@ -1,7 +1,7 @@
-"""Backups of a group: taking one from a running group, and creating a new group from one.
+"""Backs up a running coordinator cluster, and restores a backup into a new cluster.
 
 A backup is a state file of the server: frames with checksums, and an end mark that shows whether
-the file is complete. A restore ends the client sessions that are in the backup.
+the file is complete. A restore discards the client sessions in the backup.
 """
 
 from __future__ import annotations
@@ -14,31 +14,41 @@ from contextlib import aclosing
 from itertools import cycle
 from pathlib import Path
 
-from onceflow.cli.meta_options import Connection, told
-from onceflow.cli.meta_requests import answers_of, run
-from onceflow.coordinator.cluster_state_machine import GroupMachine
+from onceflow.cli.meta_options import ConnectionOptions, translate_cluster_errors
+from onceflow.cli.meta_requests import run_with_coordinator_client, stream_node_responses
+from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow_consensus.client import GroupClient
 from onceflow_consensus.errors import ConsensusError, GroupUnreachable
 from onceflow_consensus.kv import Get, encode_query
 from onceflow_consensus.server.options import ServerOptions
-from onceflow_consensus.server.state_files import MemberData, StateFiles, found_group, open_state
+from onceflow_consensus.server.state_files import (
+    MemberData,
+    StateFileStore,
+    bootstrap_cluster,
+    open_state_file,
+)
 from onceflow_consensus.sessions import ReplicatedState
 from onceflow_consensus.storage import DurableLog, OsDisk
-from onceflow_consensus.transport.codec import Answer, Done, TakeBackup
+from onceflow_consensus.transport.codec import AdminResponse, BackupRequest, NodeResponse
 
-_LAG_S = 0.05
-"""Pause before the next member is asked, if one lags behind."""
+_RETRY_DELAY_S = 0.05
+"""Delay before the next node is tried, if a node is lagging or unreachable."""
 
-_PROBE = encode_query(Get(b"?"))
-"""Any query will do. Only the log index of its linearizable answer matters."""
+_PROBE_QUERY = encode_query(Get(b"?"))
+"""A query that is sent only to learn the cluster's current log index.
+
+The read is linearizable, and its result is ignored.
+"""
 
 
-def take_backup(connection: Connection, file: Path, *, is_stale_enough: bool) -> dict[str, object]:
-    """Write the state of the group to ``file``, and return the JSON document.
+def take_backup(
+    connection: ConnectionOptions, file: Path, *, is_stale_enough: bool
+) -> dict[str, object]:
+    """Write the cluster's state to ``file``, and return the command's JSON result.
 
-    The file must not exist, and appears once it is complete and on disk. With ``is_stale_enough``
-    it has the state of any member, and the group is not asked whether that is the latest.
+    The file must not exist, and appears only when it is complete and on disk. With
+    ``is_stale_enough``, any node's state is accepted without checking that it is up to date.
     """
     if file.exists():
         raise ConfigError(
@@ -47,26 +57,28 @@ def take_backup(connection: Connection, file: Path, *, is_stale_enough: bool) ->
         )
     partial = file.with_name(file.name + ".part")
 
-    async def take(client: GroupClient) -> int:
+    async def download_backup(client: GroupClient) -> int:
         if not is_stale_enough:
-            await client.query(_PROBE)
-        options = connection.options()
+            await client.query(_PROBE_QUERY)
+        options = connection.to_client_options()
         rotation, deadline_s = cycle(options.addresses), time.monotonic() + connection.timeout_s
         while time.monotonic() < deadline_s:
             address = next(rotation)
             try:
-                index = await _receive(answers_of(options, address, TakeBackup(1)), partial)
+                index = await _download_node_state(
+                    stream_node_responses(options, address, BackupRequest(1)), partial
+                )
             except GroupUnreachable as error:
                 client.reasons[str(address)] = str(error)
             else:
                 if index >= client.seen_index:
                     return index
                 client.reasons[str(address)] = f"the node is lagging, at log index {index}"
-            await asyncio.sleep(_LAG_S)
+            await asyncio.sleep(_RETRY_DELAY_S)
         raise GroupUnreachable("no node sent its state in time")
 
     try:
-        index = run(connection, take)
+        index = run_with_coordinator_client(connection, download_backup)
         size_bytes = partial.stat().st_size
         partial.rename(file)
     except OSError as error:
@@ -79,18 +91,18 @@ def take_backup(connection: Connection, file: Path, *, is_stale_enough: bool) ->
     return {"file": str(file), "bytes": size_bytes, "index": index}
 
 
-async def _receive(answers: AsyncGenerator[Answer], partial: Path) -> int:
-    """Write the state that a member sends to ``partial``, and return its log index."""
+async def _download_node_state(responses: AsyncGenerator[NodeResponse], partial: Path) -> int:
+    """Write the state that a node sends to ``partial``, verify it, and return its log index."""
     with partial.open("wb") as out:
-        async with aclosing(answers):
-            async for answer in answers:
-                if not isinstance(answer, Done) or not answer.body:
+        async with aclosing(responses):
+            async for response in responses:
+                if not isinstance(response, AdminResponse) or not response.body:
                     break
-                out.write(answer.body)
+                out.write(response.body)
         out.flush()
         os.fsync(out.fileno())
     try:
-        header, pieces = open_state(partial)
+        header, pieces = open_state_file(partial)
         for _ in pieces:
             pass  # reading a piece verifies its checksum
     except ConsensusError as error:
@@ -102,31 +114,31 @@ async def _receive(answers: AsyncGenerator[Answer], partial: Path) -> int:
 
 
 def restore_backup(options: ServerOptions, file: Path) -> int:
-    """Prepare the empty directory of a member of a new group, with the state of a backup.
+    """Restore a backup into the empty data directory of a node of a new cluster.
 
     Returns:
-        The log index at which the group begins.
+        The log index at which the new cluster starts.
     """
     if options.directory.exists() and any(options.directory.iterdir()):
         raise ConfigError(
             f"{options.directory} is not empty. Nothing was restored. Move the directory away: a "
             "restored node must start from scratch, without the votes and log of an earlier node."
         )
-    state = ReplicatedState(GroupMachine())
+    state = ReplicatedState(ClusterStateMachine())
     try:
-        header, pieces = open_state(file)
+        header, pieces = open_state_file(file)
         state.restore(pieces)
     except ConsensusError as error:
         raise DataAtRisk(
             f"The backup {file} cannot be used: {error} Nothing was restored. Use another backup."
         ) from error
     state.forget_sessions()
-    with told():
+    with translate_cluster_errors():
         disk = OsDisk(options.directory / "log")
         try:
-            files = StateFiles(options.directory / "state")
+            files = StateFileStore(options.directory / "state")
             data = MemberData(disk, DurableLog(disk), files, state)
-            found_group(data, options, header.index)
+            bootstrap_cluster(data, options, header.index)
         finally:
             disk.close()
     return header.index

@@ -1,4 +1,4 @@
-"""``onceflow meta kv``: the small key-value store of a group, for administration and tests.
+"""``onceflow meta kv``: the coordinator's small key-value store, for administration and tests.
 
 Keys and values are UTF-8 text here. Bytes that are not UTF-8 are shown as backslash escapes.
 """
@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
 import typer
 
-from onceflow.cli.meta_options import Connection
+from onceflow.cli.meta_options import ConnectionOptions
 from onceflow.cli.option_groups import OutputOption, with_options
-from onceflow.cli.printing import print_json, print_text, say
-from onceflow.safe_text import on_one_line, readable
+from onceflow.cli.printing import print_json, print_message, print_text
+from onceflow.safe_text import escape_controls, format_one_line
 
 if TYPE_CHECKING:
     from onceflow_consensus.client import GroupClient
@@ -43,9 +43,9 @@ _Consistency = Annotated[
 
 
 @app.command()
-@with_options(Connection)
+@with_options(ConnectionOptions)
 def put(
-    connection: Connection,
+    connection: ConnectionOptions,
     key: Key,
     value: Annotated[str, typer.Argument(help="The value.")],
     output: OutputOption = "table",
@@ -56,13 +56,13 @@ def put(
     """
     from onceflow_consensus.kv import Put
 
-    _write(connection, Put(key.encode(), value.encode()), output)
+    _submit_write(connection, Put(key.encode(), value.encode()), output)
 
 
 @app.command()
-@with_options(Connection)
+@with_options(ConnectionOptions)
 def cas(
-    connection: Connection,
+    connection: ConnectionOptions,
     key: Key,
     expected: Annotated[
         str,
@@ -94,25 +94,25 @@ def cas(
         command = CompareVersion(key.encode(), int(expected), value.encode())
     else:
         raise typer.BadParameter(f"{expected!r} is not a valid version (a non-negative integer)")
-    _write(connection, command, output)
+    _submit_write(connection, command, output)
 
 
 @app.command()
-@with_options(Connection)
-def delete(connection: Connection, key: Key, output: OutputOption = "table") -> None:
+@with_options(ConnectionOptions)
+def delete(connection: ConnectionOptions, key: Key, output: OutputOption = "table") -> None:
     """Delete a key. The exit code is 1 if the key does not exist.
 
     Example: onceflow meta kv delete greeting
     """
     from onceflow_consensus.kv import Delete
 
-    _write(connection, Delete(key.encode()), output)
+    _submit_write(connection, Delete(key.encode()), output)
 
 
 @app.command()
-@with_options(Connection)
+@with_options(ConnectionOptions)
 def get(
-    connection: Connection,
+    connection: ConnectionOptions,
     key: Key,
     consistency: _Consistency = "linearizable",
     min_index: Annotated[
@@ -140,22 +140,22 @@ def get(
     from onceflow_consensus.kv import Found, Get
 
     query = Get(key.encode())
-    index, answer = _read(connection, query, Found, consistency, min_index, max_age_ms)
-    value = _text(answer.value) if answer.version else None
+    index, response = _run_kv_query(connection, query, Found, consistency, min_index, max_age_ms)
+    value = _decode_text(response.value) if response.version else None
     if output == "json":
-        print_json({"key": key, "value": value, "version": answer.version, "index": index})
+        print_json({"key": key, "value": value, "version": response.version, "index": index})
     elif value is not None:
-        # In a pipe or file it is the value itself, to the byte.
-        typer.echo(readable(value) if sys.stdout.isatty() else value)
+        # Escape control characters only on a terminal; pipes and files get the exact value.
+        typer.echo(escape_controls(value) if sys.stdout.isatty() else value)
     if value is None:
-        say(f"key {key!r} does not exist")
+        print_message(f"key {key!r} does not exist")
         raise typer.Exit(1)
 
 
 @app.command()
-@with_options(Connection)
+@with_options(ConnectionOptions)
 def scan(
-    connection: Connection,
+    connection: ConnectionOptions,
     prefix: Annotated[
         str, typer.Argument(help="List only keys with this prefix. Default: all keys.")
     ] = "",
@@ -173,27 +173,27 @@ def scan(
     from onceflow_consensus.kv import Page, Scan
 
     query = Scan(prefix.encode(), after.encode(), limit)
-    index, page = _read(connection, query, Page, consistency)
-    rows = [(_text(key), _text(value), version) for key, value, version in page.rows]
+    index, page = _run_kv_query(connection, query, Page, consistency)
+    rows = [(_decode_text(key), _decode_text(value), version) for key, value, version in page.rows]
     if output == "json":
         found = [{"key": key, "value": value, "version": version} for key, value, version in rows]
         print_json({"keys": found, "more": page.more, "index": index})
         return
     for key, value, version in rows:
-        print_text(f"{on_one_line(key)}\t{version}\t{on_one_line(value)}")
+        print_text(f"{format_one_line(key)}\t{version}\t{format_one_line(value)}")
     if page.more:
-        say(f"there are more keys; continue with --after {rows[-1][0]!r}")
+        print_message(f"there are more keys; continue with --after {rows[-1][0]!r}")
 
 
-def _write(connection: Connection, command: Command, output: OutputOption) -> None:
-    from onceflow.cli.meta_requests import run
+def _submit_write(connection: ConnectionOptions, command: Command, output: OutputOption) -> None:
+    from onceflow.cli.meta_requests import run_with_coordinator_client
     from onceflow_consensus import kv
 
     async def submit(client: GroupClient) -> tuple[int, bytes]:
         response = await client.submit(kv.encode_command(command))
         return client.seen_index, response
 
-    index, response = run(connection, submit)
+    index, response = run_with_coordinator_client(connection, submit)
     result = kv.decode_response(response)
     if isinstance(result, kv.Refused):
         raise typer.BadParameter(result.reason)
@@ -201,41 +201,44 @@ def _write(connection: Connection, command: Command, output: OutputOption) -> No
         raise typer.BadParameter(f"unexpected response from the coordinator cluster: {result}")
     is_done = not isinstance(result, kv.Mismatch) and result.version > 0
     if output == "json":
-        shown = {"key": _text(command.key), "done": is_done, "version": result.version}
-        print_json(shown | {"index": index})
+        document = {"key": _decode_text(command.key), "done": is_done, "version": result.version}
+        print_json(document | {"index": index})
     elif is_done:
         print_text(f"version {result.version}")
     if not is_done:
         found = f"it has version {result.version}" if result.version else "the key does not exist"
-        say(f"{_text(command.key)!r} was not changed: {found}")
+        print_message(f"{_decode_text(command.key)!r} was not changed: {found}")
         raise typer.Exit(1)
 
 
-def _read(
-    connection: Connection,
+def _run_kv_query(
+    connection: ConnectionOptions,
     query: Query,
-    wanted: type[Answer],
+    response_type: type[Answer],
     consistency: _Consistency,
     min_index: int = 0,
     max_age_ms: int = 0,
 ) -> tuple[int, Answer]:
-    """Return the log index of the answer, and the answer, which has to be a ``wanted`` one."""
-    from onceflow.cli.meta_requests import run
+    """Query the key-value store, and return the log index and the response.
+
+    The response must be of type ``response_type``.
+    """
+    from onceflow.cli.meta_requests import run_with_coordinator_client
     from onceflow_consensus.kv import decode_response, encode_query
     from onceflow_consensus.transport.codec import Consistency
 
-    async def ask(client: GroupClient) -> tuple[int, bytes]:
+    async def send_query(client: GroupClient) -> tuple[int, bytes]:
         client.seen_index = min_index
         chosen = Consistency[consistency.upper()]
         result = await client.query(encode_query(query), chosen, max_age_ms)
         return client.seen_index, result
 
-    index, result = run(connection, ask)
-    answer = decode_response(result)
-    if not isinstance(answer, wanted):
-        raise typer.BadParameter(f"the coordinator cluster rejected the query: {answer}")
-    return index, answer
+    index, result = run_with_coordinator_client(connection, send_query)
+    response = decode_response(result)
+    if not isinstance(response, response_type):
+        raise typer.BadParameter(f"the coordinator cluster rejected the query: {response}")
+    return index, response
 
 
-def _text(content: bytes) -> str:
+def _decode_text(content: bytes) -> str:
     return content.decode("utf-8", "backslashreplace")

@@ -1,6 +1,6 @@
-"""Options of ``onceflow meta``: those of a member, and those of a client of the group.
+"""Options of ``onceflow meta``, for coordinator nodes and for their clients.
 
-Modules of the replicated group are imported in functions, so that ``--help`` is quick.
+The consensus modules are imported inside functions, so that ``--help`` is fast.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from onceflow.cli.option_groups import parts_of
+from onceflow.cli.option_groups import parse_argument_with_regex
 from onceflow.coordinator.connection_options import (
     DEFAULT_CLUSTER,
     TLS_FILES,
-    options_of,
+    build_client_options,
+    locate_tls_files,
     read_token,
-    tls_files,
-    told,
+    translate_cluster_errors,
 )
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.http.access_control import Protection
+    from onceflow.http.access_control import HttpSecurity
     from onceflow_consensus.client import ClientOptions
     from onceflow_consensus.server.options import ServerOptions
     from onceflow_consensus.transport.addresses import MemberAddresses
@@ -33,8 +33,8 @@ DEFAULT_ENDPOINT = "127.0.0.1:7401"
 
 HTTP_OFF = "off"
 
-FORGET_SESSION_S = 60.0
-"""How long a group remembers the answer to a command. A retry within this time changes nothing."""
+CLIENT_SESSION_TIMEOUT_S = 60.0
+"""Time for which the cluster caches a command's response, to deduplicate retries."""
 
 
 _Cluster = Annotated[
@@ -60,8 +60,8 @@ TokenFile = Annotated[
 
 
 @dataclass(frozen=True, slots=True)
-class Connection:
-    """Options with which a command connects to the group."""
+class ConnectionOptions:
+    """Command-line options for connecting to the coordinator cluster."""
 
     endpoints: Annotated[
         str,
@@ -80,17 +80,17 @@ class Connection:
         typer.Option("--timeout", min=0.1, help="Seconds to wait for a response from the cluster."),
     ] = 10.0
 
-    def options(self) -> ClientOptions:
-        """Return the options of the group's client."""
-        options = options_of(
+    def to_client_options(self) -> ClientOptions:
+        """Convert these options to those of the coordinator client."""
+        options = build_client_options(
             self.endpoints, self.cluster, self.token_file, self.tls, self.timeout_s
         )
-        return replace(options, session_timeout_s=FORGET_SESSION_S)
+        return replace(options, session_timeout_s=CLIENT_SESSION_TIMEOUT_S)
 
 
 @dataclass(frozen=True, slots=True)
-class Serving:
-    """Options with which a member runs."""
+class NodeOptions:
+    """Command-line options for running a coordinator node."""
 
     directory: Annotated[
         Path, typer.Option("--dir", help="Data directory. Each node needs its own.")
@@ -215,12 +215,12 @@ class Serving:
         ),
     ] = "refuse"
 
-    def protection(self) -> Protection:
-        """Return the protection of the ``--http`` address."""
-        from onceflow.http.access_control import Protection
+    def build_http_security(self) -> HttpSecurity:
+        """Return the TLS and token settings for the ``--http`` address."""
+        from onceflow.http.access_control import HttpSecurity
         from onceflow.settings import HttpExposure
 
-        return Protection.of(
+        return HttpSecurity.from_settings(
             token=self.http_token,
             token_file=self.http_token_file,
             tls_cert=self.http_tls_cert,
@@ -228,8 +228,8 @@ class Serving:
             exposure=HttpExposure(self.http_exposure),
         )
 
-    def to_options(self) -> ServerOptions:
-        """Return the options of the server."""
+    def to_server_options(self) -> ServerOptions:
+        """Validate these options and convert them to the node's `ServerOptions`."""
         from onceflow_consensus.replica import Engine
         from onceflow_consensus.server.options import ServerOptions, Start
 
@@ -239,8 +239,8 @@ class Serving:
                 f"Node {self.peer_id} is not in the --member list {sorted(members)}. The node was "
                 "not started. Add it to the list, or specify its addresses with --listen."
             )
-        listen = members[self.peer_id] if self.listen is None else parse_pair(self.listen)
-        with told():
+        listen = members[self.peer_id] if self.listen is None else parse_address_pair(self.listen)
+        with translate_cluster_errors():
             return ServerOptions(
                 peer_id=self.peer_id,
                 cluster_id=self.cluster,
@@ -249,27 +249,27 @@ class Serving:
                 members=members,
                 start=Start.JOIN if self.joining else Start.FOUND,
                 engine=Engine(self.engine),
-                peer_tls=tls_files(self.peer_tls),
-                client_tls=tls_files(self.client_tls),
+                peer_tls=locate_tls_files(self.peer_tls),
+                client_tls=locate_tls_files(self.client_tls),
                 client_token=read_token(self.token_file),
                 snapshot_log_bytes=self.snapshot_log_bytes,
             )
 
 
 def parse_member(text: str) -> tuple[int, MemberAddresses]:
-    """Parse ``ID=PEER,CLIENT``."""
+    """Parse ``ID=PEER,CLIENT`` into a node id and the node's addresses."""
     what = f"node specification (ID=PEER,CLIENT, for example {DEFAULT_MEMBER})"
-    number, pair = parts_of(text, "0*([1-9][0-9]*)=(.*)", what)
-    return int(number), parse_pair(pair)
+    number, pair = parse_argument_with_regex(text, "0*([1-9][0-9]*)=(.*)", what)
+    return int(number), parse_address_pair(pair)
 
 
-def parse_pair(text: str) -> MemberAddresses:
-    """Parse ``PEER,CLIENT``, two addresses."""
+def parse_address_pair(text: str) -> MemberAddresses:
+    """Parse ``PEER,CLIENT`` into a node's peer address and client address."""
     from onceflow_consensus.transport.addresses import MemberAddresses, parse_address
 
     what = (
         "pair of peer and client addresses (PEER,CLIENT, for example 10.0.0.1:7400,10.0.0.1:7401)"
     )
-    peer, client = parts_of(text, "([^,]*),(.*)", what)
-    with told():
+    peer, client = parse_argument_with_regex(text, "([^,]*),(.*)", what)
+    with translate_cluster_errors():
         return MemberAddresses(parse_address(peer.strip()), parse_address(client.strip()))

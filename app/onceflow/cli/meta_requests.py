@@ -1,4 +1,4 @@
-"""Requests of commands to a group: through the group's client, or to one chosen member."""
+"""Sends CLI requests to the coordinator cluster, through its client or directly to one node."""
 
 from __future__ import annotations
 
@@ -6,19 +6,19 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from typing import TypeVar
 
-from onceflow.cli.meta_options import Connection, told
+from onceflow.cli.meta_options import ConnectionOptions, translate_cluster_errors
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import FrameRefused, GroupUnreachable, RequestRefused
 from onceflow_consensus.transport import codec
-from onceflow_consensus.transport.addresses import Address, client_context
-from onceflow_consensus.transport.connection import FrameLink
-from onceflow_consensus.transport.peers import open_link
+from onceflow_consensus.transport.addresses import Address, create_client_tls_context
+from onceflow_consensus.transport.connection import FramedConnection
+from onceflow_consensus.transport.peers import open_framed_connection
 
 Result = TypeVar("Result")
 
-_SILENCE_S = 3.0
-"""Longest wait for the next answer of one member. It is longer than an election takes."""
+_RESPONSE_TIMEOUT_S = 3.0
+"""Timeout for the next response from one node. It is longer than an election takes."""
 
 _ADVICE = {
     codec.Refusal.NOT_AUTHENTICATED.name: "Pass the cluster's token with --token-file.",
@@ -27,15 +27,15 @@ _ADVICE = {
 }
 
 
-def run(
-    connection: Connection, question: Callable[[GroupClient], Coroutine[None, None, Result]]
+def run_with_coordinator_client(
+    connection: ConnectionOptions, operation: Callable[[GroupClient], Coroutine[None, None, Result]]
 ) -> Result:
-    """Run ``question`` with a client of the group that ``connection`` names, in a new loop."""
+    """Run ``operation`` with a coordinator client in a new event loop, and translate its errors."""
 
-    async def asked() -> Result:
-        async with GroupClient(connection.options()) as client:
+    async def connect_and_run() -> Result:
+        async with GroupClient(connection.to_client_options()) as client:
             try:
-                return await question(client)
+                return await operation(client)
             except GroupUnreachable as error:
                 why = "; ".join(f"{address}: {each}" for address, each in client.reasons.items())
                 raise Unreachable(
@@ -45,9 +45,9 @@ def run(
                     "other."
                 ) from error
 
-    with told():
+    with translate_cluster_errors():
         try:
-            return asyncio.run(asked())
+            return asyncio.run(connect_and_run())
         except RequestRefused as refused:
             if refused.reason == codec.Refusal.NOT_TAKEN_OVER.name:
                 raise OnceflowError(
@@ -62,37 +62,40 @@ def run(
             ) from refused
 
 
-async def answers_of(
+async def stream_node_responses(
     options: ClientOptions, address: Address, request: codec.Request
-) -> AsyncGenerator[codec.Answer]:
-    """Yield the answers of one member until it closes the connection."""
-    answers: asyncio.Queue[codec.Answer | None] = asyncio.Queue()
+) -> AsyncGenerator[codec.NodeResponse]:
+    """Send a request to one node, and yield its responses until it closes the connection."""
+    responses: asyncio.Queue[codec.NodeResponse | None] = asyncio.Queue()
 
-    def take(_link: FrameLink, bodies: list[bytes]) -> None:
+    def on_frames(_link: FramedConnection, bodies: list[bytes]) -> None:
         for body in bodies:
-            answers.put_nowait(codec.decode_answer(body))
+            responses.put_nowait(codec.decode_node_response(body))
 
-    def end(_link: FrameLink, _error: Exception | None) -> None:
-        answers.put_nowait(None)
+    def on_close(_link: FramedConnection, _error: Exception | None) -> None:
+        responses.put_nowait(None)
 
     hello = codec.Hello(
-        codec.PROTOCOL_VERSION, codec.Purpose.CLIENT, options.cluster_id, token=options.token
+        codec.PROTOCOL_VERSION,
+        codec.ConnectionPurpose.CLIENT,
+        options.cluster_id,
+        token=options.token,
     )
-    tls = None if options.tls is None else client_context(options.tls)
+    tls = None if options.tls is None else create_client_tls_context(options.tls)
     try:
-        link = await open_link(address, codec.encode(hello), tls, end)
-        link.on_bodies = take
-        link.send(codec.encode(request))
+        link = await open_framed_connection(address, codec.encode_message(hello), tls, on_close)
+        link.on_bodies = on_frames
+        link.send(codec.encode_message(request))
         link.flush()
         try:
-            answer = await asyncio.wait_for(answers.get(), _SILENCE_S)
-            if answer is None:
+            response = await asyncio.wait_for(responses.get(), _RESPONSE_TIMEOUT_S)
+            if response is None:
                 raise GroupUnreachable("the node closed the connection without responding")
-            while answer is not None:
-                if isinstance(answer, codec.Refused):
-                    raise RequestRefused(answer.detail, answer.refusal.name)
-                yield answer
-                answer = await asyncio.wait_for(answers.get(), _SILENCE_S)
+            while response is not None:
+                if isinstance(response, codec.RefusalResponse):
+                    raise RequestRefused(response.detail, response.refusal.name)
+                yield response
+                response = await asyncio.wait_for(responses.get(), _RESPONSE_TIMEOUT_S)
         finally:
             link.abort()
     except (OSError, FrameRefused) as error:

@@ -1,6 +1,7 @@
-"""Runs one member of the replicated group in this process, until it is stopped or fails.
+"""Runs one coordinator node in this process, until it is stopped or fails.
 
-Status page, metrics and health are served over HTTP; the member's event loop supplies the data.
+The status page, metrics and health checks are served over HTTP; the node's event loop supplies
+the data.
 """
 
 from __future__ import annotations
@@ -16,65 +17,71 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, cast
 
-from onceflow.cli.meta_options import HTTP_OFF, told
-from onceflow.cli.printing import say
-from onceflow.coordinator.client import LEARNER, recorded_row
-from onceflow.coordinator.cluster_state_machine import GroupMachine
+from onceflow.cli.meta_options import HTTP_OFF, translate_cluster_errors
+from onceflow.cli.printing import print_message
+from onceflow.coordinator.client import LEARNER, build_in_doubt_row
+from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
 from onceflow.coordinator.messages import (
     ListTransactions,
-    Transactions,
-    TxnStanding,
-    decode_answer,
+    TransactionsPage,
+    TxnCategory,
+    decode_query_response,
     encode_query,
 )
 from onceflow.errors import ConfigError
-from onceflow.http.access_control import Protection
-from onceflow.http.server import AddressOrigin, HttpAddress, HttpServer, Served
+from onceflow.http.access_control import HttpSecurity
+from onceflow.http.server import AddressOrigin, HttpAddress, HttpDataSources, HttpServer
 from onceflow.limits import PAGE_ROWS_MAX
 from onceflow.observe.node_monitoring import (
-    Durations,
-    MemberFacts,
-    MemberIdentity,
-    MemberRole,
-    MemberSeen,
-    MemberView,
+    NodeIdentity,
+    NodeMonitor,
+    NodeReport,
+    NodeRole,
+    NodeStatusDetails,
+    WriteLatencyHistogram,
 )
-from onceflow.observe.status_snapshot import InDoubtRow, MemberRow, Rows
-from onceflow.state.directory import require_writable
+from onceflow.observe.status_snapshot import CoordinatorNodeRow, InDoubtRow, TruncatedRows
+from onceflow.state.directory import require_writable_directory
 from onceflow_consensus.limits import KEPT_LOG_ENTRIES
 from onceflow_consensus.replica import Replica, start_replica
 from onceflow_consensus.server import ServerOptions, run_process, start_member
 from onceflow_consensus.server.member import Member
 
-Show = Callable[[Member], None]
+PublishStatus = Callable[[Member], None]
 
-SERVING_OBJECTS_MAX = 700
-"""New objects after which a member collects garbage: Python's default. Rarer collections take
-longer, and would delay the member's answers to the others."""
+NODE_GC_THRESHOLD = 700
+"""The garbage collection threshold of a coordinator node, which is Python's default.
 
-_PUBLISH_S = 0.2
-"""How often a member updates its metrics and page, and reports a new leader."""
+With a higher threshold, each collection takes longer and delays responses to other nodes.
+"""
+
+_PUBLISH_INTERVAL_S = 0.2
+"""How often a node updates its metrics and status page, and checks for a new leader."""
 
 
-def run_member(
-    options: ServerOptions, http: str | None, protection: Protection, trace: Path | None
+def run_node(
+    options: ServerOptions, http: str | None, security: HttpSecurity, trace: Path | None
 ) -> None:
-    """Run a member until SIGTERM or Ctrl-C, or until it fails.
+    """Run a coordinator node until SIGTERM or Ctrl-C, or until it fails.
 
-    ``http`` is ``HTTP_OFF``, or None for the first free port. ``trace`` gets a line for every state
-    transition and message, see ``tracing``.
+    ``http`` is an address, ``HTTP_OFF``, or None for the first free port. ``trace`` gets a line for
+    every state transition and message; see ``tracing``.
 
     Raises:
-        StorageFailed: the disk refuses writes. This member stopped; the others continue.
+        StorageFailed: a disk write failed. This node has stopped; the others continue.
     """
-    gc.set_threshold(SERVING_OBJECTS_MAX)
-    machine = GroupMachine()
-    with told(), _traced(trace) as start, _watched(http, protection, machine, options) as show:
-        run_process(_run(options, machine, show, start))
+    gc.set_threshold(NODE_GC_THRESHOLD)
+    machine = ClusterStateMachine()
+    with (
+        translate_cluster_errors(),
+        _open_replica_factory(trace) as start,
+        _serve_http_if_enabled(http, security, machine, options) as publish_status,
+    ):
+        run_process(_run_node_until_stopped(options, machine, publish_status, start))
 
 
 @contextmanager
-def _traced(trace: Path | None) -> Generator[Callable[..., Replica]]:
+def _open_replica_factory(trace: Path | None) -> Generator[Callable[..., Replica]]:
     if trace is None:
         yield start_replica
         return
@@ -91,22 +98,25 @@ def _traced(trace: Path | None) -> Generator[Callable[..., Replica]]:
         yield partial(start_traced_replica, trace=file)
 
 
-def _watched(
-    http: str | None, protection: Protection, machine: GroupMachine, options: ServerOptions
-) -> AbstractContextManager[Show]:
+def _serve_http_if_enabled(
+    http: str | None, security: HttpSecurity, machine: ClusterStateMachine, options: ServerOptions
+) -> AbstractContextManager[PublishStatus]:
     if http == HTTP_OFF:
         return nullcontext(lambda _member: None)
     address = HttpAddress() if http is None else HttpAddress.parse(http, AddressOrigin.EXPLICIT)
-    return serve_http(address, protection, machine, options)
+    return serve_http(address, security, machine, options)
 
 
-async def _run(
-    options: ServerOptions, machine: GroupMachine, show: Show, start: Callable[..., Replica]
+async def _run_node_until_stopped(
+    options: ServerOptions,
+    machine: ClusterStateMachine,
+    publish_status: PublishStatus,
+    start: Callable[..., Replica],
 ) -> None:
-    require_writable(options.directory, "--dir")
-    ended = asyncio.Event()
+    require_writable_directory(options.directory, "--dir")
+    stop_requested = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, ended.set)
+        asyncio.get_running_loop().add_signal_handler(number, stop_requested.set)
     try:
         member = await start_member(options, machine, start)
     except OSError as error:
@@ -114,87 +124,92 @@ async def _run(
             f"Cannot listen on {options.listen.peer} or {options.listen.client} ({error}). The "
             "node was not started. Stop the process that uses the port, or change the addresses."
         ) from error
-    say(
+    print_message(
         f"node {options.peer_id} of cluster {options.cluster_id!r} ({options.engine.value}) is "
         f"listening for clients on {options.listen.client}"
     )
-    publishing = asyncio.create_task(_publish(member, show))
-    ending = asyncio.create_task(ended.wait())
+    publishing = asyncio.create_task(_publish_status_loop(member, publish_status))
+    stop_waiter = asyncio.create_task(stop_requested.wait())
     try:
-        await asyncio.wait([ending, member.failed], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([stop_waiter, member.failed], return_when=asyncio.FIRST_COMPLETED)
     finally:
         publishing.cancel()
-        ending.cancel()
+        stop_waiter.cancel()
         await member.stop()
     if member.failed.done():
         member.failed.result()
 
 
-async def _publish(member: Member, show: Show) -> None:
-    told_of: tuple[int, int | None] | None = None
+async def _publish_status_loop(member: Member, publish_status: PublishStatus) -> None:
+    last_reported: tuple[int, int | None] | None = None
     while True:
         status = member.replica.status
         raft_leader = status.raft_leader or None
-        show(member)
-        if told_of != (status.term, raft_leader):
-            told_of = (status.term, raft_leader)
+        publish_status(member)
+        if last_reported != (status.term, raft_leader):
+            last_reported = (status.term, raft_leader)
             leads = "no leader" if raft_leader is None else f"node {raft_leader} is the leader"
-            say(f"term {status.term}: {leads}")
-        await asyncio.sleep(_PUBLISH_S)
+            print_message(f"term {status.term}: {leads}")
+        await asyncio.sleep(_PUBLISH_INTERVAL_S)
 
 
 @contextmanager
 def serve_http(
-    address: HttpAddress, protection: Protection, machine: GroupMachine, options: ServerOptions
+    address: HttpAddress,
+    security: HttpSecurity,
+    machine: ClusterStateMachine,
+    options: ServerOptions,
 ) -> Generator[Callable[[Member], None]]:
-    """Serve HTTP on a separate thread. Call the yielded function to update the data."""
-    identity = MemberIdentity(
+    """Serve HTTP on a separate thread, and yield a function that publishes the node's status."""
+    identity = NodeIdentity(
         options.cluster_id, str(options.peer_id), options.engine.value, version("onceflow")
     )
-    view = MemberView(identity, max_lag_entries=KEPT_LOG_ENTRIES)
+    view = NodeMonitor(identity, max_lag_entries=KEPT_LOG_ENTRIES)
 
-    def show(member: Member) -> None:
+    def publish_status(member: Member) -> None:
         at_s = time.time()
-        view.publish(facts_of(member, machine, at_s), at_s)
+        view.publish(collect_node_report(member, machine, at_s), at_s)
 
-    with HttpServer(address, Served(view, view, view), protection):
-        yield show
+    with HttpServer(address, HttpDataSources(view, view, view), security):
+        yield publish_status
 
 
-def facts_of(member: Member, machine: GroupMachine, now_unix_s: float) -> MemberFacts:
-    """Collect the current metrics of a member and its state machine, and the data of its page."""
+def collect_node_report(
+    member: Member, machine: ClusterStateMachine, now_unix_s: float
+) -> NodeReport:
+    """Collect a node's current metrics and the data for its status page."""
     status, appends = member.replica.status, member.writes.durations
-    numbers = member.metrics() | machine.numbers()
-    return MemberFacts(
-        numbers=numbers,
+    metrics = member.metrics() | machine.collect_metrics()
+    return NodeReport(
+        numbers=metrics,
         raft_leader=status.raft_leader or None,
         lag_entries=status.commit_index - member.data.applied_index,
-        role=MemberRole[member.role.name],
-        appends=Durations(tuple(appends.counts), appends.total_s),
-        seen=_seen(member, machine, numbers, now_unix_s),
+        role=NodeRole[member.role.name],
+        appends=WriteLatencyHistogram(tuple(appends.counts), appends.total_s),
+        seen=_build_status_page_data(member, machine, metrics, now_unix_s),
     )
 
 
-def _seen(
-    member: Member, machine: GroupMachine, numbers: dict[str, float], now_unix_s: float
-) -> MemberSeen:
-    status = member.administration.status()
+def _build_status_page_data(
+    member: Member, machine: ClusterStateMachine, metrics: dict[str, float], now_unix_s: float
+) -> NodeStatusDetails:
+    status = member.administration.build_status()
     role = member.role.name.lower().replace("_", " ")
-    own_id, term = member.options.peer_id, int(numbers["term"])
+    own_id, term = member.options.peer_id, int(metrics["term"])
     rows = [
-        MemberRow(
+        CoordinatorNodeRow(
             id=each["id"],
-            role=_role_of(each, own_id, role),
+            role=_get_node_role(each, own_id, role),
             is_leader=each["is_leader"],
             is_reachable=each["is_connected"],
             address=each["client_address"],
             term=term if each["id"] == own_id else None,
-            applied_index=int(numbers["applied_index"]) if each["id"] == own_id else None,
+            applied_index=int(metrics["applied_index"]) if each["id"] == own_id else None,
             why=each["refusal"] or "",
         )
         for each in cast("list[dict[str, Any]]", status["members"])
     ]
-    return MemberSeen(
+    return NodeStatusDetails(
         id=own_id,
         cluster=member.options.cluster_id,
         engine=member.options.engine.value,
@@ -202,23 +217,25 @@ def _seen(
         role=role,
         term=term,
         raft_leader=cast("int | None", status["leader"]),
-        commit_index=int(numbers["commit_index"]),
-        applied_index=int(numbers["applied_index"]),
+        commit_index=int(metrics["commit_index"]),
+        applied_index=int(metrics["applied_index"]),
         first_index=cast("int", status["first_index"]),
         last_index=cast("int", status["last_index"]),
         is_joint=cast("bool", status["is_joint"]),
-        sessions=int(numbers["sessions"]),
-        clients=int(numbers["clients"]),
+        sessions=int(metrics["sessions"]),
+        clients=int(metrics["clients"]),
         members=tuple(rows),
-        in_doubt=Rows(int(numbers["open_transactions"]), _in_doubt(member, machine, now_unix_s)),
-        heuristic=int(numbers["heuristic_transactions"]),
-        contradicted=int(numbers["contradicted_decisions_total"]),
-        workers=int(numbers["recorded_workers"]),
+        in_doubt=TruncatedRows(
+            int(metrics["open_transactions"]), _list_in_doubt_rows(member, machine, now_unix_s)
+        ),
+        heuristic=int(metrics["heuristic_transactions"]),
+        contradicted=int(metrics["contradicted_decisions_total"]),
+        workers=int(metrics["recorded_workers"]),
     )
 
 
-def _role_of(member: dict[str, Any], own_id: int, own_role: str) -> str:
-    """Return the role of a member, as far as this member knows it."""
+def _get_node_role(member: dict[str, Any], own_id: int, own_role: str) -> str:
+    """Return the role of ``member``, as far as the local node knows it."""
     if member["role"] == LEARNER:
         return LEARNER
     if member["id"] == own_id:
@@ -226,11 +243,15 @@ def _role_of(member: dict[str, Any], own_id: int, own_role: str) -> str:
     return "leader" if member["is_leader"] else "voter"
 
 
-def _in_doubt(member: Member, machine: GroupMachine, now_unix_s: float) -> tuple[InDoubtRow, ...]:
-    question = ListTransactions("", TxnStanding.OPEN, ("", 0), PAGE_ROWS_MAX)
-    answer = decode_answer(machine.query(encode_query(question)))
-    if not isinstance(answer, Transactions):
+def _list_in_doubt_rows(
+    member: Member, machine: ClusterStateMachine, now_unix_s: float
+) -> tuple[InDoubtRow, ...]:
+    query = ListTransactions("", TxnCategory.OPEN, ("", 0), PAGE_ROWS_MAX)
+    response = decode_query_response(machine.query(encode_query(query)))
+    if not isinstance(response, TransactionsPage):
         return ()
     endpoint = member.known_addresses[member.options.peer_id].client
-    reach = f"--endpoints {endpoint} --cluster {member.options.cluster_id}"
-    return tuple(recorded_row(row, int(now_unix_s * 1000), reach) for row in answer.rows)
+    connect_args = f"--endpoints {endpoint} --cluster {member.options.cluster_id}"
+    return tuple(
+        build_in_doubt_row(row, int(now_unix_s * 1000), connect_args) for row in response.rows
+    )

@@ -1,4 +1,4 @@
-"""Options that several commands share, and how arguments are read.
+"""Options that several commands share, and parsers for their values.
 
 ``@with_options(Group)`` adds the fields of a dataclass to the options of a command. The command
 receives them as one object, its first argument.
@@ -25,7 +25,7 @@ Result = TypeVar("Result")
 def with_options(
     group: type[Group],
 ) -> Callable[[Callable[..., Result]], Callable[..., Result]]:
-    """Return a decorator for a command whose first argument is a ``group``."""
+    """Return a decorator that adds the fields of the dataclass ``group`` to a command's options."""
     hints = get_type_hints(group, include_extras=True)
     options = {
         each.name: Parameter(
@@ -42,11 +42,11 @@ def with_options(
     ) -> Callable[..., Result]:
         own = list(signature(function, eval_str=True).parameters.values())[1:]
 
-        def command(**values: Any) -> Result:
+        def invoke_command(**values: Any) -> Result:
             chosen = group(**{name: values.pop(name) for name in options})
             return function(chosen, **values)
 
-        described: Any = command
+        described: Any = invoke_command
         described.__doc__ = function.__doc__
         described.__name__ = function.__name__
         described.__signature__ = Signature(
@@ -55,17 +55,17 @@ def with_options(
         described.__annotations__ = {
             each.name: each.annotation for each in (*own, *options.values())
         }
-        return command
+        return invoke_command
 
     return decorate
 
 
-EachOption = Annotated[
+AllPartitionsOption = Annotated[
     bool, typer.Option("--all", help="Show every partition, even if there are many.")
 ]
 
-PARTITIONS_SHOWN: Final = 20
-"""With more partitions, a command shows a line per topic."""
+LISTED_PARTITIONS_MAX: Final = 20
+"""The most partitions that a command lists. With more, it shows one row per topic."""
 
 OutputOption = Annotated[
     Literal["table", "json"], typer.Option("--output", "-o", help="Output format.")
@@ -87,30 +87,30 @@ ByOption = Annotated[
 ]
 
 
-def parts_of(text: str, form: str, what: str) -> tuple[str, ...]:
-    """Return the groups that the regular expression ``form`` finds in an argument."""
-    found = re.fullmatch(form, text)
-    if found is None:
-        raise ConfigError(f"{text!r} is not a valid {what}. Nothing was changed.")
-    return found.groups()
+def parse_argument_with_regex(text: str, pattern: str, description: str) -> tuple[str, ...]:
+    """Match an argument against a regular expression; return its groups or raise `ConfigError`."""
+    match = re.fullmatch(pattern, text)
+    if match is None:
+        raise ConfigError(f"{text!r} is not a valid {description}. Nothing was changed.")
+    return match.groups()
 
 
 def now_ms() -> int:
-    """Return the wall clock in ms."""
+    """Return the current wall-clock time in milliseconds since 1970."""
     return int(time.time() * 1000)
 
 
-MOMENTS = "now, 2026-01-31T15:00:00Z, milliseconds since 1970, or an age (15m, 2h, 3d)"
-"""What `read_moment_ms` takes, for the help of options."""
+TIMESTAMP_FORMATS = "now, 2026-01-31T15:00:00Z, milliseconds since 1970, or an age (15m, 2h, 3d)"
+"""The formats that `parse_time_argument` accepts, for help texts."""
 
 
-def read_moment_ms(text: str) -> int:
-    """Parse a time: ``now``, ISO 8601 with its zone, ms since 1970, or an age (``15m``)."""
+def parse_time_argument(text: str) -> int:
+    """Parse a time into milliseconds since 1970. See `TIMESTAMP_FORMATS` for the formats."""
     ago_ms = safe_text.read_span_ms("0s" if text == "now" else text)
     if ago_ms is not None:
         return max(0, now_ms() - ago_ms)
     try:
-        return safe_text.read_moment_ms(text)
+        return safe_text.parse_timestamp_ms(text)
     except ValueError:
         raise ConfigError(
             f"{text!r} is not a valid time. Nothing was changed. Use 'now', ISO 8601 with a time "
@@ -118,8 +118,8 @@ def read_moment_ms(text: str) -> int:
         ) from None
 
 
-def read_span_ms(text: str) -> int:
-    """Parse how long something lasts, as in ``5m``."""
+def parse_duration_argument(text: str) -> int:
+    """Parse a positive duration such as ``5m`` into milliseconds."""
     span_ms = safe_text.read_span_ms(text)
     if not span_ms:
         raise ConfigError(
@@ -129,13 +129,13 @@ def read_span_ms(text: str) -> int:
     return span_ms
 
 
-def span_option(name: str, what: str) -> Any:
-    """Return an option that takes a length of time, and gives it in ms."""
-    help_text = f"{what}: a duration such as 30s, 5m, 2h or 1d."
-    return typer.Option(name, parser=read_span_ms, metavar="SPAN", help=help_text)
+def duration_option(name: str, description: str) -> Any:
+    """Return a Typer option that parses a duration into milliseconds."""
+    help_text = f"{description}: a duration such as 30s, 5m, 2h or 1d."
+    return typer.Option(name, parser=parse_duration_argument, metavar="SPAN", help=help_text)
 
 
-def moment_option(name: str, what: str) -> Any:
-    """Return an option that takes a time, and gives it in ms since 1970."""
-    help_text = f"{what}: {MOMENTS}."
-    return typer.Option(name, parser=read_moment_ms, metavar="TIME", help=help_text)
+def timestamp_option(name: str, description: str) -> Any:
+    """Return a Typer option that parses a time into milliseconds since 1970."""
+    help_text = f"{description}: {TIMESTAMP_FORMATS}."
+    return typer.Option(name, parser=parse_time_argument, metavar="TIME", help=help_text)

@@ -1,7 +1,7 @@
-"""Printing of commands: results to standard output, messages to standard error.
+"""Command output: results go to standard output, and messages to standard error.
 
-All text of commands goes through here, so that no text from elsewhere can control the terminal.
-Rich is imported in functions, so that ``--help`` is quick.
+All output passes through this module, so that untrusted text cannot control the terminal.
+Rich is imported inside functions, so that ``--help`` is fast.
 """
 
 from __future__ import annotations
@@ -13,54 +13,59 @@ from typing import TYPE_CHECKING, Any
 import typer
 
 from onceflow.cli.option_groups import OutputOption
-from onceflow.columns.json_parsing import plain_json
-from onceflow.safe_text import json_of, on_one_line, readable
+from onceflow.columns.json_parsing import encode_plain_json
+from onceflow.safe_text import escape_controls, format_json, format_one_line
 
 if TYPE_CHECKING:
     from rich.console import Console
 
 
-def print_result(document: Any, output: OutputOption, shown: str | Callable[[Any], object]) -> None:
-    """Print a result as JSON, or for people: ``shown`` is its text, or prints the document."""
+def print_result(
+    document: Any, output: OutputOption, render: str | Callable[[Any], object]
+) -> None:
+    """Print a command's result as JSON or in human-readable form.
+
+    ``render`` is either the human-readable text, or a function that prints the document.
+    """
     if output == "json":
         print_json(document)
-    elif isinstance(shown, str):
-        print_text(shown)
+    elif isinstance(render, str):
+        print_text(render)
     else:
-        shown(document)
+        render(document)
 
 
 def print_json(document: object) -> None:
-    typer.echo(json_of(document))
+    typer.echo(format_json(document))
 
 
-def print_records(document: object) -> None:
-    """Print a JSON document with parts of records, exactly: numbers of any size, all nesting."""
-    print_text(plain_json(document).decode())
+def print_exact_json(document: object) -> None:
+    """Print JSON with record data, preserving huge integers and deep nesting."""
+    print_text(encode_plain_json(document).decode())
 
 
 def print_text(text: str) -> None:
-    """Print a result for people, or one that is not JSON."""
-    typer.echo(readable(text))
+    """Print a plain-text result to standard output."""
+    typer.echo(escape_controls(text))
 
 
-def say(text: str) -> None:
-    """Print a message for people to standard error."""
-    typer.echo(readable(text), err=True)
+def print_message(text: str) -> None:
+    """Print a human-readable message to standard error."""
+    typer.echo(escape_controls(text), err=True)
 
 
 def print_table(rows: Iterable[Mapping[str, object]], *, title: str | None = None) -> None:
-    """Print rows as a table whose columns are the keys of the first one. Without rows, say so.
+    """Print rows as a table whose columns are the keys of the first row.
 
-    A table with a title is left out if it has no rows, and a column if no row has a text there.
-    Where the terminal is too narrow, each row has several lines, and no text is cut.
+    Without rows, print "none", or nothing if the table has a title. Empty columns are omitted. If
+    the terminal is too narrow, each row wraps over several lines, and no text is truncated.
     """
     from rich.cells import cell_len
     from rich.table import Table
     from rich.text import Text
 
     texts = [
-        {name: "" if value is None else on_one_line(value) for name, value in row.items()}
+        {name: "" if value is None else format_one_line(value) for name, value in row.items()}
         for row in rows
     ]
     if not texts:
@@ -70,10 +75,10 @@ def print_table(rows: Iterable[Mapping[str, object]], *, title: str | None = Non
     first, *others = texts[0]
     columns = [first, *(name for name in others if any(row.get(name) for row in texts))]
     widths = [max(map(cell_len, [name, *(row.get(name, "") for row in texts)])) for name in columns]
-    console = wide_console()
+    console = create_console()
     if sum(widths) + 3 * len(columns) < console.width:
         table = Table(*columns, title=title, title_justify="left")
-        for row in texts:  # Rich obeys brackets and colons in plain strings.
+        for row in texts:  # Rich would interpret markup in plain strings.
             table.add_row(*(Text(row.get(name, "")) for name in columns))
         console.print(table)
         return
@@ -90,26 +95,26 @@ def print_table(rows: Iterable[Mapping[str, object]], *, title: str | None = Non
 
 
 _WIDTH_WITHOUT_TERMINAL = 10_000
-"""Columns of a pipe or file: so many that each row is one line, which grep finds whole."""
+"""Output width for a pipe or file: wide enough to keep each row on one line for grep."""
 
 
-def wide_console() -> Console:
-    """Return a console for results. It is wide if the output is not a terminal."""
+def create_console() -> Console:
+    """Return a Rich console for results. It is very wide for pipes and files, to avoid wrapping."""
     from rich.console import Console
 
     console = Console()
     return console if console.is_terminal else Console(width=_WIDTH_WITHOUT_TERMINAL)
 
 
-def shown_moment(unix_ms: int) -> str:
-    """Return a time as ISO 8601 in UTC. Milliseconds are left out if they are 0.
+def format_utc_time(unix_ms: int) -> str:
+    """Format a timestamp as ISO 8601 in UTC, omitting zero milliseconds.
 
-    A record may have any number for its time; without a year of four digits it is shown in ms.
+    A record's timestamp can be any number. One that is outside the range of dates is shown in ms.
     """
     try:
-        moment = datetime.fromtimestamp(unix_ms // 1000, UTC)
+        utc_time = datetime.fromtimestamp(unix_ms // 1000, UTC)
     except (OSError, OverflowError, ValueError):
         return f"{unix_ms} ms"
-    text = moment.strftime("%Y-%m-%dT%H:%M:%S")
+    text = utc_time.strftime("%Y-%m-%dT%H:%M:%S")
     part_ms = unix_ms % 1000
     return f"{text}.{part_ms:03d}Z" if part_ms else f"{text}Z"

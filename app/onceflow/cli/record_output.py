@@ -1,8 +1,7 @@
-"""Output of ``onceflow state``, ``dlq``, ``topic read`` and ``try``: rows, letters and records.
+"""Formats table entries, dead letters and records for ``state``, ``dlq``, ``topic`` and ``try``.
 
-Tables and columns are for people, JSON is for machines. Bytes of dead letters are shown as
-``text``, or as ``base64`` if they are not UTF-8. Each form has its own field, so that a program
-need not guess.
+The bytes of dead letters are output as ``text``, or as ``base64`` if they are not UTF-8. Each
+form has its own JSON field, so that a program need not guess.
 """
 
 from __future__ import annotations
@@ -14,119 +13,132 @@ from typing import Any
 
 from onceflow.cli.option_groups import OutputOption
 from onceflow.cli.printing import (
-    print_records,
+    create_console,
+    format_utc_time,
+    print_exact_json,
+    print_message,
     print_table,
     print_text,
-    say,
-    shown_moment,
-    wide_console,
 )
-from onceflow.columns.json_parsing import plain_json
-from onceflow.engine.tables.row_layouts import plain
-from onceflow.kafka.records import Run
-from onceflow.operate.dlq.dead_letters import Fate, Late, Letter, LetterBox, Replayed
-from onceflow.operate.dlq.redrive import Planned, Readiness
-from onceflow.operate.progress import counted
-from onceflow.operate.records.json_records import document_of_record, shown_bytes
-from onceflow.operate.records.trial_run import Failed, Sent, Trial
-from onceflow.operate.replay.runner import Taken
-from onceflow.operate.replay.state_comparison import Row
-from onceflow.operate.schema_decoding import decoded
-from onceflow.operate.state.table_reader import StateAnswer
-from onceflow.safe_text import on_one_line
-from onceflow.schemas.schema_cache import Schemas
+from onceflow.columns.json_parsing import encode_plain_json
+from onceflow.engine.tables.row_layouts import decode_for_display
+from onceflow.kafka.records import RecordRun
+from onceflow.operate.dlq.dead_letters import (
+    DeadLetter,
+    DeadLetterQueue,
+    LateRecordOutcome,
+    LateRedriveReport,
+    RedriveReceipt,
+)
+from onceflow.operate.dlq.redrive import PlannedRedrive, RedriveStatus
+from onceflow.operate.progress import pluralize
+from onceflow.operate.records.json_records import build_record_document, encode_bytes_for_json
+from onceflow.operate.records.trial_run import FailedRecord, InMemoryAppRun, SentRecord
+from onceflow.operate.replay.runner import ProcessedRecord
+from onceflow.operate.replay.state_comparison import ChangedEntry
+from onceflow.operate.schema_decoding import decode_with_schema
+from onceflow.operate.state.table_reader import StateQueryResult
+from onceflow.safe_text import format_one_line
+from onceflow.schemas.schema_cache import SchemaCache
 
 
-def document_of(answer: StateAnswer) -> dict[str, Any]:
-    """Return the JSON document of an answer. Its fields are an interface.
+def build_state_document(result: StateQueryResult) -> dict[str, Any]:
+    """Return the JSON document for the result of a state query. Its fields are a public interface.
 
     ``as_of`` has the offset up to which each partition of the changelog was read.
     """
     return {
-        "table": answer.source.table,
-        "changelog": answer.source.topic,
+        "table": result.source.table,
+        "changelog": result.source.topic,
         "rows": [
             row._asdict() | {"window": None if row.window is None else row.window._asdict()}
-            for row in answer.rows
+            for row in result.rows
         ],
-        "is_cut": answer.is_cut,
+        "is_cut": result.is_cut,
         "as_of": [
-            {"partition": number, "offset": end} for number, end in sorted(answer.ends.items())
+            {"partition": number, "offset": end} for number, end in sorted(result.ends.items())
         ],
     }
 
 
-def print_rows(answer: StateAnswer) -> None:
-    """Print rows as a table, with start and end of each window if there are windows."""
+def print_state_entries(result: StateQueryResult) -> None:
+    """Print state entries as a table, including the window bounds of windowed entries."""
     print_table(
         {
             "partition": row.partition,
-            "key": text_of(row.key),
-            "window start": row.window and shown_moment(row.window.start_ms),
-            "window end": row.window and shown_moment(row.window.end_ms),
-            "value": text_of(row.value),
+            "key": format_json_value(row.key),
+            "window start": row.window and format_utc_time(row.window.start_ms),
+            "window end": row.window and format_utc_time(row.window.end_ms),
+            "value": format_json_value(row.value),
         }
-        for row in answer.rows
+        for row in result.rows
     )
 
 
-def text_of(value: object) -> str:
-    """Return a value as one line: texts as they are, everything else as JSON."""
+def format_json_value(value: object) -> str:
+    """Format a value as one line: strings as they are, everything else as JSON."""
     if isinstance(value, str):
-        return on_one_line(value)
-    return plain_json(value).decode()
+        return format_one_line(value)
+    return encode_plain_json(value).decode()
 
 
-def summary_of(letter: Letter, note: Replayed | None) -> dict[str, Any]:
-    """Return one letter as it appears in a list."""
+def summarize_dead_letter(
+    dead_letter: DeadLetter, receipt: RedriveReceipt | None
+) -> dict[str, Any]:
+    """Return the JSON summary of a dead letter, as used in lists."""
     return {
-        "id": str(letter.place),
-        "partition": letter.place.number,
-        "offset": letter.place.offset,
-        "timestamp_ms": letter.timestamp_ms,
-        "source": None if letter.origin is None else letter.origin._asdict(),
-        "agent": letter.agent or None,
-        "sink": letter.sink or None,
-        "error": letter.error,
-        "size_bytes": letter.size_bytes,
-        "is_whole": letter.is_whole,
-        "replayed": None if note is None else {"unix_ms": note.unix_ms, "by": note.by},
+        "id": str(dead_letter.place),
+        "partition": dead_letter.place.number,
+        "offset": dead_letter.place.offset,
+        "timestamp_ms": dead_letter.timestamp_ms,
+        "source": None if dead_letter.origin is None else dead_letter.origin._asdict(),
+        "agent": dead_letter.agent or None,
+        "sink": dead_letter.sink or None,
+        "error": dead_letter.error,
+        "size_bytes": dead_letter.size_bytes,
+        "is_whole": dead_letter.is_whole,
+        "replayed": None if receipt is None else {"unix_ms": receipt.unix_ms, "by": receipt.by},
     }
 
 
-def document_of_letter(letter: Letter, note: Replayed | None, topic: str) -> dict[str, Any]:
-    """Return the JSON document of ``dlq show``, with everything that the letter contains."""
+def describe_dead_letter(
+    dead_letter: DeadLetter, receipt: RedriveReceipt | None, topic: str
+) -> dict[str, Any]:
+    """Return the JSON document of ``dlq show``, with the full contents of the dead letter."""
     return {
         "topic": topic,
-        **summary_of(letter, note),
-        "key": shown_bytes(letter.key),
-        "value": shown_bytes(letter.value),
-        "headers": [{"name": name, "value": shown_bytes(value)} for name, value in letter.headers],
-        "stack": letter.stack,
+        **summarize_dead_letter(dead_letter, receipt),
+        "key": encode_bytes_for_json(dead_letter.key),
+        "value": encode_bytes_for_json(dead_letter.value),
+        "headers": [
+            {"name": name, "value": encode_bytes_for_json(value)}
+            for name, value in dead_letter.headers
+        ],
+        "stack": dead_letter.stack,
     }
 
 
-def document_of_replay(
-    box: LetterBox,
-    plan: Sequence[Planned],
-    late: Late,
+def build_redrive_document(
+    dlq: DeadLetterQueue,
+    plan: Sequence[PlannedRedrive],
+    late: LateRedriveReport,
     is_executed: object,
     sent: int,
-    is_cut: object,
+    is_truncated: object,
 ) -> dict[str, Any]:
-    """Return the JSON document of ``dlq replay``, of a preview as well."""
+    """Return the JSON document of ``dlq replay``, for a dry run or a real one."""
     counts = Counter(each.standing for each in plan)
-    ready, replayed = counts[Readiness.READY], counts[Readiness.REPLAYED]
+    ready, replayed = counts[RedriveStatus.READY], counts[RedriveStatus.REPLAYED]
     return {
-        "topic": box.topic,
+        "topic": dlq.topic,
         "is_executed": bool(is_executed),
-        "is_cut": bool(is_cut),
+        "is_cut": bool(is_truncated),
         "ready": ready,
         "sent": sent,
         "already_replayed": replayed,
         "refused": len(plan) - ready - replayed,
         "letters": [
-            summary_of(each.letter, None)
+            summarize_dead_letter(each.letter, None)
             | {
                 "standing": each.standing.value,
                 "late_for": list(late.letters.get(each.letter.place, ())),
@@ -137,11 +149,11 @@ def document_of_replay(
     }
 
 
-def said_of_late(late: Late) -> Iterator[str]:
-    """Yield what happens to late letters, and what to do."""
-    for table, letters, fate, late_topic in late.tables:
-        records = "1 record is" if letters == 1 else f"{letters:,} records are"
-        if fate is Fate.FIRES_AT_ONCE:
+def format_late_record_warnings(late: LateRedriveReport) -> Iterator[str]:
+    """Yield warnings and advice about dead letters that would be late when replayed."""
+    for table, count, outcome, late_topic in late.tables:
+        records = "1 record is" if count == 1 else f"{count:,} records are"
+        if outcome is LateRecordOutcome.FIRES_AT_ONCE:
             yield (
                 f"{records} older than the watermark of the timers {table}: a timer that is set "
                 "for an earlier time fires immediately"
@@ -160,131 +172,141 @@ def said_of_late(late: Late) -> Iterator[str]:
         )
 
 
-def print_letters(document: Mapping[str, Any]) -> None:
-    """Print the letters of ``dlq list`` or ``replay``, whole: a line each, two in a terminal."""
+def print_dead_letters(document: Mapping[str, Any]) -> None:
+    """Print each dead letter on one line, or on two in a terminal, without truncation."""
     if document.get("total"):
-        print_text(f"{counted(document['total'], 'dead-letter record')}, oldest first")
-    before_error = "\n    " if wide_console().is_terminal else "  "
-    for letter in document["letters"]:
-        note, source = letter["replayed"], letter["source"]
+        print_text(f"{pluralize(document['total'], 'dead-letter record')}, oldest first")
+    before_error = "\n    " if create_console().is_terminal else "  "
+    for entry in document["letters"]:
+        receipt, source = entry["replayed"], entry["source"]
         parts = (
-            f"{letter['id']:8}",
-            shown_moment(letter["timestamp_ms"]),
+            f"{entry['id']:8}",
+            format_utc_time(entry["timestamp_ms"]),
             source and f"{source['topic']}[{source['partition']}] {source['offset']}",
-            letter["agent"] or letter["sink"] or "?",
-            None if letter["is_whole"] else "too large",
-            letter.get("standing"),
-            note and f"replayed {shown_moment(note['unix_ms'])} by {note['by']}",
+            entry["agent"] or entry["sink"] or "?",
+            None if entry["is_whole"] else "too large",
+            entry.get("standing"),
+            receipt and f"replayed {format_utc_time(receipt['unix_ms'])} by {receipt['by']}",
         )
-        told = "  ".join(on_one_line(part) for part in parts if part)
-        print_text(told + before_error + on_one_line(letter["error"]))
+        heading = "  ".join(format_one_line(part) for part in parts if part)
+        print_text(heading + before_error + format_one_line(entry["error"]))
     if not document["letters"]:
         print_text("none")
 
 
-def print_replay(document: Mapping[str, Any], *, is_each: bool = False) -> None:
-    """Print what a replay did, or would do: the letters, or how many there are of each kind."""
+def print_redrive_result(document: Mapping[str, Any], *, is_each: bool = False) -> None:
+    """Print the result of ``dlq replay``: every dead letter, or counts by error type."""
     if document["is_executed"]:
-        print_text(f"{counted(document['sent'], 'dead-letter record')} replayed")
+        print_text(f"{pluralize(document['sent'], 'dead-letter record')} replayed")
     else:
-        print_text(f"{counted(document['ready'], 'dead-letter record')} would be replayed")
+        print_text(f"{pluralize(document['ready'], 'dead-letter record')} would be replayed")
     if is_each:
-        print_letters(document)
+        print_dead_letters(document)
     else:
-        _print_kinds(document["letters"])
+        _print_error_counts(document["letters"])
 
 
-def _print_kinds(letters: Iterable[Mapping[str, Any]]) -> None:
-    """Print how many letters have the same agent, topic, standing and kind of error."""
+def _print_error_counts(dead_letters: Iterable[Mapping[str, Any]]) -> None:
+    """Print the number of dead letters per agent, topic, status and error type."""
     kinds: dict[tuple[str, ...], list[str]] = {}
-    for each in letters:
+    for each in dead_letters:
         source, owner = each["source"], each["agent"] or each["sink"] or "?"
         topic = source["topic"] if source else "?"
         kind = owner, topic, each["standing"], each["error"].partition(":")[0]
         kinds.setdefault(kind, []).append(each["error"])
-    for (owner, topic, standing, _), errors in kinds.items():
-        place = f"{on_one_line(owner)}, from {on_one_line(topic)}"
-        print_text(f"{len(errors):>7,}  {standing}: {place}")
+    for (owner, topic, status, _), errors in kinds.items():
+        location = f"{format_one_line(owner)}, from {format_one_line(topic)}"
+        print_text(f"{len(errors):>7,}  {status}: {location}")
         more = " and others" if len({*errors}) > 1 else ""
-        print_text(f"         {on_one_line(errors[0])}{more}")
+        print_text(f"         {format_one_line(errors[0])}{more}")
 
 
-def print_run(
-    run: Run, indices: Iterable[int], output: OutputOption, schemas: Schemas | None
+def print_polled_records(
+    run: RecordRun, indices: Iterable[int], output: OutputOption, schemas: SchemaCache | None
 ) -> None:
-    """Print some records of a run: as columns, or as JSON, whose fields are an interface."""
+    """Print the polled records at ``indices``, as columns or in the public JSON format."""
     for index in indices:
         if output == "json":
-            print_records(document_of_record(run, index, schemas))
+            print_exact_json(build_record_document(run, index, schemas))
             continue
-        key, value = _shown(run.keys[index], schemas), _shown(run.values[index], schemas)
-        place = f"{run.number}:{run.offsets[index]}"
-        moment, shown_key = (
-            shown_moment(run.kafka_timestamps[index]),
-            "" if key is None else text_of(key),
+        key, value = (
+            _decode_for_display(run.keys[index], schemas),
+            _decode_for_display(run.values[index], schemas),
         )
-        print_text(f"{place:8} {moment}  {shown_key}  {text_of(value)}")
+        location = f"{run.number}:{run.offsets[index]}"
+        timestamp, key_text = (
+            format_utc_time(run.kafka_timestamps[index]),
+            "" if key is None else format_json_value(key),
+        )
+        print_text(f"{location:8} {timestamp}  {key_text}  {format_json_value(value)}")
 
 
-def _shown(raw: bytes | None, schemas: Schemas | None) -> Any:
-    said = None if schemas is None else decoded(schemas, raw)
-    return plain(raw, is_json=True) if said is None else said
+def _decode_for_display(raw: bytes | None, schemas: SchemaCache | None) -> Any:
+    decoded = None if schemas is None else decode_with_schema(schemas, raw)
+    return decode_for_display(raw, is_json=True) if decoded is None else decoded
 
 
-_WIDEST = 24
-"""Columns grow up to this width, so that a long key moves only its own line."""
+_COLUMN_WIDTH_MAX = 24
+"""Maximum width of a column, so that one long key does not widen all later lines."""
 
 
-class Shown:
-    """Prints the results of an application."""
+class ResultPrinter:
+    """Prints the output records, failures and table entries of a locally run application."""
 
     def __init__(self, output: OutputOption) -> None:
         self.has_failures = False
         self._is_json = output == "json"
         self._widths = [0, 0]
 
-    def news(self, results: Iterable[Sent | Failed | Taken]) -> None:
-        """Print records that were sent, those that failed, and those that were processed."""
+    def print_results(self, results: Iterable[SentRecord | FailedRecord | ProcessedRecord]) -> None:
+        """Print sent, failed and processed records. Failures go to standard error."""
         for each in results:
-            if isinstance(each, Failed):
+            if isinstance(each, FailedRecord):
                 self.has_failures = True
-                say(f"{each.topic}: {text_of(each.value)} failed:\n{indent(each.error, '  ')}")
+                print_message(
+                    f"{each.topic}: {format_json_value(each.value)} "
+                    f"failed:\n{indent(each.error, '  ')}"
+                )
             elif self._is_json:
-                print_records(each._asdict())
-            elif isinstance(each, Taken):
-                place = f"{each.topic}[{each.partition}] {each.offset}"
-                moment, key = shown_moment(each.timestamp_ms), text_of(each.key)
-                print_text(f"{place}  {moment}  {key}  {text_of(each.value)}")
+                print_exact_json(each._asdict())
+            elif isinstance(each, ProcessedRecord):
+                location = f"{each.topic}[{each.partition}] {each.offset}"
+                timestamp, key = format_utc_time(each.timestamp_ms), format_json_value(each.key)
+                print_text(f"{location}  {timestamp}  {key}  {format_json_value(each.value)}")
             else:
-                self._columns(each.topic, "" if each.key is None else text_of(each.key), each.value)
+                self._print_columns(
+                    each.topic, "" if each.key is None else format_json_value(each.key), each.value
+                )
 
-    def _columns(self, topic: str, key: str, value: object) -> None:
+    def _print_columns(self, topic: str, key: str, value: object) -> None:
         wide = [
-            max(width, min(_WIDEST, len(text)))
+            max(width, min(_COLUMN_WIDTH_MAX, len(text)))
             for width, text in zip(self._widths, (topic, key), strict=True)
         ]
         self._widths = wide
-        print_text(f"{topic:{wide[0]}}  {key:{wide[1]}}  {text_of(value)}")
+        print_text(f"{topic:{wide[0]}}  {key:{wide[1]}}  {format_json_value(value)}")
 
-    def row(self, row: Row) -> None:
-        """Print a row that a replay has changed."""
+    def print_changed_entry(self, row: ChangedEntry) -> None:
+        """Print a table entry that a replay has changed."""
         if self._is_json:
-            print_records(row._asdict())
+            print_exact_json(row._asdict())
         else:
-            since = f" from {shown_moment(row.window.start_ms)}" if row.window else ""
-            self._columns(f"table {row.table}", text_of(row.key) + since, row.value)
+            since = f" from {format_utc_time(row.window.start_ms)}" if row.window else ""
+            self._print_columns(f"table {row.table}", format_json_value(row.key) + since, row.value)
 
-    def tables(self, trial: Trial, limit: int) -> None:
-        """Print the first rows of all tables that have any."""
-        for name, found in trial.tables(limit + 1):
-            rows = sorted(found, key=lambda row: (text_of(row.key), row.window or ()))
+    def print_tables(self, trial: InMemoryAppRun, limit: int) -> None:
+        """Print up to ``limit`` entries of each non-empty table."""
+        for name, found in trial.read_tables(limit + 1):
+            rows = sorted(found, key=lambda row: (format_json_value(row.key), row.window or ()))
             for row in rows[:limit]:
                 if self._is_json:
                     window = None if row.window is None else row.window._asdict()
                     document = {"table": name, "key": row.key, "window": window, "value": row.value}
-                    print_records(document)
+                    print_exact_json(document)
                 else:
-                    since = row.window and f" from {shown_moment(row.window.start_ms)}"
-                    self._columns(f"table {name}", text_of(row.key) + (since or ""), row.value)
+                    since = row.window and f" from {format_utc_time(row.window.start_ms)}"
+                    self._print_columns(
+                        f"table {name}", format_json_value(row.key) + (since or ""), row.value
+                    )
             if len(rows) > limit:
-                say(f"table {name} has more entries; only {limit} are shown")
+                print_message(f"table {name} has more entries; only {limit} are shown")

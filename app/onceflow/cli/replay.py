@@ -1,4 +1,4 @@
-"""``onceflow replay``: runs a program on records of the past, with the tables of then."""
+"""``onceflow replay``: re-runs an application on past input, against the state of that time."""
 
 from __future__ import annotations
 
@@ -17,29 +17,29 @@ import typer
 
 from onceflow.cli.option_groups import (
     OutputOption,
-    moment_option,
+    duration_option,
     now_ms,
-    span_option,
+    timestamp_option,
     with_options,
 )
-from onceflow.cli.printing import print_records, print_text, say, shown_moment
-from onceflow.cli.target import AppPath, BrokerOption, operated_app
+from onceflow.cli.printing import format_utc_time, print_exact_json, print_message, print_text
+from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.operate.replay.runner import Replay, Result, Wish
-    from onceflow.operate.replay.saved_results import Change, Span
-    from onceflow.operate.replay.state_history import Past
+    from onceflow.operate.replay.runner import ReplayRequest, ReplayResult, ReplayRunner
+    from onceflow.operate.replay.saved_results import ResultChange, SavedReplayHeader
+    from onceflow.operate.replay.state_history import StateHistory
 
 app = typer.Typer()
 
-_FOR_MS = 60_000
-"""How much is replayed after ``--at`` without ``--for``."""
+_DEFAULT_PERIOD_MS = 60_000
+"""Length of the replayed period if ``--at`` is given without ``--for``."""
 
-_TELLING_S = 2.0
+_PROGRESS_INTERVAL_S = 2.0
 
-_SHOWN = 20
-"""Differences that are shown of each topic or table."""
+_PRINTED_DIFFERENCES_MAX = 20
+"""Maximum number of differences printed per topic or table."""
 
 SaveOption = Annotated[
     Path | None,
@@ -75,15 +75,16 @@ CallsOption = Annotated[
 
 
 @dataclass(frozen=True, slots=True)
-class Wished:
-    """Which part of the past is replayed, and how."""
+class ReplayCliOptions:
+    """Command-line options that select the period to replay and how to replay it."""
 
-    at_ms: Annotated[int | None, moment_option("--at", "Start the replay at this time")] = None
+    at_ms: Annotated[int | None, timestamp_option("--at", "Start the replay at this time")] = None
     for_ms: Annotated[
-        int | None, span_option("--for", "Length of the period to replay from --at (1m by default)")
+        int | None,
+        duration_option("--for", "Length of the period to replay from --at (1m by default)"),
     ] = None
     last_ms: Annotated[
-        int | None, span_option("--last", "Length of the most recent period to replay")
+        int | None, duration_option("--last", "Length of the most recent period to replay")
     ] = None
     key: Annotated[
         str | None,
@@ -95,13 +96,17 @@ class Wished:
     ] = None
     with_calls: CallsOption = False
     again: Annotated[int | None, typer.Option("--again", hidden=True)] = None
-    """By which notes the same is replayed again, with the inputs in the opposite order."""
+    """The id of the replay checkpoints that the first of two replays used.
 
-    def span(self) -> tuple[int, int]:
-        """Return the first and the last moment.
+    Only the determinism check sets this option. That check repeats a replay with the inputs in
+    reverse order.
+    """
+
+    def resolve_period(self) -> tuple[int, int]:
+        """Return the start and end of the period, in milliseconds since 1970.
 
         Raises:
-            ConfigError: none, or two of them, are given.
+            ConfigError: neither or both of ``--at`` and ``--last`` are given.
         """
         if (self.at_ms is None) == (self.last_ms is None):
             raise ConfigError(
@@ -109,14 +114,14 @@ class Wished:
                 "--for 5m, or --last 1h."
             )
         if self.at_ms is not None:
-            return self.at_ms, self.at_ms + (self.for_ms or _FOR_MS)
+            return self.at_ms, self.at_ms + (self.for_ms or _DEFAULT_PERIOD_MS)
         return now_ms() - (self.last_ms or 0), now_ms()
 
 
 @app.command()
-@with_options(Wished)
+@with_options(ReplayCliOptions)
 def replay(
-    wished: Wished,
+    wished: ReplayCliOptions,
     app_path: AppPath,
     *,
     save: SaveOption = None,
@@ -139,172 +144,227 @@ def replay(
 
     Example: onceflow replay shop:app --against before.jsonl --expect totals
     """
-    from onceflow.observe.logs import configure
-    from onceflow.operate.replay.runner import Wish
-    from onceflow.operate.replay.saved_results import Span, read_span
-    from onceflow.operate.replay.state_history import read_past
+    from onceflow.observe.logs import configure_logging
+    from onceflow.operate.replay.runner import ReplayRequest
+    from onceflow.operate.replay.saved_results import SavedReplayHeader, read_saved_header
+    from onceflow.operate.replay.state_history import read_state_history
 
     if save and against:
         raise ConfigError(
             "--save cannot be combined with --against. Run with --save first, and then with "
             "--against to compare."
         )
-    known = None if against is None else read_span(against)
-    from_ms, until_ms = wished.span() if known is None else known[1:3]
-    found = operated_app(app_path, broker)
-    configure(level="CRITICAL", stream=sys.stderr)
-    past = read_past(found, wished.again if known is None else known.noted)
+    saved_header = None if against is None else read_saved_header(against)
+    from_ms, until_ms = wished.resolve_period() if saved_header is None else saved_header[1:3]
+    application = load_connected_app(app_path, broker)
+    configure_logging(level="CRITICAL", stream=sys.stderr)
+    history = read_state_history(
+        application, wished.again if saved_header is None else saved_header.noted
+    )
     if wished.last_ms is not None:
-        from_ms = within_history(past, from_ms, until_ms)
-    until_ms -= (until_ms - from_ms) % 1000  # so that --for can name it
+        from_ms = clamp_start_to_state_history(history, from_ms, until_ms)
+    until_ms -= (until_ms - from_ms) % 1000  # whole seconds, as --for requires
     is_whole = save is not None or against is not None
-    wish = Wish(
+    request = ReplayRequest(
         from_ms, until_ms, wished.key, is_whole, wished.again is not None, wished.with_calls
     )
     if not is_whole:
-        raise typer.Exit(_show(found, past, wish, output))
-    span = Span(found.conf.id, from_ms, until_ms, past.noted)
-    if known is not None and known.app != span.app:
-        say(f"{against} was saved from {known.app}, but this application is {span.app}.")
+        raise typer.Exit(_replay_and_print(application, history, request, output))
+    header = SavedReplayHeader(application.conf.id, from_ms, until_ms, history.noted)
+    if saved_header is not None and saved_header.app != header.app:
+        print_message(
+            f"{against} was saved from {saved_header.app}, but this application is {header.app}."
+        )
     with tempfile.TemporaryDirectory(prefix="onceflow-replay-") as folder:
-        made = save or Path(folder, "after.jsonl")
-        _save(found, past, wish, span, made)
-        if known is None:
+        results_path = save or Path(folder, "after.jsonl")
+        _replay_to_file(application, history, request, header, results_path)
+        if saved_header is None:
             if wished.again is None:
-                _note_unsteady(app_path, span, made, Path(folder, "again.jsonl"), wished.with_calls)
+                _mark_nondeterministic_results(
+                    app_path, header, results_path, Path(folder, "again.jsonl"), wished.with_calls
+                )
             return
-        raise typer.Exit(_compare(against or made, made, known, expect or [], output))
+        raise typer.Exit(
+            _compare_saved_results(
+                against or results_path, results_path, saved_header, expect or [], output
+            )
+        )
 
 
-def within_history(past: Past, from_ms: int, until_ms: int) -> int:
-    """Return the start of a period, or that of the history if it begins within the period."""
-    beginning = past.beginning
+def clamp_start_to_state_history(history: StateHistory, from_ms: int, until_ms: int) -> int:
+    """Return ``from_ms``, or the start of the state history if that lies within the period."""
+    beginning = history.beginning
     if not from_ms < beginning.from_ms <= until_ms:
         return from_ms
-    say(
-        f"The state history begins at {shown_moment(beginning.from_ms)}, so the replay starts "
+    print_message(
+        f"The state history begins at {format_utc_time(beginning.from_ms)}, so the replay starts "
         f"there. Before that, {beginning.reason}."
     )
     return beginning.from_ms
 
 
-def _show(found: Any, past: Past, wish: Wish, output: OutputOption) -> int:
-    """Print the results of a replay; return the exit code."""
-    from onceflow.cli.record_output import Shown
-    from onceflow.operate.replay.runner import Replay
-    from onceflow.operate.replay.state_comparison import rows_of
+def _replay_and_print(
+    application: Any, history: StateHistory, request: ReplayRequest, output: OutputOption
+) -> int:
+    """Run a replay, print its results, and return the exit code."""
+    from onceflow.cli.record_output import ResultPrinter
+    from onceflow.operate.replay.runner import ReplayRunner
+    from onceflow.operate.replay.state_comparison import decode_changed_entries
 
-    shown = Shown(output)
+    printer = ResultPrinter(output)
 
     async def run(folder: str) -> None:
-        async with Replay(found, Path(folder), past, wish) as replay:
-            async for _, results in telling(replay, wish):
-                shown.news(results)
-            for row in rows_of(found, replay.log.changed):
-                if wish.key is None or str(row.key) == wish.key:
-                    shown.row(row)
+        async with ReplayRunner(application, Path(folder), history, request) as replay:
+            async for _, results in replay_with_progress(replay, request):
+                printer.print_results(results)
+            for row in decode_changed_entries(application, replay.log.changed):
+                if request.key is None or str(row.key) == request.key:
+                    printer.print_changed_entry(row)
 
     with tempfile.TemporaryDirectory(prefix="onceflow-replay-") as folder:
         asyncio.run(run(folder))
-    return int(shown.has_failures)
+    return int(printer.has_failures)
 
 
-async def telling(replay: Replay, wish: Wish) -> AsyncIterator[tuple[int, list[Result]]]:
-    """Yield the results of a replay, and say from time to time how far it is."""
-    told_s = time.monotonic()
+async def replay_with_progress(
+    replay: ReplayRunner, request: ReplayRequest
+) -> AsyncIterator[tuple[int, list[ReplayResult]]]:
+    """Yield the results of a replay, and periodically print its progress."""
+    reported_s = time.monotonic()
     at_ms = 0
-    for caveat in replay.caveats():
-        say(caveat)
-    async for at_ms, results in replay.results():
-        if time.monotonic() - told_s > _TELLING_S:
-            told_s = time.monotonic()
-            say(
-                f"Replayed up to {shown_moment(at_ms)}; the period ends at "
-                f"{shown_moment(wish.until_ms)}."
+    for caveat in replay.list_accuracy_warnings():
+        print_message(caveat)
+    async for at_ms, results in replay.run_epochs():
+        if time.monotonic() - reported_s > _PROGRESS_INTERVAL_S:
+            reported_s = time.monotonic()
+            print_message(
+                f"Replayed up to {format_utc_time(at_ms)}; the period ends at "
+                f"{format_utc_time(request.until_ms)}."
             )
         yield at_ms, results
-    if at_ms < wish.from_ms:
-        say("The state history has no processed records in that period.")
+    if at_ms < request.from_ms:
+        print_message("The state history has no processed records in that period.")
 
 
-def _save(found: Any, past: Past, wish: Wish, span: Span, path: Path) -> None:
-    """Write the results of a replay into a file."""
-    from onceflow.operate.replay.runner import Replay
-    from onceflow.operate.replay.saved_results import first_line, line_of
-    from onceflow.operate.replay.state_comparison import rows_of
+def _replay_to_file(
+    application: Any,
+    history: StateHistory,
+    request: ReplayRequest,
+    header: SavedReplayHeader,
+    path: Path,
+) -> None:
+    """Run a replay and write its results to a file."""
+    from onceflow.operate.replay.runner import ReplayRunner
+    from onceflow.operate.replay.saved_results import encode_header_line, encode_result_line
+    from onceflow.operate.replay.state_comparison import decode_changed_entries
 
     async def run(folder: str, file: BinaryIO) -> None:
-        file.write(first_line(span))
-        async with Replay(found, Path(folder), past, wish) as replay:
-            async for _, results in telling(replay, wish):
-                file.writelines(map(line_of, results))
-            file.writelines(map(line_of, rows_of(found, replay.log.changed)))
+        file.write(encode_header_line(header))
+        async with ReplayRunner(application, Path(folder), history, request) as replay:
+            async for _, results in replay_with_progress(replay, request):
+                file.writelines(map(encode_result_line, results))
+            file.writelines(
+                map(encode_result_line, decode_changed_entries(application, replay.log.changed))
+            )
 
     with tempfile.TemporaryDirectory(prefix="onceflow-replay-") as folder, path.open("wb") as file:
         asyncio.run(run(folder, file))
 
 
-def _note_unsteady(app_path: str, span: Span, made: Path, again: Path, with_calls: object) -> None:
-    """Replay once more with the inputs in the opposite order, and note what differs."""
-    from onceflow.operate.replay.saved_results import begin_anew, changes
+def _mark_nondeterministic_results(
+    app_path: str, header: SavedReplayHeader, results_path: Path, again: Path, with_calls: object
+) -> None:
+    """Find the nondeterministic topics and tables, and mark them in the saved file.
 
-    moments = ["--at", str(span.from_ms), "--for", f"{(span.until_ms - span.from_ms) // 1000}s"]
+    The replay is repeated with the inputs in reverse order. A topic or table whose results then
+    differ is nondeterministic.
+    """
+    from onceflow.operate.replay.saved_results import diff_saved_results, replace_saved_header
+
+    period_args = [
+        "--at",
+        str(header.from_ms),
+        "--for",
+        f"{(header.until_ms - header.from_ms) // 1000}s",
+    ]
     calls = ["--with-calls"] if with_calls else []
-    notes = ["--again", str(span.noted)]
-    replayed_again(["replay", app_path, *moments, *calls, *notes, "--save", str(again)])
-    unsteady = sorted({each.name for each in changes(made, again)})
-    if unsteady:
-        say(f"Excluded from comparisons, because they are not deterministic: {', '.join(unsteady)}")
-    begin_anew(made, span._replace(unsteady=tuple(unsteady)))
+    again_args = ["--again", str(header.noted)]
+    run_cli_in_subprocess(
+        ["replay", app_path, *period_args, *calls, *again_args, "--save", str(again)]
+    )
+    nondeterministic = sorted({each.name for each in diff_saved_results(results_path, again)})
+    if nondeterministic:
+        print_message(
+            "Excluded from comparisons, because they are not deterministic: "
+            f"{', '.join(nondeterministic)}"
+        )
+    replace_saved_header(results_path, header._replace(unsteady=tuple(nondeterministic)))
 
 
-def replayed_again(arguments: list[str]) -> bytes:
-    """Run a command of onceflow in another process, as an app starts once; return its output."""
+def run_cli_in_subprocess(arguments: list[str]) -> bytes:
+    """Run a onceflow command in a subprocess and return its output.
+
+    A subprocess is needed because an application can start only once per process.
+    """
     code = "from onceflow.cli import main; main()"
     command = [sys.executable, "-c", code, *arguments]
     done = subprocess.run(command, stdout=subprocess.PIPE, check=False)
-    if done.returncode > 1:  # it has said why
+    if done.returncode > 1:  # the subprocess has printed the error
         raise typer.Exit(done.returncode)
     return done.stdout
 
 
-def _compare(
-    before: Path, after: Path, known: Span, expected: list[str], output: OutputOption
+def _compare_saved_results(
+    before: Path,
+    after: Path,
+    saved_header: SavedReplayHeader,
+    expected: list[str],
+    output: OutputOption,
 ) -> int:
-    """Print what differs; return the exit code."""
-    from onceflow.operate.replay.saved_results import changes
+    """Print the differences between two saved replays, and return the exit code."""
+    from onceflow.operate.replay.saved_results import diff_saved_results
 
     counts = Counter[str]()
-    for each in changes(before, after, {*known.unsteady, *expected}):
+    for each in diff_saved_results(before, after, {*saved_header.unsteady, *expected}):
         counts[each.name] += 1
         if output == "json":
-            print_records(each._asdict())
-        elif counts[each.name] <= _SHOWN:
-            print_text(_text_of(each))
+            print_exact_json(each._asdict())
+        elif counts[each.name] <= _PRINTED_DIFFERENCES_MAX:
+            print_text(_format_result_change(each))
     if output == "table":
-        for line in _summary(counts, known):
+        for line in _format_comparison_summary(counts, saved_header):
             print_text(line)
     return int(bool(counts))
 
 
-def _text_of(change: Change) -> str:
-    from onceflow.cli.record_output import text_of
+def _format_result_change(change: ResultChange) -> str:
+    from onceflow.cli.record_output import format_json_value
 
     result, sign = change.result, "+" if change.is_new else "-"
     if "error" in result:
-        return f"{sign} {change.name}  {text_of(result['value'])} failed: {result['error']}"
+        return (
+            f"{sign} {change.name}  {format_json_value(result['value'])} failed: {result['error']}"
+        )
     window = result.get("window")
-    since = f" in the window from {shown_moment(window[0])}" if window else ""
-    return f"{sign} {change.name}  {text_of(result['key'])}{since}  {text_of(result['value'])}"
+    since = f" in the window from {format_utc_time(window[0])}" if window else ""
+    return (
+        f"{sign} {change.name}  {format_json_value(result['key'])}{since}  "
+        f"{format_json_value(result['value'])}"
+    )
 
 
-def _summary(counts: Counter[str], known: Span) -> Iterator[str]:
+def _format_comparison_summary(
+    counts: Counter[str], saved_header: SavedReplayHeader
+) -> Iterator[str]:
     for name, count in counts.items():
         differ = "line differs" if count == 1 else "lines differ"
         yield f"{name}: {count} {differ}" + (
-            f"; the first {_SHOWN} are shown" if count > _SHOWN else ""
+            f"; the first {_PRINTED_DIFFERENCES_MAX} are shown"
+            if count > _PRINTED_DIFFERENCES_MAX
+            else ""
         )
     if not counts:
         yield "The results are equal."
-    if known.unsteady:
-        yield f"not compared, because they are not deterministic: {', '.join(known.unsteady)}"
+    if saved_header.unsteady:
+        names = ", ".join(saved_header.unsteady)
+        yield f"not compared, because they are not deterministic: {names}"

@@ -1,6 +1,6 @@
-"""``onceflow rescale``: gives a stopped application more partitions, and moves its state.
+"""``onceflow rescale``: adds partitions to a stopped application, and redistributes its state.
 
-``operate.rescale.planning`` plans it, ``operate.rescale.execute`` carries it out.
+``operate.rescale.planning`` plans the rescale, and ``operate.rescale.execute`` performs it.
 """
 
 from __future__ import annotations
@@ -13,22 +13,27 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from onceflow.cli.option_groups import ExecuteOption, OutputOption, parts_of, with_options
-from onceflow.cli.printing import print_result, print_table, say
-from onceflow.cli.reset import stopped_app
+from onceflow.cli.option_groups import (
+    ExecuteOption,
+    OutputOption,
+    parse_argument_with_regex,
+    with_options,
+)
+from onceflow.cli.printing import print_message, print_result, print_table
+from onceflow.cli.reset import load_app_and_in_doubt_txns
 from onceflow.cli.target import AppPath, BrokerOption
-from onceflow.cli.txn_connection import Endpoints, Reach, Wait
+from onceflow.cli.txn_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.operate.rescale.planning import RescalePlan, RescaleWish
+    from onceflow.operate.rescale.planning import RescalePlan, RescaleRequest
 
 app = typer.Typer()
 
 
 @dataclass(frozen=True, slots=True)
-class Growing:
-    """What is known of producers and keys, and the connection to the transaction register."""
+class RescaleCliOptions:
+    """The command-line options of ``onceflow rescale``."""
 
     settle_s: Annotated[
         float,
@@ -67,32 +72,36 @@ class Growing:
         ),
     ] = False
     endpoints: Endpoints = None
-    timeout_s: Wait = 30.0
+    timeout_s: TimeoutOption = 30.0
 
-    def wish(self, topic: str) -> RescaleWish:
-        """Return the options as ``operate.rescale.planning`` takes them."""
-        from onceflow.operate.rescale.planning import Producers, RescaleWish, Way
+    def to_request(self, topic: str) -> RescaleRequest:
+        """Convert these options and the ``TOPIC=COUNT`` argument to a request for the planner."""
+        from onceflow.operate.rescale.planning import (
+            ProducerState,
+            RescaleDirection,
+            RescaleRequest,
+        )
 
         what = "topic and partition count (TOPIC=COUNT, for example orders=32)"
-        name, count = parts_of(topic, r"(.+)=([0-9]+)", what)
+        name, count = parse_argument_with_regex(topic, r"(.+)=([0-9]+)", what)
         what = "value for --record-key (TABLE=MODULE:FUNCTION or TABLE=same)"
         keys: dict[str, str] = {}
         for each in self.record_keys or []:
-            table, keys[table] = parts_of(each, r"([^=]+)=(.+)", what)
-        return RescaleWish(
+            table, keys[table] = parse_argument_with_regex(each, r"([^=]+)=(.+)", what)
+        return RescaleRequest(
             name,
             int(count),
             self.settle_s,
-            Producers.STOPPED if self.producers_stopped else Producers.GO_ON,
+            ProducerState.STOPPED if self.producers_stopped else ProducerState.RUNNING,
             keys,
-            Way.BACK if self.undo else Way.FORTH,
+            RescaleDirection.BACK if self.undo else RescaleDirection.FORWARD,
         )
 
 
 @app.command()
-@with_options(Growing)
+@with_options(RescaleCliOptions)
 def rescale(
-    growing: Growing,
+    growing: RescaleCliOptions,
     app_path: AppPath,
     topic: Annotated[
         str,
@@ -123,48 +132,56 @@ def rescale(
 
     Example: onceflow rescale shop:app orders=32 --execute
     """
-    from onceflow.decisions.rescale import Stage
-    from onceflow.engine.runtime.runtime import runtime_of
-    from onceflow.operate.rescale.execute import do_rescale, look_at
-    from onceflow.operate.rescale.planning import plan_rescale, refuse_rescale
-    from onceflow.operate.reset.execute import end_earlier_reset
-    from onceflow.operate.upgrade_lineage import copy_obstacles
+    from onceflow.decisions.rescale import RescaleStage
+    from onceflow.engine.runtime.runtime import get_runtime
+    from onceflow.operate.rescale.execute import collect_rescale_facts, execute_rescale
+    from onceflow.operate.rescale.planning import check_rescale_allowed, plan_rescale
+    from onceflow.operate.reset.execute import fence_earlier_reset
+    from onceflow.operate.upgrade_lineage import find_standby_copy_blockers
 
-    wish = growing.wish(topic)
-    reach = Reach(endpoints=growing.endpoints, timeout_s=growing.timeout_s)
-    found, in_doubt = stopped_app(app_path, broker, reach)
+    request = growing.to_request(topic)
+    coordinator = CoordinatorCliOptions(endpoints=growing.endpoints, timeout_s=growing.timeout_s)
+    application, in_doubt = load_app_and_in_doubt_txns(app_path, broker, coordinator)
     if execute:
-        end_earlier_reset(found)
-    facts = asyncio.run(look_at(found, wish, in_doubt, named, say))
-    plan = plan_rescale(found.conf.id, wish, facts)
-    copies = asyncio.run(copy_obstacles(runtime_of(found), has_same_layout=False))
-    plan = replace(plan, refusals=[*plan.refusals, *copies])
+        fence_earlier_reset(application)
+    facts = asyncio.run(
+        collect_rescale_facts(application, request, in_doubt, import_function, print_message)
+    )
+    plan = plan_rescale(application.conf.id, request, facts)
+    standby_blockers = asyncio.run(
+        find_standby_copy_blockers(get_runtime(application), has_same_layout=False)
+    )
+    plan = replace(plan, refusals=[*plan.refusals, *standby_blockers])
     if execute:
-        refuse_rescale(plan)
-    moved = do_rescale(found, plan, facts, named, say) if execute else None
-    print_result(document_of(plan, moved), output, print_plan)
+        check_rescale_allowed(plan)
+    moved = (
+        execute_rescale(application, plan, facts, import_function, print_message)
+        if execute
+        else None
+    )
+    print_result(build_rescale_document(plan, moved), output, print_rescale_plan)
     if not execute:
-        refuse_rescale(plan)
-        say("Dry run: nothing was changed. Add --execute to apply this plan.")
+        check_rescale_allowed(plan)
+        print_message("Dry run: nothing was changed. Add --execute to apply this plan.")
     elif growing.undo:
-        say(
+        print_message(
             f"Now start the workers. They process only the old partitions (count: {plan.before}); "
             "the new partitions wait until you run this command again without --undo."
         )
-    elif plan.stage is Stage.SETTLING:
-        until = f"After {wish.settle_s:.0f} s,"
+    elif plan.stage is RescaleStage.SETTLING:
+        until = f"After {request.settle_s:.0f} s,"
         if growing.producers_stopped:
             until = "When they have no lag,"
-        say(
+        print_message(
             f"Now start the workers. They process only the old partitions (count: {plan.before}). "
             f"{until} stop them and run this command again to move the state."
         )
     else:
-        say("The rescale is complete. Now start the workers.")
+        print_message("The rescale is complete. Now start the workers.")
 
 
-def named(text: str) -> Any:
-    """Import what ``module:name`` names."""
+def import_function(text: str) -> Any:
+    """Import and return the object that ``module:name`` refers to."""
     module, _, name = text.partition(":")
     try:
         return vars(import_module(module))[name]
@@ -175,10 +192,10 @@ def named(text: str) -> Any:
         ) from error
 
 
-def document_of(plan: RescalePlan, moved: int | None) -> dict[str, Any]:
-    """Return the JSON document of a rescale. Its fields are an interface.
+def build_rescale_document(plan: RescalePlan, moved: int | None) -> dict[str, Any]:
+    """Return the JSON document of a rescale. Its fields are a public interface.
 
-    ``moved`` is the number of rows that moved; None if the plan was only shown.
+    ``moved`` is the number of table entries that were moved, or None for a dry run.
     """
     return {
         "app": plan.app_id,
@@ -195,15 +212,17 @@ def document_of(plan: RescalePlan, moved: int | None) -> dict[str, Any]:
     }
 
 
-def print_plan(document: Mapping[str, Any]) -> None:
-    """Print a rescale that was done, or its plan."""
+def print_rescale_plan(document: Mapping[str, Any]) -> None:
+    """Print the result of a rescale, or its plan in a dry run."""
     print_table(document["topics"], title="topics that grow together")
     if document["stage"] == "settling":
-        say("Workers do not read the new partitions until all producers know the new count.")
+        print_message(
+            "Workers do not read the new partitions until all producers know the new count."
+        )
     elif document["is_executed"]:
-        say(f"Table entries moved: {document['rows']:,}")
+        print_message(f"Table entries moved: {document['rows']:,}")
     else:
-        say(
+        print_message(
             f"Table entries to move: at most {document['rows']:,}. Estimated time: "
             f"{document['expected_s']} s."
         )

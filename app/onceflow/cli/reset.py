@@ -1,6 +1,6 @@
-"""``onceflow reset``: empties the tables of a stopped application and sets its committed offsets.
+"""``onceflow reset``: empties a stopped application's tables and sets its offsets.
 
-``operate.reset.planning`` plans it, ``operate.reset.execute`` carries it out.
+``operate.reset.planning`` plans the reset, and ``operate.reset.execute`` performs it.
 """
 
 from __future__ import annotations
@@ -14,54 +14,54 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from onceflow.cli.option_groups import (
-    MOMENTS,
-    PARTITIONS_SHOWN,
-    EachOption,
+    LISTED_PARTITIONS_MAX,
+    TIMESTAMP_FORMATS,
+    AllPartitionsOption,
     ExecuteOption,
     OutputOption,
-    parts_of,
-    read_moment_ms,
+    parse_argument_with_regex,
+    parse_time_argument,
     with_options,
 )
-from onceflow.cli.printing import print_result, print_table, print_text, say
-from onceflow.cli.target import AppPath, BrokerOption, operated_app
-from onceflow.cli.txn_connection import Endpoints, Reach, Wait
+from onceflow.cli.printing import print_message, print_result, print_table, print_text
+from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
+from onceflow.cli.txn_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 
 if TYPE_CHECKING:
-    from onceflow.operate.reset.planning import Again, ResetPlan, ResetWish
+    from onceflow.operate.reset.planning import DuplicatedOutputs, ResetPlan, ResetRequest
 
 app = typer.Typer()
 
-_PLACES = "TOPIC:PARTITION=OFFSET"
+_OFFSET_METAVAR = "TOPIC:PARTITION=OFFSET"
 
-UNTOUCHED = (
+UNCHANGED_BY_RESET = (
     "output topics",
     "rows in sinks",
     "rows that are waiting in outboxes, and the progress rows of outbox sinks",
     "the dead-letter queue",
     "the coordinator's transaction log",
 )
-"""What a reset does not change."""
+"""The data that a reset does not change."""
 
 
 @dataclass(frozen=True, slots=True)
-class Begin:
-    """The new start of the application, and the connection to the transaction register."""
+class ResetCliOptions:
+    """Command-line options of ``reset``: the new start offsets, and the coordinator connection."""
 
     to: Annotated[
         str,
         typer.Option(
             "--to",
             help="Where to start reading the input: earliest, latest, kept (the last committed "
-            f"offsets, or the offset backup if they have expired), or a time: {MOMENTS}.",
+            f"offsets, or the offset backup if they have expired), or a time: {TIMESTAMP_FORMATS}.",
         ),
     ] = "earliest"
     offsets: Annotated[
         list[str] | None,
         typer.Option(
-            "--offset", metavar=_PLACES, help="Start offset of one partition. Repeatable."
+            "--offset", metavar=_OFFSET_METAVAR, help="Start offset of one partition. Repeatable."
         ),
     ] = None
     at_end: Annotated[
@@ -91,15 +91,15 @@ class Begin:
         ),
     ] = False
     endpoints: Endpoints = None
-    timeout_s: Wait = 30.0
+    timeout_s: TimeoutOption = 30.0
 
-    def wish(self) -> ResetWish:
-        """Return the options as ``operate.reset.planning`` takes them."""
-        from onceflow.operate.reset.planning import ResetWish, StartAt, Tables
+    def to_request(self) -> ResetRequest:
+        """Validate these options and convert them to a request for the planner."""
+        from onceflow.operate.reset.planning import ResetRequest, StartAt, TableResetMode
 
-        offsets = dict(read_place(each) for each in self.offsets or [])
+        offsets = dict(parse_partition_offset(each) for each in self.offsets or [])
         at_end = frozenset(self.at_end or [])
-        tables = Tables.KEPT if self.keep_tables else Tables.EMPTIED
+        tables = TableResetMode.KEPT if self.keep_tables else TableResetMode.EMPTIED
         if self.keep_tables and self.to == StartAt.EARLIEST:
             raise ConfigError(
                 "--keep-tables cannot be combined with --to earliest (the default), because all "
@@ -107,18 +107,18 @@ class Begin:
                 "Specify where to resume with --to kept, --to latest or a time."
             )
         if self.to in (StartAt.EARLIEST, StartAt.LATEST, StartAt.KEPT):
-            return ResetWish(StartAt(self.to), None, offsets, at_end, tables)
-        return ResetWish(StartAt.TIME, read_moment_ms(self.to), offsets, at_end, tables)
+            return ResetRequest(StartAt(self.to), None, offsets, at_end, tables)
+        return ResetRequest(StartAt.TIME, parse_time_argument(self.to), offsets, at_end, tables)
 
 
 @app.command()
-@with_options(Begin)
+@with_options(ResetCliOptions)
 def reset(
-    begin: Begin,
+    begin: ResetCliOptions,
     app_path: AppPath,
     *,
     execute: ExecuteOption = False,
-    is_each: EachOption = False,
+    is_each: AllPartitionsOption = False,
     broker: BrokerOption = None,
     output: OutputOption = "table",
 ) -> None:
@@ -135,71 +135,84 @@ def reset(
 
     Example: onceflow reset shop:app --to earliest --execute
     """
-    from onceflow.engine.runtime.runtime import runtime_of
-    from onceflow.operate.progress import counted
-    from onceflow.operate.reset.execute import do_reset, end_earlier_reset, look
-    from onceflow.operate.reset.planning import plan_reset, refuse, refuse_doubles
-    from onceflow.operate.upgrade.dead_letters import with_lineage
+    from onceflow.engine.runtime.runtime import get_runtime
+    from onceflow.operate.progress import pluralize
+    from onceflow.operate.reset.execute import collect_app_state, execute_reset, fence_earlier_reset
+    from onceflow.operate.reset.planning import (
+        block_if_redrives_duplicate,
+        check_reset_allowed,
+        plan_reset,
+    )
+    from onceflow.operate.upgrade.dead_letters import add_version_effects_to_plan
 
-    wish = begin.wish()
-    reach = Reach(endpoints=begin.endpoints, timeout_s=begin.timeout_s)
-    found, in_doubt = stopped_app(app_path, broker, reach)
+    request = begin.to_request()
+    coordinator = CoordinatorCliOptions(endpoints=begin.endpoints, timeout_s=begin.timeout_s)
+    application, in_doubt = load_app_and_in_doubt_txns(app_path, broker, coordinator)
     if execute:
-        end_earlier_reset(found)
-    state = asyncio.run(look(found, wish, in_doubt))
-    plan = plan_reset(found.conf.id, wish, state)
-    plan, replayed = asyncio.run(with_lineage(runtime_of(found), plan, state))
+        fence_earlier_reset(application)
+    state = asyncio.run(collect_app_state(application, request, in_doubt))
+    plan = plan_reset(application.conf.id, request, state)
+    plan, replayed = asyncio.run(add_version_effects_to_plan(get_runtime(application), plan, state))
     if not begin.sent_back_skipped:
-        plan = refuse_doubles(plan, replayed)
+        plan = block_if_redrives_duplicate(plan, replayed)
     if execute:
-        refuse(plan)
-    for line in said_of_again(plan.again):
-        say(line)
+        check_reset_allowed(plan)
+    for line in format_duplicate_warnings(plan.again):
+        print_message(line)
     if plan.obsolete_letters:
-        say(
-            f"{counted(plan.obsolete_letters, 'dead-letter record')} can no longer be replayed "
+        print_message(
+            f"{pluralize(plan.obsolete_letters, 'dead-letter record')} can no longer be replayed "
             "after the reset, because the original input is processed again."
         )
-    emptied = do_reset(found, plan, say) if execute else None
-    print_result(document_of(plan, emptied), output, partial(print_plan, is_each=is_each))
+    emptied = execute_reset(application, plan, print_message) if execute else None
+    print_result(
+        build_reset_document(plan, emptied), output, partial(print_reset_plan, is_each=is_each)
+    )
     if execute:
-        say("The reset is complete. Now start the workers.")
+        print_message("The reset is complete. Now start the workers.")
         return
-    refuse(plan)
+    check_reset_allowed(plan)
     if plan.is_unfinished:
-        say("An earlier reset was interrupted. Workers cannot start until a reset has finished.")
-    say("Dry run: nothing was changed. Add --execute to apply this plan.")
+        print_message(
+            "An earlier reset was interrupted. Workers cannot start until a reset has finished."
+        )
+    print_message("Dry run: nothing was changed. Add --execute to apply this plan.")
 
 
-def stopped_app(app_path: str, broker: str | None, reach: Reach) -> tuple[Any, list[str]]:
-    """Return an application, and the ids of its unfinished transactions with two-phase sinks."""
-    from onceflow.cli.txn_actions import listed
-    from onceflow.coordinator.messages import TxnStanding
+def load_app_and_in_doubt_txns(
+    app_path: str, broker: str | None, coordinator: CoordinatorCliOptions
+) -> tuple[Any, list[str]]:
+    """Import an application, and return it with the ids of its in-doubt sink transactions."""
+    from onceflow.cli.txn_actions import fetch_transaction_list
+    from onceflow.coordinator.messages import TxnCategory
     from onceflow.engine.adapter.agent import Agent
-    from onceflow.engine.runtime.runtime import runtime_of
-    from onceflow.operate.rescale.execute import has_guard
+    from onceflow.engine.runtime.runtime import get_runtime
+    from onceflow.operate.rescale.execute import is_rescale_unfinished
 
-    found = operated_app(app_path, broker)
-    agents = found.agents.values()
+    application = load_connected_app(app_path, broker)
+    agents = application.agents.values()
     has_participants = any(isinstance(each, Agent) and each.participants for each in agents)
-    if not has_participants or asyncio.run(has_guard(found)):
-        return found, []
-    document = reach.ask(found, lambda options: listed(options, found, [TxnStanding.OPEN]))
-    runtime_of(found).clients.renew_admin()
-    return found, [each["id"] for each in document["transactions"]]
+    if not has_participants or asyncio.run(is_rescale_unfinished(application)):
+        return application, []
+    document = coordinator.run_request(
+        application,
+        lambda options: fetch_transaction_list(options, application, [TxnCategory.OPEN]),
+    )
+    get_runtime(application).clients.renew_admin()
+    return application, [each["id"] for each in document["transactions"]]
 
 
-def read_place(text: str) -> tuple[Partition, int]:
-    """Parse ``TOPIC:PARTITION=OFFSET``."""
-    what = f"partition offset ({_PLACES}, for example orders:0=1234)"
-    topic, number, offset = parts_of(text, r"(.+):([0-9]+)=([0-9]+)", what)
+def parse_partition_offset(text: str) -> tuple[Partition, int]:
+    """Parse ``TOPIC:PARTITION=OFFSET`` into a partition and an offset."""
+    what = f"partition offset ({_OFFSET_METAVAR}, for example orders:0=1234)"
+    topic, number, offset = parse_argument_with_regex(text, r"(.+):([0-9]+)=([0-9]+)", what)
     return Partition(topic, int(number)), int(offset)
 
 
-def document_of(plan: ResetPlan, emptied: Mapping[str, int] | None) -> dict[str, Any]:
-    """Return the JSON document of a reset. Its fields are an interface.
+def build_reset_document(plan: ResetPlan, emptied: Mapping[str, int] | None) -> dict[str, Any]:
+    """Return the JSON document of a reset. Its fields are a public interface.
 
-    ``emptied`` has the number of deleted rows by table; None if the plan was only shown.
+    ``emptied`` is the number of deleted entries per table, or None for a dry run.
     """
     return {
         "app": plan.app_id,
@@ -221,37 +234,37 @@ def document_of(plan: ResetPlan, emptied: Mapping[str, int] | None) -> dict[str,
         ],
         "directories": [str(each) for each in plan.directories],
         "fenced": plan.to_fence,
-        "untouched": UNTOUCHED,
+        "untouched": UNCHANGED_BY_RESET,
         "again": plan.again._asdict(),
     }
 
 
-def said_of_again(again: Again) -> Iterator[str]:
-    """Yield a line for each topic and sink that gets results twice, with the remedy."""
-    if again.topics:
+def format_duplicate_warnings(duplicated: DuplicatedOutputs) -> Iterator[str]:
+    """Yield warnings about the topics and sinks that would get results twice, with the remedy."""
+    if duplicated.topics:
         yield (
-            f"Results will be sent again to {', '.join(again.topics)}, in addition to the records "
-            "that are already there."
+            f"Results will be sent again to {', '.join(duplicated.topics)}, in addition to the "
+            "records that are already there."
         )
-    if again.sink_labels:
+    if duplicated.sink_labels:
         yield (
-            f"The rows in {', '.join(again.sink_labels)} will be written again. Rows with a key "
-            "replace the existing rows; rows without a key are duplicated."
+            f"The rows in {', '.join(duplicated.sink_labels)} will be written again. Rows with a "
+            "key replace the existing rows; rows without a key are duplicated."
         )
-    if again.read_twice:
-        options = " ".join(f"--at-end {topic}" for topic in again.read_twice)
+    if duplicated.read_twice:
+        options = " ".join(f"--at-end {topic}" for topic in duplicated.read_twice)
         yield (
-            f"The application both writes and reads {', '.join(again.read_twice)}, so it would "
-            "process the existing records as well as those that it sends again. If no other "
+            f"The application both writes and reads {', '.join(duplicated.read_twice)}, so it "
+            "would process the existing records as well as those that it sends again. If no other "
             f"producer writes there, add {options}"
         )
 
 
-def print_plan(document: Mapping[str, Any], *, is_each: bool = False) -> None:
-    """Print a reset that was done, or its plan."""
+def print_reset_plan(document: Mapping[str, Any], *, is_each: bool = False) -> None:
+    """Print the result of a reset, or its plan in a dry run."""
     moves = document["offsets"]
     print_text(f"offsets to set: {len(moves)}, tables to empty: {len(document['tables'])}")
-    if is_each or len(moves) <= PARTITIONS_SHOWN:
+    if is_each or len(moves) <= LISTED_PARTITIONS_MAX:
         print_table(
             {
                 "partition": f"{move['topic']}[{move['partition']}]",
@@ -261,25 +274,25 @@ def print_plan(document: Mapping[str, Any], *, is_each: bool = False) -> None:
             for move in moves
         )
     else:
-        print_table(_by_topic(moves))
-        say("Add --all to list every partition.")
+        print_table(_summarize_offset_changes(moves))
+        print_message("Add --all to list every partition.")
     print_table(document["tables"], title="tables to empty")
     for directory in document["directories"]:
         print_text(f"local state stores: {directory}")
     print_text(f"not changed by a reset: {', '.join(document['untouched'])}")
 
 
-def _by_topic(moves: Sequence[Mapping[str, Any]]) -> Iterator[dict[str, object]]:
-    """Yield for each topic how many offsets are read once more, and how many are left out."""
+def _summarize_offset_changes(moves: Sequence[Mapping[str, Any]]) -> Iterator[dict[str, object]]:
+    """Yield one row per topic, with the number of offsets that are reprocessed and skipped."""
     topics: dict[str, list[int]] = {}
     for move in moves:
-        back = 0 if move["from"] is None else move["from"] - move["to"]
-        topics.setdefault(move["topic"], []).append(back)
-    for topic, backs in topics.items():
-        again, skipped = (sum([max(0, sign * back) for back in backs]) for sign in (1, -1))
+        rewind = 0 if move["from"] is None else move["from"] - move["to"]
+        topics.setdefault(move["topic"], []).append(rewind)
+    for topic, rewinds in topics.items():
+        again, skipped = (sum([max(0, sign * rewind) for rewind in rewinds]) for sign in (1, -1))
         yield {
             "topic": topic,
-            "partitions": len(backs),
+            "partitions": len(rewinds),
             "offsets reprocessed": again,
             "offsets skipped": skipped,
         }

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from onceflow.cli.option_groups import OutputOption, with_options
-from onceflow.cli.printing import print_result, say
+from onceflow.cli.printing import print_message, print_result
 from onceflow.cli.target import AppPath
 from onceflow.cli.try_command import (
     HasHeaders,
     KeySeparator,
     NullText,
     TimeField,
-    form_of,
-    place_of,
+    build_line_format,
+    parse_topic_file_argument,
 )
 from onceflow.errors import ConfigError
 
@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 _PROGRESS_LINES = 10
-"""How many lines of progress are printed if standard error is not a terminal."""
+"""Number of progress lines printed if standard error is not a terminal."""
 
 
 @dataclass(frozen=True, slots=True)
-class InputOptions:
-    """Where the lines have the key and the timestamp of a record."""
+class InputLineOptions:
+    """Options that locate the record's key and timestamp in each input line."""
 
     key: Annotated[
         list[str] | None,
@@ -52,31 +52,31 @@ class InputOptions:
     null: NullText = None
     has_headers: HasHeaders = None
 
-    def files(self, arguments: list[str], topics: list[str]) -> list[InputFile]:
-        """Read the files that the arguments name."""
-        from onceflow.operate.simulation.checker import read_lines
+    def read_input_files(self, arguments: list[str], topics: list[str]) -> list[InputFile]:
+        """Read the input files given as ``[TOPIC=]FILE`` arguments."""
+        from onceflow.operate.simulation.checker import read_numbered_lines
         from onceflow.operate.simulation.protocol import InputFile
 
         fields = {topic: field for topic, _, field in (k.rpartition("=") for k in self.key or ())}
-        places = [place_of(each, topics) for each in arguments]
-        if unknown := fields.keys() - {"", *(topic for topic, _ in places)}:
+        topic_files = [parse_topic_file_argument(each, topics) for each in arguments]
+        if unknown := fields.keys() - {"", *(topic for topic, _ in topic_files)}:
             raise ConfigError(
                 f"--key names the topic {min(unknown)}, which has no input file. Nothing was "
                 "simulated. Use --key FIELD, or --key TOPIC=FIELD with the topic of an input."
             )
         files: list[InputFile] = []
-        for topic, file in places:
+        for topic, file in topic_files:
             key = fields.get(topic, fields.get(""))
-            separator = form_of(key, self.time, self.key_separator).separator
+            separator = build_line_format(key, self.time, self.key_separator).separator
             name, lines = ("the input", None) if file == "-" else (file, file)
             form = key, self.time, separator, self.null, self.has_headers
-            files.append(InputFile(topic, name, read_lines(lines), *form))
+            files.append(InputFile(topic, name, read_numbered_lines(lines), *form))
         return files
 
 
 @dataclass(frozen=True, slots=True)
-class RunOptions(InputOptions):
-    """The input, and which runs to simulate."""
+class SimulationCliOptions(InputLineOptions):
+    """The input options, and the options that control the simulated runs."""
 
     seeds: Annotated[
         int, typer.Option(min=1, help="The number of runs with faults, each with its own seed.")
@@ -100,16 +100,16 @@ class RunOptions(InputOptions):
         ),
     ] = None
 
-    def stub_responses(self) -> list[StubResponse]:
-        """Read the file of ``--responses``."""
+    def read_stub_responses(self) -> list[StubResponse]:
+        """Read the stub HTTP responses from the ``--responses`` file, if one was given."""
         import json
 
-        from onceflow.operate.simulation.checker import stub_responses
+        from onceflow.operate.simulation.checker import parse_stub_responses
 
         if self.responses is None:
             return []
         try:
-            return stub_responses(json.loads(self.responses.read_bytes()))
+            return parse_stub_responses(json.loads(self.responses.read_bytes()))
         except (OSError, ValueError) as error:
             raise ConfigError(
                 f"{self.responses} cannot be read as JSON: {error}. Nothing was simulated."
@@ -117,9 +117,9 @@ class RunOptions(InputOptions):
 
 
 @app.command(name="simulate")
-@with_options(RunOptions)
+@with_options(SimulationCliOptions)
 def simulate(
-    runs: RunOptions,
+    runs: SimulationCliOptions,
     app_path: AppPath,
     inputs: Annotated[
         list[str],
@@ -143,48 +143,62 @@ def simulate(
 
     Example: onceflow simulate shop:app orders.jsonl --key customer --seeds 200
     """
-    from onceflow.operate.simulation.checker import Options, check, completed
-    from onceflow.operate.simulation.launcher import Launcher
+    from onceflow.operate.simulation.checker import (
+        SimulationOptions,
+        raise_if_task_failed,
+        run_simulation,
+    )
+    from onceflow.operate.simulation.launcher import SandboxLauncher
     from onceflow.operate.simulation.protocol import Inspect
     from onceflow.operate.simulation.report import SimulationReport
 
     seeds = range(1, runs.seeds + 1) if runs.seed is None else [runs.seed]
-    progress = partial(_show_progress, len(seeds))
-    options = Options(seeds, runs.workers, runs.jobs, runs.stub_responses(), progress)
-    with Launcher(app_path) as launcher:
-        inspected = completed(launcher.perform(Inspect(options.responses)))
+    progress = partial(_show_seed_progress, len(seeds))
+    options = SimulationOptions(
+        seeds, runs.workers, runs.jobs, runs.read_stub_responses(), progress
+    )
+    with SandboxLauncher(app_path) as launcher:
+        inspected = raise_if_task_failed(launcher.perform(Inspect(options.responses)))
         if inspected.error is None:
-            files = runs.files(inputs, inspected.topics)
-            say(f"Simulating {app_path}, first without faults.")
-            report = check(launcher, files, options)
+            files = runs.read_input_files(inputs, inspected.topics)
+            print_message(f"Simulating {app_path}, first without faults.")
+            report = run_simulation(launcher, files, options)
         else:
             report = SimulationReport(inspected.findings, [], 0, 0, {})
     print_result(asdict(report), output, str(report))
     seed = next((each.seed for each in report.findings if each.seed is not None), None)
     if seed is not None and runs.seed is None:
-        say(f"Repeat it with: {shlex.join(_arguments(app_path, inputs, runs))} --seed {seed}")
+        print_message(
+            f"Repeat it with: {shlex.join(_build_rerun_command(app_path, inputs, runs))} --seed "
+            f"{seed}"
+        )
     raise typer.Exit(int(bool(report.findings)))
 
 
-def _arguments(app_path: str, inputs: list[str], runs: RunOptions) -> list[str]:
-    """Return the command line, without the options that select seeds."""
+def _build_rerun_command(
+    app_path: str, inputs: list[str], cli_options: SimulationCliOptions
+) -> list[str]:
+    """Return the command line that repeats this simulation, without the seed options."""
     options = [
-        *(("--key", each) for each in runs.key or ()),
-        ("--time", runs.time),
-        ("--null", runs.null),
-        ("--key-separator", runs.key_separator),
-        ("--workers", None if runs.workers == RunOptions().workers else runs.workers),
-        ("--responses", runs.responses),
+        *(("--key", each) for each in cli_options.key or ()),
+        ("--time", cli_options.time),
+        ("--null", cli_options.null),
+        ("--key-separator", cli_options.key_separator),
+        (
+            "--workers",
+            None if cli_options.workers == SimulationCliOptions().workers else cli_options.workers,
+        ),
+        ("--responses", cli_options.responses),
     ]
-    given = [str(part) for option in options if option[1] is not None for part in option]
-    if runs.has_headers is not None:
-        given.append("--headers" if runs.has_headers else "--no-headers")
-    return ["onceflow", "simulate", app_path, *inputs, *given]
+    option_args = [str(part) for option in options if option[1] is not None for part in option]
+    if cli_options.has_headers is not None:
+        option_args.append("--headers" if cli_options.has_headers else "--no-headers")
+    return ["onceflow", "simulate", app_path, *inputs, *option_args]
 
 
-def _show_progress(total: int, finished: int) -> None:
+def _show_seed_progress(total: int, finished: int) -> None:
     text = f"{finished} of {total} seeds"
     if sys.stderr.isatty():
         typer.echo(f"\r{text}", err=True, nl=finished == total)
     elif finished == total or finished % -(-total // _PROGRESS_LINES) == 0:
-        say(text)
+        print_message(text)

@@ -1,4 +1,4 @@
-"""``onceflow state``: shows rows of tables, as workers or the changelogs have them."""
+"""``onceflow state``: reads table entries from workers or changelogs, and edits them."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from onceflow.cli.option_groups import (
     ExecuteOption,
     OutputOption,
     PartitionOption,
-    moment_option,
+    timestamp_option,
     with_options,
 )
-from onceflow.cli.printing import print_records, print_result, print_table, say
-from onceflow.cli.target import AppPath, BrokerOption, operated_app
-from onceflow.cli.txn_connection import Endpoints, Reach, Wait
+from onceflow.cli.printing import print_exact_json, print_message, print_result, print_table
+from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
+from onceflow.cli.txn_connection import CoordinatorCliOptions, Endpoints, TimeoutOption
 
 if TYPE_CHECKING:
-    from onceflow.engine.tables.row_layouts import RowWish
-    from onceflow.http.query_api import Question
-    from onceflow.operate.state.table_reader import StateAnswer
+    from onceflow.engine.tables.row_layouts import RowFilter
+    from onceflow.http.query_api import StateQuery
+    from onceflow.operate.state.table_reader import StateQueryResult
 
 app = typer.Typer(
     help="Read or edit entries of state tables.\n\n'get' and 'scan' show committed entries, also "
@@ -34,16 +34,16 @@ app = typer.Typer(
     "is not reachable, 4 data at risk.",
 )
 
-ROWS_SHOWN = 100
-"""Rows that a command shows without ``--limit``."""
+DEFAULT_ENTRY_LIMIT = 100
+"""Number of entries that a command prints without ``--limit``."""
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
-    """Filters for rows."""
+class StateQueryOptions:
+    """Options that select the table entries to read, and their source."""
 
     window_ms: Annotated[
-        int | None, moment_option("--window", "Only windows that contain this time")
+        int | None, timestamp_option("--window", "Only windows that contain this time")
     ] = None
     partition: PartitionOption = None
     changelog: Annotated[
@@ -54,20 +54,20 @@ class Part:
     ] = False
     at_ms: Annotated[
         int | None,
-        moment_option("--at", "Show the entries as of this time (requires state_history)"),
+        timestamp_option("--at", "Show the entries as of this time (requires state_history)"),
     ] = None
     limit: Annotated[
         int, typer.Option("--limit", min=1, max=1_000_000, help="Show at most this many entries.")
-    ] = ROWS_SHOWN
+    ] = DEFAULT_ENTRY_LIMIT
 
 
 TableName = Annotated[str, typer.Argument(metavar="TABLE", help="The table's name.")]
 
 
 @app.command()
-@with_options(Part)
+@with_options(StateQueryOptions)
 def get(
-    part: Part,
+    part: StateQueryOptions,
     app_path: AppPath,
     table: TableName,
     key: Annotated[
@@ -88,21 +88,23 @@ def get(
 
     Example: onceflow state get shop:app totals alice --at 2h
     """
-    from onceflow.engine.tables.row_layouts import RowWish, forms_of_key
-    from onceflow.http.query_api import Question
+    from onceflow.engine.tables.row_layouts import RowFilter, iter_key_encodings
+    from onceflow.http.query_api import StateQuery
 
-    wish = RowWish(keys=frozenset(forms_of_key(key)), moment_ms=part.window_ms)
-    asked = Question(table, key, from_ms=part.window_ms, to_ms=part.window_ms)
-    answer = _show(operated_app(app_path, broker), asked, part, wish, output)
-    if not answer.rows:
-        say(f"{table} has no entry with the key {key!r}")
+    selection = RowFilter(keys=frozenset(iter_key_encodings(key)), timestamp_ms=part.window_ms)
+    query = StateQuery(table, key, from_ms=part.window_ms, to_ms=part.window_ms)
+    result = _query_and_print_entries(
+        load_connected_app(app_path, broker), query, part, selection, output
+    )
+    if not result.rows:
+        print_message(f"{table} has no entry with the key {key!r}")
         raise typer.Exit(1)
 
 
 @app.command()
-@with_options(Part)
+@with_options(StateQueryOptions)
 def scan(
-    part: Part,
+    part: StateQueryOptions,
     app_path: AppPath,
     table: TableName,
     prefix: Annotated[
@@ -115,61 +117,78 @@ def scan(
 
     Example: onceflow state scan shop:app totals --prefix al --limit 20
     """
-    from onceflow.engine.tables.row_layouts import RowWish, forms_of_prefix
-    from onceflow.http.query_api import Question
+    from onceflow.engine.tables.row_layouts import RowFilter, prefix_encodings
+    from onceflow.http.query_api import StateQuery
 
-    wish = RowWish(prefixes=forms_of_prefix(prefix), moment_ms=part.window_ms)
-    asked = Question(table, prefix=prefix, from_ms=part.window_ms, to_ms=part.window_ms)
-    answer = _show(operated_app(app_path, broker), asked, part, wish, output)
-    if answer.is_cut:
-        say(f"there are more entries; use --limit to show more than {part.limit}")
+    selection = RowFilter(prefixes=prefix_encodings(prefix), timestamp_ms=part.window_ms)
+    query = StateQuery(table, prefix=prefix, from_ms=part.window_ms, to_ms=part.window_ms)
+    result = _query_and_print_entries(
+        load_connected_app(app_path, broker), query, part, selection, output
+    )
+    if result.is_cut:
+        print_message(f"there are more entries; use --limit to show more than {part.limit}")
 
 
-def _show(
-    found: Any, asked: Question, part: Part, wish: RowWish, output: OutputOption
-) -> StateAnswer:
-    """Ask workers for rows, or read them, and print them."""
-    from onceflow.cli.record_output import document_of, print_rows
-    from onceflow.engine.runtime.runtime import runtime_of
-    from onceflow.operate.progress import progress
-    from onceflow.operate.state.table_reader import ask_workers, find_source, read_state
+def _query_and_print_entries(
+    application: Any,
+    query: StateQuery,
+    options: StateQueryOptions,
+    selection: RowFilter,
+    output: OutputOption,
+) -> StateQueryResult:
+    """Query the workers for table entries, or read them from the changelog, and print them."""
+    from onceflow.cli.record_output import build_state_document, print_state_entries
+    from onceflow.engine.runtime.runtime import get_runtime
+    from onceflow.operate.progress import create_progress_reporter
+    from onceflow.operate.state.table_reader import (
+        find_table_changelog,
+        query_workers,
+        read_state_from_changelog,
+    )
 
-    source = asyncio.run(find_source(found, asked.table, part.partition))
-    answer = past = None
-    if part.at_ms is not None:
-        from onceflow.operate.replay.state_history import ends_at
+    source = asyncio.run(find_table_changelog(application, query.table, options.partition))
+    result = changelog_ends = None
+    if options.at_ms is not None:
+        from onceflow.operate.replay.state_history import find_changelog_ends_at
 
-        past = ends_at(found, source, wish, part.at_ms)
-    elif not part.changelog:
-        asked = asked._replace(partitions=source.numbers, limit=part.limit)
-        answer = asyncio.run(ask_workers(found, source, asked))
-    if answer is None:
-        tell = progress(f"reading {source.topic}", say)
-        answer = read_state(runtime_of(found).clients.config, source, wish, part.limit, tell, past)
+        changelog_ends = find_changelog_ends_at(application, source, selection, options.at_ms)
+    elif not options.changelog:
+        query = query._replace(partitions=source.numbers, limit=options.limit)
+        result = asyncio.run(query_workers(application, source, query))
+    if result is None:
+        report_progress = create_progress_reporter(f"reading {source.topic}", print_message)
+        result = read_state_from_changelog(
+            get_runtime(application).clients.config,
+            source,
+            selection,
+            options.limit,
+            report_progress,
+            changelog_ends,
+        )
     if output == "table":
-        print_rows(answer)
+        print_state_entries(result)
     else:
-        print_records(document_of(answer))
-    return answer
+        print_exact_json(build_state_document(result))
+    return result
 
 
 Key = Annotated[str, typer.Argument(metavar="KEY", help="The key, as for 'state get'.")]
 
 
 @dataclass(frozen=True, slots=True)
-class ByHand:
-    """Where the row is, and the connection to the transaction register."""
+class StateEditOptions:
+    """Options of ``state set`` and ``state delete``: the partition and the connections."""
 
     partition: PartitionOption = None
     broker: BrokerOption = None
     endpoints: Endpoints = None
-    timeout_s: Wait = 30.0
+    timeout_s: TimeoutOption = 30.0
 
 
 @app.command("set")
-@with_options(ByHand)
+@with_options(StateEditOptions)
 def set_row(
-    by_hand: ByHand,
+    by_hand: StateEditOptions,
     app_path: AppPath,
     table: TableName,
     key: Key,
@@ -185,13 +204,13 @@ def set_row(
 
     Example: onceflow state set shop:app totals alice 300 --execute
     """
-    _change(by_hand, app_path, (table, key, value), output, is_executed=execute)
+    _edit_entry(by_hand, app_path, (table, key, value), output, is_executed=execute)
 
 
 @app.command()
-@with_options(ByHand)
+@with_options(StateEditOptions)
 def delete(
-    by_hand: ByHand,
+    by_hand: StateEditOptions,
     app_path: AppPath,
     table: TableName,
     key: Key,
@@ -206,36 +225,46 @@ def delete(
 
     Example: onceflow state delete shop:app totals alice --execute
     """
-    _change(by_hand, app_path, (table, key, None), output, is_executed=execute)
+    _edit_entry(by_hand, app_path, (table, key, None), output, is_executed=execute)
 
 
-def _change(
-    by_hand: ByHand,
+def _edit_entry(
+    options: StateEditOptions,
     app_path: str,
-    wished: tuple[str, str, str | None],
+    edit: tuple[str, str, str | None],
     output: OutputOption,
     *,
     is_executed: bool,
 ) -> None:
-    from onceflow.cli.record_output import text_of
-    from onceflow.cli.reset import stopped_app
-    from onceflow.operate.reset.execute import look
-    from onceflow.operate.reset.planning import ResetWish
-    from onceflow.operate.state.table_reader import find_source
-    from onceflow.operate.state_edit import do_change, plan_change, upgrade_caveat
+    from onceflow.cli.record_output import format_json_value
+    from onceflow.cli.reset import load_app_and_in_doubt_txns
+    from onceflow.operate.reset.execute import collect_app_state
+    from onceflow.operate.reset.planning import ResetRequest
+    from onceflow.operate.state.table_reader import find_table_changelog
+    from onceflow.operate.state_edit import (
+        apply_state_edit,
+        describe_upgrade_caveat,
+        plan_state_edit,
+    )
 
-    reach = Reach(endpoints=by_hand.endpoints, timeout_s=by_hand.timeout_s)
-    found, in_doubt = stopped_app(app_path, by_hand.broker, reach)
-    table, key, value = wished
-    source = asyncio.run(find_source(found, table, by_hand.partition))
-    caveat = asyncio.run(upgrade_caveat(found, table))
-    change = plan_change(found, source, key, value)
+    coordinator = CoordinatorCliOptions(endpoints=options.endpoints, timeout_s=options.timeout_s)
+    application, in_doubt = load_app_and_in_doubt_txns(app_path, options.broker, coordinator)
+    table, key, value = edit
+    source = asyncio.run(find_table_changelog(application, table, options.partition))
+    caveat = asyncio.run(describe_upgrade_caveat(application, table))
+    change = plan_state_edit(application, source, key, value)
     if is_executed:
-        do_change(found, change, asyncio.run(look(found, ResetWish(), in_doubt)))
+        apply_state_edit(
+            application,
+            change,
+            asyncio.run(collect_app_state(application, ResetRequest(), in_doubt)),
+        )
     row = {"table": table, "partition": change.partition.number, **change.shown}
-    shown = {name: None if each is None else text_of(each) for name, each in row.items()}
-    print_result({**row, "is_executed": is_executed}, output, lambda _: print_table([shown]))
+    formatted = {
+        name: None if each is None else format_json_value(each) for name, each in row.items()
+    }
+    print_result({**row, "is_executed": is_executed}, output, lambda _: print_table([formatted]))
     if caveat:
-        say(caveat)
+        print_message(caveat)
     if not is_executed:
-        say("dry run: nothing was changed; add --execute to apply the change")
+        print_message("dry run: nothing was changed; add --execute to apply the change")

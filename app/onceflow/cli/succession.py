@@ -10,9 +10,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from onceflow.cli.option_groups import OutputOption, with_options
-from onceflow.cli.printing import print_result, print_table, print_text, say
-from onceflow.cli.target import AppPath, BrokerOption, operated_app
-from onceflow.cli.upgrade import CutoverFlags, WithCallsOption, print_topics, topics_document
+from onceflow.cli.printing import print_message, print_result, print_table, print_text
+from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
+from onceflow.cli.upgrade import (
+    CutoverFlags,
+    WithCallsOption,
+    describe_unshared_topics,
+    print_unshared_topics,
+)
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -21,19 +26,19 @@ if TYPE_CHECKING:
 
 app = typer.Typer()
 
-_ROLES = {
+_ROLE_DESCRIPTIONS = {
     "speaks": "active",
     "follows": "shadow mode",
     "finishes": "draining",
     "ready": "about to become active",
     "rests": "inactive",
 }
-"""The manual's term for each role."""
+"""The manual's term for each role that a version can have in an upgrade."""
 
 
 @dataclass(frozen=True, slots=True)
-class Wish(CutoverFlags):
-    """The options of the command."""
+class SuccessionFlags(CutoverFlags):
+    """Command-line options of ``onceflow succession``."""
 
     switch: Annotated[
         bool,
@@ -54,9 +59,9 @@ class Wish(CutoverFlags):
 
 
 @app.command()
-@with_options(Wish)
+@with_options(SuccessionFlags)
 def succession(
-    wish: Wish,
+    wish: SuccessionFlags,
     app_path: AppPath,
     *,
     broker: BrokerOption = None,
@@ -82,31 +87,36 @@ def succession(
         raise ConfigError("--switch cannot be combined with --back. Nothing was changed.")
     if wish.with_calls and not wish.back:
         raise ConfigError("--with-calls applies only together with --back. Nothing was changed.")
-    runtime = operated_app(app_path, broker).transport.runtime
-    document = asyncio.run(_done(runtime, wish))
-    print_result(document, output, print_progress)
+    runtime = load_connected_app(app_path, broker).transport.runtime
+    document = asyncio.run(_run_succession(runtime, wish))
+    print_result(document, output, print_upgrade_progress)
 
 
-async def _done(runtime: Runtime, wish: Wish) -> dict[str, Any]:
-    from onceflow.decisions.upgrade.cutover import Stage
+async def _run_succession(runtime: Runtime, flags: SuccessionFlags) -> dict[str, Any]:
+    from onceflow.decisions.upgrade.cutover import UpgradeStage
     from onceflow.operate.upgrade.cutover import Cutover
-    from onceflow.operate.upgrade.status import progress
-    from onceflow.operate.upgrade.versions import versions_of
+    from onceflow.operate.upgrade.status import compute_upgrade_progress
+    from onceflow.operate.upgrade.versions import open_version_pair
 
-    own, options = runtime.app.conf.id, replace(wish.options(), with_calls=wish.with_calls)
-    wait_s = wish.wait_s if wish.switch and runtime.context.settings.upgrade_from else 0.0
-    with closing(await versions_of(runtime, wait_s, say)) as versions:
+    own, options = (
+        runtime.app.conf.id,
+        replace(flags.to_cutover_options(), with_calls=flags.with_calls),
+    )
+    wait_s = flags.wait_s if flags.switch and runtime.context.settings.upgrade_from else 0.0
+    with closing(await open_version_pair(runtime, wait_s, print_message)) as versions:
         gap_s = None
-        if wish.switch and (await versions.look(own)).role.stage is Stage.SPEAKS:
-            say(f"{own} is already active.")
-        elif wish.switch or wish.back:
-            with closing(Cutover(versions, options, say)) as cutover:
+        if flags.switch and (await versions.read_version(own)).role.stage is UpgradeStage.ACTIVE:
+            print_message(f"{own} is already active.")
+        elif flags.switch or flags.back:
+            with closing(Cutover(versions, options, print_message)) as cutover:
                 gap_s = await cutover.run()
-        return document_of(progress(runtime, *await versions.both()), gap_s)
+        return build_succession_document(
+            compute_upgrade_progress(runtime, *await versions.read_both()), gap_s
+        )
 
 
-def document_of(found: Progress, gap_s: float | None) -> dict[str, Any]:
-    """Return the JSON document of the command. Its fields are an interface."""
+def build_succession_document(progress: Progress, gap_s: float | None) -> dict[str, Any]:
+    """Return the JSON document of ``succession``. Its fields are a public interface."""
     return {
         "versions": [
             {
@@ -115,7 +125,7 @@ def document_of(found: Progress, gap_s: float | None) -> dict[str, Any]:
                 "workers": len(each.reports),
                 "unfinished": each.unfinished,
             }
-            for each in (found.active, found.standby)
+            for each in (progress.active, progress.standby)
         ],
         "partitions": [
             {
@@ -125,28 +135,30 @@ def document_of(found: Progress, gap_s: float | None) -> dict[str, Any]:
                 "new": at.standby,
                 "behind": at.lag,
             }
-            for at in found.inputs
+            for at in progress.inputs
         ],
-        "only_old": found.only_active,
-        "only_new": found.only_standby,
-        "counted_twice_s": {name: each / 1000 for name, each in sorted(found.overlap_ms.items())},
-        **topics_document(found),
+        "only_old": progress.only_active,
+        "only_new": progress.only_standby,
+        "counted_twice_s": {
+            name: each / 1000 for name, each in sorted(progress.overlap_ms.items())
+        },
+        **describe_unshared_topics(progress),
         "gap_s": gap_s,
     }
 
 
-def print_progress(document: dict[str, Any]) -> None:
-    """Print how far both versions are."""
+def print_upgrade_progress(document: dict[str, Any]) -> None:
+    """Print the roles of both versions, and how far the standby lags behind the active one."""
     print_table(
-        {"version": each["app"], "role": each["role"], "meaning": _ROLES[each["role"]]}
+        {"version": each["app"], "role": each["role"], "meaning": _ROLE_DESCRIPTIONS[each["role"]]}
         for each in document["versions"]
     )
-    places = document["partitions"]
-    behind = [each for each in places if each["behind"]]
+    partitions = document["partitions"]
+    behind = [each for each in partitions if each["behind"]]
     offsets = sum([each["behind"] for each in behind])
     print_text(
-        f"partitions caught up with the active version: {len(places) - len(behind)} of "
-        f"{len(places)}"
+        f"partitions caught up with the active version: {len(partitions) - len(behind)} of "
+        f"{len(partitions)}"
     )
     if behind:
         print_text(f"partitions behind: {len(behind)}, total lag: {offsets:,}")
@@ -155,9 +167,9 @@ def print_progress(document: dict[str, Any]) -> None:
             print_text(
                 f"windowed tables and timers that only the {kind} version has: {', '.join(names)}"
             )
-    print_topics(document)
-    for name, twice_s in document["counted_twice_s"].items():
+    print_unshared_topics(document)
+    for name, overlap_s in document["counted_twice_s"].items():
         print_text(
-            f"{name}: the first window after a cutover would overlap {twice_s:.0f} s that the "
+            f"{name}: the first window after a cutover would overlap {overlap_s:.0f} s that the "
             "active version has already emitted"
         )

@@ -1,4 +1,4 @@
-"""Chooses the application, the Kafka and the settings that a command works on."""
+"""Resolves the application, Kafka cluster and settings that a command operates on."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ import typer
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import Runtime
-    from onceflow.operate.target import Target
+    from onceflow.operate.target import CommandTarget
     from onceflow.settings import Settings
 
 
-def effective_settings(**arguments: object) -> Settings:
-    """Load the settings of this process. An argument that is None counts as not given."""
+def load_effective_settings(**arguments: object) -> Settings:
+    """Load the settings of this process, ignoring arguments that are None."""
     from onceflow.settings import Settings, settings_file
 
-    given = {name: value for name, value in arguments.items() if value is not None}
-    return Settings.load(given, os.environ, settings_file(os.environ, Path.cwd()))
+    overrides = {name: value for name, value in arguments.items() if value is not None}
+    return Settings.load(overrides, os.environ, settings_file(os.environ, Path.cwd()))
 
 
-_PATH = typer.Argument(
+_APP_PATH_ARGUMENT = typer.Argument(
     metavar="MODULE:APP", help="The application, for example shop:app.", show_default=False
 )
-AppPath = Annotated[str, _PATH]
-MaybeAppPath = Annotated[str | None, _PATH]
+AppPath = Annotated[str, _APP_PATH_ARGUMENT]
+MaybeAppPath = Annotated[str | None, _APP_PATH_ARGUMENT]
 BrokerOption = Annotated[
     str | None,
     typer.Option(
@@ -41,7 +41,7 @@ BrokerOption = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class TargetOptions:
-    """Address of Kafka, and how long to wait for its answers."""
+    """Options for the Kafka bootstrap servers and the request timeout."""
 
     broker: BrokerOption = None
     timeout_s: Annotated[
@@ -51,45 +51,55 @@ class TargetOptions:
         ),
     ] = 10.0
 
-    def target(self, app_path: str | None) -> Target:
-        """Return the application and the Kafka that the options name."""
-        from onceflow.engine.adapter.worker import find_app
-        from onceflow.operate.target import target_of_app, target_of_broker
+    def resolve_target(self, app_path: str | None) -> CommandTarget:
+        """Return the application, if any, and the Kafka cluster that the options select."""
+        from onceflow.engine.adapter.worker import import_app
+        from onceflow.operate.target import build_app_target, build_broker_target
 
         if app_path is not None:
-            return target_of_app(find_app(app_path), self.broker)
+            return build_app_target(import_app(app_path), self.broker)
         broker = self.broker or os.environ.get("ONCEFLOW_BROKER")
-        return target_of_broker(broker, effective_settings())
+        return build_broker_target(broker, load_effective_settings())
 
-    def answering(self, app_path: str | None) -> Target:
-        """Return the same as `target`, if its Kafka runs."""
-        from onceflow.engine.runtime.repartition_names import adopt_names
-        from onceflow.kafka.errors import require_listener
+    def connect_to_target(self, app_path: str | None) -> CommandTarget:
+        """Return the application and Kafka cluster to use, and check that Kafka is reachable.
 
-        target = self.target(app_path)
-        require_listener(target.config.bootstrap_servers)
+        The application is set to use the names that its repartition topics already have in Kafka.
+        """
+        from onceflow.engine.runtime.repartition_names import adopt_repartition_names
+        from onceflow.kafka.errors import check_local_broker_listens
+
+        target = self.resolve_target(app_path)
+        check_local_broker_listens(target.config.bootstrap_servers)
         if target.runtime is not None:
-            adopt_names(target.runtime)
+            adopt_repartition_names(target.runtime)
         return target
 
 
-def operated_app(app_path: str, broker: str | None) -> Any:
-    """Import an application with all of its agents and tables, and configure its Kafka clients."""
-    return TargetOptions(broker).answering(app_path).app
+def load_connected_app(app_path: str, broker: str | None) -> Any:
+    """Import an application, including its agents and tables, and configure its Kafka clients."""
+    return TargetOptions(broker).connect_to_target(app_path).app
 
 
-def with_names(runtime: Runtime) -> Runtime:
-    """Return the engine of a command that works without Kafka, with the topic names found there."""
-    from onceflow.engine.runtime.repartition_names import adopt_names, may_lack_flag
+def adopt_existing_topic_names(runtime: Runtime) -> Runtime:
+    """Use the names that the repartition topics already have in Kafka; return ``runtime``.
 
-    if may_lack_flag(runtime.context):
-        adopt_names(runtime)
+    Kafka is queried only if those names may differ from the configured names. This function is for
+    commands that also work without Kafka.
+    """
+    from onceflow.engine.runtime.repartition_names import (
+        adopt_repartition_names,
+        may_need_other_repartition_names,
+    )
+
+    if may_need_other_repartition_names(runtime.context):
+        adopt_repartition_names(runtime)
     return runtime
 
 
-def runtime_at(app_path: str) -> Runtime:
-    """Import an application with all of its agents and tables, and return its engine."""
-    from onceflow.engine.adapter.worker import find_app
-    from onceflow.operate.target import runtime_in
+def load_runtime(app_path: str) -> Runtime:
+    """Import an application, including its agents and tables, and return its runtime."""
+    from onceflow.engine.adapter.worker import import_app
+    from onceflow.operate.target import prepare_runtime
 
-    return runtime_in(find_app(app_path))
+    return prepare_runtime(import_app(app_path))

@@ -1,4 +1,4 @@
-"""``onceflow topic``: reads topics, and sends to them."""
+"""``onceflow topic``: reads records from a topic, and sends records to it."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from onceflow.cli.option_groups import (
-    MOMENTS,
+    TIMESTAMP_FORMATS,
     OutputOption,
     PartitionOption,
-    read_moment_ms,
+    parse_time_argument,
     with_options,
 )
-from onceflow.cli.printing import say
+from onceflow.cli.printing import print_message
 from onceflow.cli.target import TargetOptions
 from onceflow.cli.try_command import (
     HasHeaders,
@@ -25,14 +25,14 @@ from onceflow.cli.try_command import (
     KeySeparator,
     NullText,
     TimeField,
-    form_of,
-    lines_in,
+    build_line_format,
+    open_input_lines,
 )
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.operate.records.line_encoder import LineForm
-    from onceflow.operate.target import Target
+    from onceflow.operate.records.line_encoder import LineFormat
+    from onceflow.operate.target import CommandTarget
 
 app = typer.Typer(
     help="Read committed records from a topic, or send records to it.",
@@ -40,10 +40,10 @@ app = typer.Typer(
     epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka is not reachable.",
 )
 
-RECORDS_SHOWN = 100
-"""Records that ``read`` shows without ``--limit``, unless it follows the topic."""
+DEFAULT_RECORD_LIMIT = 100
+"""Number of records that ``topic read`` shows without ``--limit`` or ``--follow``."""
 
-Names = Annotated[
+AppAndTopicArgument = Annotated[
     list[str],
     typer.Argument(
         metavar="[MODULE:APP] TOPIC",
@@ -55,15 +55,15 @@ Names = Annotated[
 
 
 @dataclass(frozen=True, slots=True)
-class Part(TargetOptions):
+class TopicReadOptions(TargetOptions):
     """Options that select the records to read."""
 
     start: Annotated[
         str | None,
         typer.Option(
             "--from",
-            help=f"Where to start: earliest, latest or a time: {MOMENTS}. Default: earliest, or "
-            "latest with --follow.",
+            help=f"Where to start: earliest, latest or a time: {TIMESTAMP_FORMATS}. Default: "
+            "earliest, or latest with --follow.",
         ),
     ] = None
     offset: Annotated[int | None, typer.Option("--offset", min=0, help="Start at this offset.")] = (
@@ -78,13 +78,13 @@ class Part(TargetOptions):
         typer.Option(
             "--limit",
             min=1,
-            help=f"Stop after this many records. Default: {RECORDS_SHOWN}, or no limit with "
+            help=f"Stop after this many records. Default: {DEFAULT_RECORD_LIMIT}, or no limit with "
             "--follow.",
         ),
     ] = None
 
-    def beginning(self) -> tuple[int, int | None]:
-        """Return offset and time, as `operate.records.topic_io.positions` takes them."""
+    def resolve_start(self) -> tuple[int, int | None]:
+        """Return the start offset, and the start time in ms if ``--from`` specifies one."""
         from onceflow.kafka.changelog_reader import LOG_END, LOG_START
 
         if self.offset is not None:
@@ -93,34 +93,38 @@ class Part(TargetOptions):
             return self.offset, None
         start = self.start or ("latest" if self.follow else "earliest")
         known = {"earliest": LOG_START, "latest": LOG_END}
-        return (known[start], None) if start in known else (LOG_START, read_moment_ms(start))
+        return (known[start], None) if start in known else (LOG_START, parse_time_argument(start))
 
 
 @app.command()
-@with_options(Part)
-def read(part: Part, names: Names, output: OutputOption = "table") -> None:
+@with_options(TopicReadOptions)
+def read(
+    part: TopicReadOptions, names: AppAndTopicArgument, output: OutputOption = "table"
+) -> None:
     """Print the committed records of a topic: partition:offset, timestamp, key and value.
 
     Example: onceflow topic read shop:app totals
 
     Example: onceflow topic read totals --broker localhost:9092 --follow -o json
     """
-    from onceflow.cli.record_output import print_run
+    from onceflow.cli.record_output import print_polled_records
     from onceflow.operate.records import topic_io
-    from onceflow.operate.schema_decoding import schemas_of
+    from onceflow.operate.schema_decoding import open_topic_schemas
 
-    target, name = _target(part, names)
-    start = asyncio.run(topic_io.positions(target, name, part.partition, *part.beginning()))
-    limit = part.limit if part.limit or part.follow else RECORDS_SHOWN
+    target, name = _resolve_target_and_topic(part, names)
+    start = asyncio.run(
+        topic_io.resolve_start_offsets(target, name, part.partition, *part.resolve_start())
+    )
+    limit = part.limit if part.limit or part.follow else DEFAULT_RECORD_LIMIT
     left = sys.maxsize if limit is None else limit
-    with schemas_of(target, name) as schemas:
-        for runs in topic_io.read(target, start, is_followed=part.follow):
+    with open_topic_schemas(target, name) as schemas:
+        for runs in topic_io.read_committed_topic_records(target, start, is_followed=part.follow):
             for run in runs:
-                shown = list(islice(range(len(run)), left))
-                print_run(run, shown, output, schemas)
-                left -= len(shown)
-                if len(shown) < len(run) and part.limit is None:
-                    say(f"there are more records; use --limit to show more than {limit}")
+                indices = list(islice(range(len(run)), left))
+                print_polled_records(run, indices, output, schemas)
+                left -= len(indices)
+                if len(indices) < len(run) and part.limit is None:
+                    print_message(f"there are more records; use --limit to show more than {limit}")
             if not left:
                 break
 
@@ -129,7 +133,7 @@ def read(part: Part, names: Names, output: OutputOption = "table") -> None:
 @with_options(TargetOptions)
 def send(
     options: TargetOptions,
-    names: Names,
+    names: AppAndTopicArgument,
     *,
     file: Annotated[
         str | None,
@@ -153,26 +157,34 @@ def send(
 
     Example: onceflow topic send shop:app orders --key customer --file orders.jsonl
     """
-    target, name = _target(options, names)
-    form = form_of(key, time, key_separator)._replace(null=null, has_headers=has_headers)
-    asyncio.run(_send(target, name, file, form))
+    target, name = _resolve_target_and_topic(options, names)
+    line_format = build_line_format(key, time, key_separator)._replace(
+        null=null, has_headers=has_headers
+    )
+    asyncio.run(_send_input_lines(target, name, file, line_format))
 
 
-async def _send(target: Target, name: str, file: str | None, form: LineForm) -> None:
+async def _send_input_lines(
+    target: CommandTarget, name: str, file: str | None, line_format: LineFormat
+) -> None:
     from onceflow.operate.records import topic_io
 
     counts = [0]
     try:
-        async with lines_in(file, name) as arrivals:
-            await topic_io.send(target, name, arrivals, form, counts.append, say)
+        async with open_input_lines(file, name) as line_batches:
+            await topic_io.send_lines_as_records(
+                target, name, line_batches, line_format, counts.append, print_message
+            )
     finally:
-        say(f"records sent to {name}: {counts[-1]}")
+        print_message(f"records sent to {name}: {counts[-1]}")
 
 
-def _target(options: TargetOptions, names: list[str]) -> tuple[Target, str]:
+def _resolve_target_and_topic(
+    options: TargetOptions, names: list[str]
+) -> tuple[CommandTarget, str]:
     *apps, name = names
     if len(apps) > 1 or ":" in name:
         raise ConfigError(
             f"Expected [MODULE:APP] TOPIC, such as shop:app orders; got {' '.join(names)}."
         )
-    return options.answering(apps[0] if apps else None), name
+    return options.connect_to_target(apps[0] if apps else None), name

@@ -1,4 +1,4 @@
-"""``onceflow topology``: shows the parts of an application, or what it needs in Kafka."""
+"""``onceflow topology``: shows an application's topology, or the Kafka resources that it needs."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from onceflow.cli.printing import print_json, print_table, print_text, say
-from onceflow.cli.target import AppPath, TargetOptions, runtime_at, with_names
+from onceflow.cli.printing import print_json, print_message, print_table, print_text
+from onceflow.cli.target import AppPath, TargetOptions, adopt_existing_topic_names, load_runtime
 from onceflow.errors import OnceflowError
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.topology_description import TableNode, TopicNode, Topology
-    from onceflow.operate.state_history_cost import PastCost
-    from onceflow.operate.topology import Resources
+    from onceflow.operate.state_history_cost import StateHistoryCost
+    from onceflow.operate.topology import KafkaResources
 
 app = typer.Typer()
 
@@ -66,61 +66,70 @@ def topology(
 
     Example: onceflow topology shop:app --resources -o commands --principal User:shop
     """
-    from onceflow.engine.runtime.topology_description import topology_of
-    from onceflow.operate.topology import commands_of, mermaid_of, resources_of, with_prefixes
+    from onceflow.engine.runtime.topology_description import describe_topology
+    from onceflow.operate.topology import (
+        format_setup_commands,
+        list_required_resources,
+        render_mermaid,
+        use_prefixed_acls,
+    )
 
-    runtime = with_names(runtime_at(app_path))
-    found = topology_of(runtime)
-    needed = resources_of(found, runtime.context.settings)
+    runtime = adopt_existing_topic_names(load_runtime(app_path))
+    described = describe_topology(runtime)
+    needed = list_required_resources(described, runtime.context.settings)
     if resources and (keep_ms := runtime.context.settings.keep_past_ms):
-        needed = replace(needed, past=_cost(app_path, found, keep_ms))
+        needed = replace(needed, past=_estimate_history_cost(app_path, described, keep_ms))
     if rules == "prefixed":
-        needed = with_prefixes(needed)
+        needed = use_prefixed_acls(needed)
     match output:
         case "commands":
-            print_text("\n".join(commands_of(needed, principal)))
+            print_text("\n".join(format_setup_commands(needed, principal)))
         case "mermaid":
-            print_text(mermaid_of(found).removesuffix("\n"))
+            print_text(render_mermaid(described).removesuffix("\n"))
         case "json":
-            print_json(needed if resources else found)
+            print_json(needed if resources else described)
         case "table" if resources:
             print_resources(needed)
         case "table":
-            print_parts(found)
-    for note in found.notes:
-        say(note)
+            print_topology(described)
+    for note in described.notes:
+        print_message(note)
 
 
-def _cost(app_path: str, found: Topology, keep_ms: int) -> PastCost | None:
-    """Return what the kept past costs; say why if Kafka does not answer."""
-    from onceflow.operate.state_history_cost import past_cost
+def _estimate_history_cost(
+    app_path: str, described: Topology, keep_ms: int
+) -> StateHistoryCost | None:
+    """Estimate the cost of the state history. If that fails, print the reason and return None."""
+    from onceflow.operate.state_history_cost import estimate_history_cost
 
     try:
-        config = TargetOptions().answering(app_path).config
-        return past_cost(config, [each.changelog for each in found.tables], keep_ms)
+        config = TargetOptions().connect_to_target(app_path).config
+        return estimate_history_cost(config, [each.changelog for each in described.tables], keep_ms)
     except OnceflowError as error:
-        say(f"Cannot estimate the cost of keep_past: {error}")
+        print_message(f"Cannot estimate the cost of keep_past: {error}")
         return None
 
 
-def print_parts(topology: Topology) -> None:
+def print_topology(topology: Topology) -> None:
     """Print the agents with their inputs and outputs, then joins, topics, tables and sinks."""
-    topology = topology.folded()
+    topology = topology.with_joins_collapsed()
     labels = {f"sink:{each.name}": each.called for each in topology.sinks}
     print_text(f"application {topology.app}")
 
-    def out_of(agent: str, *kinds: str) -> str:
+    def format_outputs(agent: str, *kinds: str) -> str:
         edges = (edge for edge in topology.edges if edge.start == f"agent:{agent}")
-        return _names(edge.end for edge in edges if edge.kind in kinds)
+        return _format_node_names(edge.end for edge in edges if edge.kind in kinds)
 
     print_table(
         (
             {
                 "agent": agent.name,
                 "concurrency": agent.concurrency,
-                "reads": _names(e.start for e in topology.edges if e.end == f"agent:{agent.name}"),
-                "tables": out_of(agent.name, "uses"),
-                "sends to": out_of(agent.name, "sends", "repartitions"),
+                "reads": _format_node_names(
+                    e.start for e in topology.edges if e.end == f"agent:{agent.name}"
+                ),
+                "tables": format_outputs(agent.name, "uses"),
+                "sends to": format_outputs(agent.name, "sends", "repartitions"),
                 "sinks": ", ".join(
                     labels[e.end]
                     for e in topology.edges
@@ -133,7 +142,13 @@ def print_parts(topology: Topology) -> None:
         title="agents",
     )
     joins = (
-        {"join": j.name, "left": _names(j.left), "right": _names(j.right), "how": j.how, "by": j.by}
+        {
+            "join": j.name,
+            "left": _format_node_names(j.left),
+            "right": _format_node_names(j.right),
+            "how": j.how,
+            "by": j.by,
+        }
         for j in topology.joins
     )
     print_table(joins, title="joins")
@@ -143,7 +158,7 @@ def print_parts(topology: Topology) -> None:
             {
                 "table": table.name,
                 "kind": table.kind,
-                "windows": _windows(table),
+                "windows": _format_windows(table),
                 "partitions": table.partitions,
                 "changelog": table.changelog,
             }
@@ -158,19 +173,19 @@ def print_parts(topology: Topology) -> None:
     print_table(sinks, title="sinks")
 
 
-def print_resources(resources: Resources) -> None:
-    """Print the topics, rights and ids that the application needs in Kafka."""
+def print_resources(resources: KafkaResources) -> None:
+    """Print the topics, ACLs and ids that the application needs in Kafka."""
     _print_topics(resources.topics)
     print_table(
         (
             {
-                "resource": right.resource,
-                "name": f"{right.name}*" if right.pattern == "prefixed" else right.name,
-                "operations": ", ".join(right.operations),
-                "needed by": right.needed_by,
-                "purpose": right.why,
+                "resource": acl.resource,
+                "name": f"{acl.name}*" if acl.pattern == "prefixed" else acl.name,
+                "operations": ", ".join(acl.operations),
+                "needed by": acl.needed_by,
+                "purpose": acl.why,
             }
-            for right in resources.rights
+            for acl in resources.rights
         ),
         title="ACLs",
     )
@@ -178,11 +193,12 @@ def print_resources(resources: Resources) -> None:
         f"consumer group {resources.group}; transactional ids begin with "
         f"{resources.transactional_ids}; transaction timeout {resources.transaction_timeout_ms} ms"
     )
-    if (past := resources.past) is not None:
+    if (history_cost := resources.past) is not None:
         print_text(
-            f"keep_past, estimated from the last hour: the changelogs retain {past.writes:,} "
-            f"table writes, or {past.size_bytes / 1e9:,.1f} GB per replica before compression; a "
-            f"worker needs {past.restore_s / 60:,.0f} min to restore them"
+            "keep_past, estimated from the last hour: the changelogs retain "
+            f"{history_cost.writes:,} table writes, or {history_cost.size_bytes / 1e9:,.1f} GB per "
+            f"replica before compression; a worker needs {history_cost.restore_s / 60:,.0f} min to "
+            "restore them"
         )
 
 
@@ -204,14 +220,14 @@ def _print_topics(topics: Iterable[TopicNode]) -> None:
     )
 
 
-def _windows(table: TableNode) -> str:
+def _format_windows(table: TableNode) -> str:
     if table.windows is None:
         return ""
     shape = table.windows
     step = "" if shape.step_s == shape.size_s else f" every {shape.step_s:g} s"
-    kept = "forever" if shape.expires_s is None else f"{shape.expires_s:g} s"
-    return f"{shape.size_s:g} s{step}, kept {kept}"
+    retention = "forever" if shape.expires_s is None else f"{shape.expires_s:g} s"
+    return f"{shape.size_s:g} s{step}, kept {retention}"
 
 
-def _names(nodes: Iterable[str]) -> str:
+def _format_node_names(nodes: Iterable[str]) -> str:
     return ", ".join(sorted({node.partition(":")[2] for node in nodes}))

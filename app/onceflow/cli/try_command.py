@@ -15,25 +15,25 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from onceflow.cli.option_groups import OutputOption
-from onceflow.cli.printing import say
-from onceflow.cli.target import AppPath, runtime_at
+from onceflow.cli.printing import print_message
+from onceflow.cli.target import AppPath, load_runtime
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.cli.record_output import Shown
-    from onceflow.operate.records.line_encoder import LineForm
-    from onceflow.operate.records.line_parser import Line
-    from onceflow.operate.records.trial_run import Trial
+    from onceflow.cli.record_output import ResultPrinter
+    from onceflow.operate.records.line_encoder import LineFormat
+    from onceflow.operate.records.line_parser import InputLine
+    from onceflow.operate.records.trial_run import InMemoryAppRun
 
 app = typer.Typer()
 
-ROWS_SHOWN = 20
-"""Rows of each table that are shown at the end."""
+PRINTED_ENTRIES_MAX = 20
+"""Maximum number of entries per table that are printed at the end."""
 
 LINES_MAX = 1_000_000
-"""A larger input belongs on a Kafka: here all records and their results stay in memory."""
+"""Maximum number of input lines, because all records and their results stay in memory."""
 
-_KEYBOARD = "-"
+_STDIN = "-"
 
 KeyField = Annotated[
     str | None,
@@ -116,25 +116,27 @@ def try_out(
 
     Example: onceflow try shop:app orders=orders.jsonl payments=payments.jsonl
     """
-    from onceflow.cli.record_output import Shown
-    from onceflow.observe.logs import configure
-    from onceflow.operate.records.trial_run import Trial
+    from onceflow.cli.record_output import ResultPrinter
+    from onceflow.observe.logs import configure_logging
+    from onceflow.operate.records.trial_run import InMemoryAppRun
 
-    found = runtime_at(app_path).app
-    configure(level="CRITICAL", stream=sys.stderr)
-    shown = Shown(output)
+    application = load_runtime(app_path).app
+    configure_logging(level="CRITICAL", stream=sys.stderr)
+    printer = ResultPrinter(output)
     with tempfile.TemporaryDirectory(prefix="onceflow-try-") as directory:
-        form = form_of(key, time, key_separator)._replace(null=null, has_headers=has_headers)
-        trial = Trial(found, Path(directory), form)
-        places = [place_of(each, trial.inputs) for each in inputs or [_KEYBOARD]]
-        asyncio.run(_run(trial, places, shown))
-    raise typer.Exit(int(shown.has_failures))
+        line_format = build_line_format(key, time, key_separator)._replace(
+            null=null, has_headers=has_headers
+        )
+        trial = InMemoryAppRun(application, Path(directory), line_format)
+        topic_files = [parse_topic_file_argument(each, trial.inputs) for each in inputs or [_STDIN]]
+        asyncio.run(_run_app_on_input_files(trial, topic_files, printer))
+    raise typer.Exit(int(printer.has_failures))
 
 
-def form_of(key: str | None, time: str | None, separator: str | None) -> LineForm:
-    """Return the form of the lines that these options describe."""
-    from onceflow.operate.records.line_encoder import LineForm
-    from onceflow.operate.records.line_parser import Fields
+def build_line_format(key: str | None, time: str | None, separator: str | None) -> LineFormat:
+    """Return the format of input lines that the command-line options describe."""
+    from onceflow.operate.records.line_encoder import LineFormat
+    from onceflow.operate.records.line_parser import KeyTimeExtractor
 
     if separator is not None and (key is not None or time is not None):
         raise ConfigError(
@@ -142,11 +144,11 @@ def form_of(key: str | None, time: str | None, separator: str | None) -> LineFor
             "Use --key-separator if the key precedes the value, or --key and --time to read "
             "fields of the value."
         )
-    return LineForm(Fields(key, time), separator and separator.replace("\\t", "\t"))
+    return LineFormat(KeyTimeExtractor(key, time), separator and separator.replace("\\t", "\t"))
 
 
-def place_of(text: str, topics: list[str]) -> tuple[str, str]:
-    """Return the topic and the file that an argument names."""
+def parse_topic_file_argument(text: str, topics: list[str]) -> tuple[str, str]:
+    """Parse ``[TOPIC=]FILE`` into a topic and a file."""
     topic, equals, file = text.partition("=")
     if not equals or (topic not in topics and Path(text).exists()):
         if len(topics) != 1:
@@ -156,40 +158,44 @@ def place_of(text: str, topics: list[str]) -> tuple[str, str]:
                 f"such as {(topics or ['TOPIC'])[0]}={text}."
             )
         topic, file = topics[0], text
-    if file != _KEYBOARD and not Path(file).is_file():
+    if file != _STDIN and not Path(file).is_file():
         raise ConfigError(f"There is no file {file}. No records were processed.")
     return topic, file
 
 
-async def _run(trial: Trial, places: list[tuple[str, str]], shown: Shown) -> None:
+async def _run_app_on_input_files(
+    trial: InMemoryAppRun, inputs: list[tuple[str, str]], printer: ResultPrinter
+) -> None:
     async with trial:
-        for topic, file in places:
-            await _process(trial, topic, file, shown)
+        for topic, file in inputs:
+            await _process_input_file(trial, topic, file, printer)
         await trial.finish()
-        shown.news(trial.news())
-        shown.tables(trial, ROWS_SHOWN)
+        printer.print_results(trial.take_new_results())
+        printer.print_tables(trial, PRINTED_ENTRIES_MAX)
 
 
-async def _process(trial: Trial, topic: str, file: str, shown: Shown) -> None:
-    async with lines_in(None if file == _KEYBOARD else file, topic) as arrivals:
-        async for lines in arrivals:
+async def _process_input_file(
+    trial: InMemoryAppRun, topic: str, file: str, printer: ResultPrinter
+) -> None:
+    async with open_input_lines(None if file == _STDIN else file, topic) as line_batches:
+        async for lines in line_batches:
             if lines[-1].number > LINES_MAX:
                 raise ConfigError(
                     f"{file} has more than {LINES_MAX:,} lines, the limit of 'onceflow try'. Run "
                     "the application against Kafka instead; 'onceflow dev' starts a local broker."
                 )
             try:
-                await trial.process(topic, lines)
+                await trial.process_lines(topic, lines)
             finally:
-                shown.news(trial.news())
+                printer.print_results(trial.take_new_results())
 
 
-def lines_in(
+def open_input_lines(
     file: str | None, topic: str
-) -> AbstractAsyncContextManager[AsyncIterator[list[Line]]]:
-    """Return the lines of a file, or of the standard input, for which a person is asked."""
-    from onceflow.operate.records.line_parser import arriving
+) -> AbstractAsyncContextManager[AsyncIterator[list[InputLine]]]:
+    """Open a file or standard input as batches of lines. On a terminal, print a prompt first."""
+    from onceflow.operate.records.line_parser import stream_line_batches
 
     if file is None and sys.stdin.isatty():
-        say(f"Type records for {topic}, one per line. Press Ctrl-D to finish.")
-    return aclosing(arriving(lambda: FileIO(file or os.dup(0)), file or "the input"))
+        print_message(f"Type records for {topic}, one per line. Press Ctrl-D to finish.")
+    return aclosing(stream_line_batches(lambda: FileIO(file or os.dup(0)), file or "the input"))

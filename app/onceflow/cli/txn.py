@@ -1,6 +1,6 @@
-"""``onceflow txn``: lists and shows transactions with two-phase sinks, and ends them by hand.
+"""``onceflow txn``: lists, shows and manually resolves transactions of two-phase-commit sinks.
 
-``txn_reach`` connects to the register, ``txn_doing`` does the work and makes the output.
+``txn_connection`` connects to the coordinator; ``txn_actions`` has the logic and the output.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import Annotated, Literal
 import typer
 
 from onceflow.cli.option_groups import ByOption, OutputOption, with_options
-from onceflow.cli.printing import print_result, say
-from onceflow.cli.target import AppPath, runtime_at
-from onceflow.cli.txn_connection import Reach
+from onceflow.cli.printing import print_message, print_result
+from onceflow.cli.target import AppPath, load_runtime
+from onceflow.cli.txn_connection import CoordinatorCliOptions
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 
@@ -47,9 +47,9 @@ Transaction = Annotated[
 
 
 @app.command("list")
-@with_options(Reach)
+@with_options(CoordinatorCliOptions)
 def list_transactions(
-    reach: Reach,
+    reach: CoordinatorCliOptions,
     app_path: AppOption = None,
     *,
     ended: Annotated[
@@ -65,24 +65,26 @@ def list_transactions(
 
     Example: onceflow txn list --app shop:app
     """
-    from onceflow.cli.txn_actions import listed, print_transactions
-    from onceflow.coordinator.messages import TxnStanding
+    from onceflow.cli.txn_actions import fetch_transaction_list, print_transactions
+    from onceflow.coordinator.messages import TxnCategory
 
-    found = None if app_path is None else runtime_at(app_path).app
-    standings = [each for each in TxnStanding if ended or each is not TxnStanding.ENDED]
-    document = reach.ask(found, lambda options: listed(options, found, standings))
+    application = None if app_path is None else load_runtime(app_path).app
+    categories = [each for each in TxnCategory if ended or each is not TxnCategory.ENDED]
+    document = reach.run_request(
+        application, lambda options: fetch_transaction_list(options, application, categories)
+    )
     print_result(document, output, print_transactions)
     if document["alarms"]:
-        say(
+        print_message(
             f"Reports that contradicted a recorded decision: {document['alarms']}. The recorded "
             "decisions remain in effect. '-o json' shows the most recent of these reports."
         )
 
 
 @app.command()
-@with_options(Reach)
+@with_options(CoordinatorCliOptions)
 def show(
-    reach: Reach,
+    reach: CoordinatorCliOptions,
     transaction: Transaction,
     app_path: AppOption = None,
     output: OutputOption = "table",
@@ -94,26 +96,32 @@ def show(
 
     Example: onceflow txn show 7@cGF5bWVudHM --app shop:app
     """
-    from onceflow.cli.txn_actions import print_document, read_id, shown
+    from onceflow.cli.txn_actions import (
+        fetch_transaction_details,
+        parse_transaction_id,
+        print_document,
+    )
 
-    branch = read_id(transaction)
-    found = None if app_path is None else runtime_at(app_path).app
-    document = reach.ask(found, lambda options: shown(options, found, branch))
+    branch = parse_transaction_id(transaction)
+    application = None if app_path is None else load_runtime(app_path).app
+    document = reach.run_request(
+        application, lambda options: fetch_transaction_details(options, application, branch)
+    )
     print_result(document, output, print_document)
     if not document["is_known"]:
         more = (
             ". Add --app to search the sinks and Kafka too."
-            if found is None
+            if application is None
             else ", in the sinks or in Kafka."
         )
-        say(f"{transaction} was not found in the coordinator's transaction log{more}")
+        print_message(f"{transaction} was not found in the coordinator's transaction log{more}")
         raise typer.Exit(1)
 
 
 @app.command()
-@with_options(Reach)
+@with_options(CoordinatorCliOptions)
 def resolve(
-    reach: Reach,
+    reach: CoordinatorCliOptions,
     app_path: AppPath,
     transaction: Transaction,
     wish: Annotated[Literal["commit", "abort"], typer.Argument(help="The outcome to apply.")],
@@ -141,13 +149,13 @@ def resolve(
 
     Example: onceflow txn resolve shop:app 7@cGF5bWVudHM commit
     """
-    from onceflow.cli.txn_actions import Resolving, print_document, read_id
+    from onceflow.cli.txn_actions import ManualResolution, parse_transaction_id, print_document
     from onceflow.operate.resolve_transaction import TxnVerdict
 
-    found = runtime_at(app_path).app
+    application = load_runtime(app_path).app
     by = f"{by}@{socket.gethostname()}"
-    resolving = Resolving(read_id(transaction), TxnVerdict(wish), force, by)
-    document = reach.ask(found, lambda options: resolving.run(options, found))
+    resolution = ManualResolution(parse_transaction_id(transaction), TxnVerdict(wish), force, by)
+    document = reach.run_request(application, lambda options: resolution.run(options, application))
     print_result(document, output, print_document)
 
 
@@ -167,29 +175,35 @@ def end_forgotten(app_path: AppPath, output: OutputOption = "table") -> None:
     """
     from onceflow.cli.txn_actions import print_document
 
-    ended, remarks, failures = asyncio.run(_end_forgotten(app_path))
-    document = {f"{p.topic}-{p.number}": _ENDS[ended[p]] for p in sorted(ended)}
+    ended, remarks, failures = asyncio.run(_repair_hanging_transactions(app_path))
+    document = {f"{p.topic}-{p.number}": _OUTCOME_NAMES[ended[p]] for p in sorted(ended)}
     if ended or not failures:
         print_result(document, output, print_document)
     for remark in remarks:
-        say(remark)
+        print_message(remark)
     if failures:
         raise type(failures[0])("\n".join(dict.fromkeys(map(str, failures))))
 
 
-async def _end_forgotten(
+async def _repair_hanging_transactions(
     app_path: str,
 ) -> tuple[dict[Partition, bool], list[str], list[OnceflowError]]:
-    """Return the repaired partitions, remarks for the operator, and what could not be repaired."""
-    from onceflow.kafka.hanging_transactions import TRANSACTION_LOG, Budget, has_transaction_log
+    """Repair hanging transactions; return the repaired partitions, remarks and errors."""
+    from onceflow.kafka.hanging_transactions import (
+        TRANSACTION_LOG,
+        RepairBudget,
+        has_transaction_log,
+    )
 
-    clients = runtime_at(app_path).clients
+    clients = load_runtime(app_path).clients
     if not await has_transaction_log(clients.admin):
         absent = (
             f"This Kafka service has no topic {TRANSACTION_LOG}, so there is nothing to repair."
         )
         return {}, [absent], []
-    survey, repair = await clients.forgotten.end_all(Budget(_REPAIR_S, _REPAIR_LOG_BYTES))
+    survey, repair = await clients.hanging_txns.repair_all_transactions(
+        RepairBudget(_REPAIR_TIMEOUT_S, _REPAIR_LOG_BYTES)
+    )
     remarks = [f"{name} was not examined: that needs the Read ACL on it." for name in survey.denied]
     remarks += [
         f"{p.topic}-{p.number} was not examined: it has no leader."
@@ -200,11 +214,14 @@ async def _end_forgotten(
     return repair.ended, remarks, repair.failures
 
 
-_REPAIR_S = 300.0
-"""The time limit of ``end-forgotten``."""
+_REPAIR_TIMEOUT_S = 300.0
+"""Timeout for the repair of hanging transactions by ``txn end-forgotten``."""
 
 _REPAIR_LOG_BYTES = 1 << 30
-"""How much of the transaction log it reads per id: several segments of the default size."""
+"""How many bytes of Kafka's transaction log a repair reads per transactional id.
+
+This covers several log segments of the default size.
+"""
 
 
-_ENDS = {True: "committed", False: "aborted"}
+_OUTCOME_NAMES = {True: "committed", False: "aborted"}

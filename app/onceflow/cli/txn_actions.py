@@ -1,12 +1,12 @@
-"""What ``onceflow txn`` does, and its output: tables for people, JSON for machines.
+"""The logic of ``onceflow txn``, and its output as tables or JSON.
 
-The fields of the JSON are an interface. The data comes from the register, the sinks and Kafka. The
-id of a transaction is ``EPOCH@INCARNATION``, for example ``7@cGF5bWVudHM``. An age is the time of
-this machine minus the time that the worker reported, so it is wrong if their clocks differ.
+The JSON fields are a public interface. The data comes from the coordinator's transaction log, the
+sinks and Kafka. A transaction id is ``EPOCH@INCARNATION``, for example ``7@cGF5bWVudHM``. An age is
+this machine's time minus the time that the worker reported, so clock skew distorts it.
 
-A transaction is ended by hand in this order: read the evidence, end the branches, update the
-register. If the outcome agrees with the evidence, the register need not be reachable. An outcome
-against the evidence is a heuristic one, and must be in the register before any sink is changed.
+Manual resolution has three steps: read the evidence, commit or roll back the branches, and update
+the transaction log. If the outcome agrees with the evidence, the coordinator need not be reachable.
+An outcome that contradicts the evidence is heuristic, and must be logged before any sink changes.
 """
 
 from __future__ import annotations
@@ -18,81 +18,81 @@ from typing import Any, cast
 
 from msgspec import structs
 
-from onceflow.cli.option_groups import now_ms, parts_of
-from onceflow.cli.printing import print_table, print_text, say
+from onceflow.cli.option_groups import now_ms, parse_argument_with_regex
+from onceflow.cli.printing import print_message, print_table, print_text
 from onceflow.coordinator import messages as register
 from onceflow.coordinator.client import CoordinatorClient
 from onceflow.coordinator.messages import (
-    Change,
     ChangeResult,
-    Decision,
-    Transaction,
     TransactionRow,
-    TxnStanding,
+    TxnCategory,
+    TxnDecision,
+    TxnEntry,
+    TxnLogChange,
     TxnState,
 )
-from onceflow.decisions.commit.marker import Handover
-from onceflow.engine.runtime.runtime import Runtime, runtime_of
+from onceflow.decisions.commit.marker import ReleaseState
+from onceflow.engine.runtime.runtime import Runtime, get_runtime
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import COORDINATOR_LEASE_MS
 from onceflow.operate.resolve_transaction import (
-    Evidence,
-    Fencing,
+    EvidenceFencingMode,
+    TxnEvidence,
     TxnVerdict,
-    committed_epochs,
-    end_branch,
-    gather_evidence,
-    refuse_contradiction,
+    check_outcome_matches_evidence,
+    fetch_committed_epochs,
+    gather_commit_evidence,
+    resolve_prepared_transaction,
 )
-from onceflow.safe_text import on_one_line
+from onceflow.safe_text import format_one_line
 from onceflow.sinks.gid import Scope
 from onceflow_consensus.client import ClientOptions
 
 
 @asynccontextmanager
-async def sinks_of(app: Any) -> AsyncGenerator[tuple[Runtime, str]]:
-    """Open the two-phase sinks and the Kafka clients of an application, without consuming records.
+async def open_two_phase_sinks(app: Any) -> AsyncGenerator[tuple[Runtime, str]]:
+    """Open an application's two-phase sinks and Kafka clients, without consuming records.
 
-    Yields its engine, and its scope: its id together with that of its Kafka cluster.
+    Yields its runtime and its scope, which combines the application id and the Kafka cluster id.
     """
-    runtime = runtime_of(app)
-    # The caller updates the register.
-    runtime.ledger.is_required = False
+    runtime = get_runtime(app)
+    # The caller updates the transaction log.
+    runtime.coordinator_reports.is_required = False
     try:
         await runtime.participants.start()
-        yield runtime, Scope.of(await runtime.clients.admin.cluster_id(), app.conf.id).scope
+        yield runtime, Scope.of(await runtime.clients.admin.fetch_cluster_id(), app.conf.id).scope
     finally:
         await runtime.participants.stop()
         await runtime.clients.stop()
 
 
 NOT_RECORDED = "not_recorded"
-"""State of a transaction that a sink has prepared, but that is not in the register."""
+"""State of a transaction that is prepared in a sink but missing from the transaction log."""
 
 
-def read_id(text: str) -> BranchId:
-    """Parse ``EPOCH@INCARNATION``."""
+def parse_transaction_id(text: str) -> BranchId:
+    """Parse a transaction id of the form ``EPOCH@INCARNATION``."""
     what = "transaction id (EPOCH@INCARNATION, as shown by 'onceflow txn list')"
-    number, incarnation = parts_of(text, "([0-9]+)@(.+)", what)
+    number, incarnation = parse_argument_with_regex(text, "([0-9]+)@(.+)", what)
     return BranchId(Incarnation(incarnation), CommitEpoch(int(number)))
 
 
-def shown_id(branch: BranchId) -> str:
+def format_transaction_id(branch: BranchId) -> str:
     return f"{branch.commit_epoch}@{branch.incarnation}"
 
 
-def summary_of(
+def summarize_transaction(
     row: TransactionRow, now_unix_ms: int, prepared: list[str] | None, *, is_proven: bool | None
 ) -> dict[str, Any]:
-    """Return one transaction as it appears in a list.
+    """Return the JSON summary of a transaction, as used in lists.
 
-    ``prepared`` are sinks that still have a prepared branch; None if they were not asked.
-    ``is_proven``: whether a marker in Kafka proves the commit; None if Kafka was not asked.
+    ``prepared`` names the sinks that still have a prepared branch; None if they were not queried.
+    ``is_proven`` says whether a commit marker proves the commit; None if Kafka was not queried.
     """
     recorded, begun_ms = row.transaction, row.transaction.begun_unix_ms
     return {
-        "id": shown_id(_branch_of(row)),
+        "id": format_transaction_id(_get_branch_id(row)),
         "app": row.app,
         "scope": row.scope,
         "incarnation": recorded.incarnation,
@@ -103,32 +103,32 @@ def summary_of(
         "age_s": round(max(0, now_unix_ms - begun_ms) / 1000, 1) if begun_ms else None,
         "participants": recorded.participants,
         "heuristics": [
-            structs.asdict(note) | {"finding": note.finding.name.lower()}
-            for note in recorded.heuristics
+            structs.asdict(heuristic) | {"finding": heuristic.finding.name.lower()}
+            for heuristic in recorded.heuristics
         ],
         "prepared_in": prepared,
         "is_proven": is_proven,
     }
 
 
-def unrecorded(
+def summarize_unlogged_transaction(
     branch: BranchId, app: str, scope: str, prepared: list[str], *, is_proven: bool
 ) -> dict[str, Any]:
-    """Return a transaction that is prepared in sinks, but not in the register."""
-    known = Transaction(0, *branch, TxnState.PREPARED, participants=prepared)
-    row = TransactionRow(scope, app, TxnStanding.OPEN, known)
-    return summary_of(row, 0, prepared, is_proven=is_proven) | {"state": NOT_RECORDED}
+    """Summarize a transaction that is prepared in sinks but missing from the transaction log."""
+    known = TxnEntry(0, *branch, TxnState.PREPARED, participants=prepared)
+    row = TransactionRow(scope, app, TxnCategory.OPEN, known)
+    return summarize_transaction(row, 0, prepared, is_proven=is_proven) | {"state": NOT_RECORDED}
 
 
-def _branch_of(row: TransactionRow) -> BranchId:
+def _get_branch_id(row: TransactionRow) -> BranchId:
     recorded = row.transaction
     return BranchId(Incarnation(recorded.incarnation), CommitEpoch(recorded.commit_epoch))
 
 
-def whole(row: TransactionRow, now_unix_ms: int) -> dict[str, Any]:
-    """Return everything that the register has of a transaction."""
+def describe_transaction(row: TransactionRow, now_unix_ms: int) -> dict[str, Any]:
+    """Return a JSON document with everything that the transaction log has about a transaction."""
     recorded = row.transaction
-    return summary_of(row, now_unix_ms, None, is_proven=None) | {
+    return summarize_transaction(row, now_unix_ms, None, is_proven=None) | {
         "partitions": [
             {"topic": topic, "partitions": numbers} for topic, numbers in recorded.partitions
         ],
@@ -141,8 +141,8 @@ def whole(row: TransactionRow, now_unix_ms: int) -> dict[str, Any]:
     }
 
 
-def evidence_of(evidence: Evidence) -> dict[str, Any]:
-    """Return the evidence in Kafka and the sinks, and the verdict that follows from it."""
+def describe_evidence(evidence: TxnEvidence) -> dict[str, Any]:
+    """Return a JSON document with the evidence of whether a transaction committed."""
     return {
         "markers": [
             {
@@ -150,7 +150,7 @@ def evidence_of(evidence: Evidence) -> dict[str, Any]:
                 "partition": partition.number,
                 "commit_epoch": marker.commit_epoch,
                 "with_participants": marker.with_participants,
-                "released": marker.released is not Handover.HELD,
+                "released": marker.released is not ReleaseState.HELD,
             }
             for partition, marker in sorted(evidence.markers.items(), key=lambda item: item[0])
         ],
@@ -177,139 +177,152 @@ def print_transactions(document: dict[str, Any]) -> None:
             "decision": f"{row['decision']} (proven)" if row["is_proven"] else row["decision"],
             "sinks": ", ".join(row["participants"]),
             "prepared in": ", ".join(row["prepared_in"] or ()),
-            "heuristic": ", ".join(note["finding"] for note in row["heuristics"]),
+            "heuristic": ", ".join(heuristic["finding"] for heuristic in row["heuristics"]),
         }
         for row in document["transactions"]
     )
 
 
 def print_document(document: dict[str, Any]) -> None:
-    """Print a document, one line per field."""
-    print_text("\n".join(_lines_of(document)))
+    """Print a JSON document as indented text, one line per field."""
+    print_text("\n".join(_format_nested_lines(document)))
 
 
-def _lines_of(value: dict[str, Any] | list[Any]) -> Iterator[str]:
-    """Yield a line for each field or item; what is inside of one is indented below it."""
+def _format_nested_lines(value: dict[str, Any] | list[Any]) -> Iterator[str]:
+    """Yield one line per field or item, with nested values indented below it."""
     if isinstance(value, dict):
         for name, each in value.items():
             if isinstance(each, dict | list):
                 yield f"{name}:"
-                yield from (f"  {line}" for line in _lines_of(cast("list[Any]", each)))
+                yield from (f"  {line}" for line in _format_nested_lines(cast("list[Any]", each)))
             else:
-                # Further lines of a text must not look like fields.
+                # Indent continuation lines, so that they do not look like fields.
                 yield from f"{name}: {each}".replace("\n", "\n  ").split("\n")
         return
     for each in value:
         if not isinstance(each, dict):
-            yield f"- {on_one_line(each)}"
+            yield f"- {format_one_line(each)}"
             continue
         fields = cast("dict[str, Any]", each)
         if any(isinstance(field, list) for field in fields.values()):
             yield "-"
-            yield from (f"  {line}" for line in _lines_of(fields))
+            yield from (f"  {line}" for line in _format_nested_lines(fields))
         else:
-            yield f"- {on_one_line(', '.join(f'{name} {field}' for name, field in fields.items()))}"
+            joined = ", ".join(f"{name} {field}" for name, field in fields.items())
+            yield f"- {format_one_line(joined)}"
 
 
-async def listed(
-    options: ClientOptions, app: Any, standings: Sequence[TxnStanding]
+async def fetch_transaction_list(
+    options: ClientOptions, app: Any, categories: Sequence[TxnCategory]
 ) -> dict[str, Any]:
     """Return the JSON document of ``txn list``.
 
-    ``app``: its sinks and Kafka are asked as well; None for the register alone.
+    If ``app`` is not None, query its sinks and Kafka as well as the coordinator.
     """
-    async with CoordinatorClient(options) as record:
-        alarms, total = await record.alarms()
+    async with CoordinatorClient(options) as client:
+        contradictions, total = await client.fetch_alarms()
         if app is None:
-            rows = await _recorded(record, "", standings)
-            transactions = [summary_of(row, now_ms(), None, is_proven=None) for row in rows]
+            rows = await _fetch_logged_transactions(client, "", categories)
+            transactions = [
+                summarize_transaction(row, now_ms(), None, is_proven=None) for row in rows
+            ]
         else:
-            transactions = await _of_app(record, app, standings)
-    transactions.sort(key=_oldest_in_doubt_first)
+            transactions = await _fetch_app_transactions(client, app, categories)
+    transactions.sort(key=_transaction_sort_key)
     return {
         "transactions": transactions,
         "alarms": total,
         # Reports that contradicted a recorded decision.
         "last_alarms": [
             {
-                "id": f"{alarm.commit_epoch}@{alarm.incarnation}",
-                "app": alarm.app,
-                "recorded": alarm.recorded.name.lower(),
-                "refused": alarm.refused.name.lower(),
-                "by": alarm.by,
-                "told_unix_ms": alarm.told_unix_ms,
+                "id": f"{contradiction.commit_epoch}@{contradiction.incarnation}",
+                "app": contradiction.app,
+                "recorded": contradiction.recorded.name.lower(),
+                "refused": contradiction.refused.name.lower(),
+                "by": contradiction.by,
+                "told_unix_ms": contradiction.told_unix_ms,
             }
-            for alarm in alarms[-10:]
+            for contradiction in contradictions[-10:]
         ],
     }
 
 
-async def _recorded(
-    record: CoordinatorClient, of: str, standings: Sequence[TxnStanding]
+async def _fetch_logged_transactions(
+    client: CoordinatorClient, scope: str, categories: Sequence[TxnCategory]
 ) -> list[TransactionRow]:
-    return [row for standing in standings for row in await record.transactions(of, standing)]
+    return [row for category in categories for row in await client.transactions(scope, category)]
 
 
-async def _of_app(
-    record: CoordinatorClient, app: Any, standings: Sequence[TxnStanding]
+async def _fetch_app_transactions(
+    client: CoordinatorClient, app: Any, categories: Sequence[TxnCategory]
 ) -> list[dict[str, Any]]:
-    """Return the transactions of an application: those in the register, and others in its sinks."""
-    async with sinks_of(app) as (runtime, scope):
-        rows = await _recorded(record, scope, standings)
+    """Return an application's transactions, from both the transaction log and its sinks."""
+    async with open_two_phase_sinks(app) as (runtime, scope):
+        rows = await _fetch_logged_transactions(client, scope, categories)
         prepared: dict[BranchId, list[str]] = {}
-        for name, branch in sorted(await runtime.participants.branches(None)):
+        for name, branch in sorted(await runtime.participants.list_branches(None)):
             prepared.setdefault(branch, []).append(name)
-        proven = await committed_epochs(runtime)
-    recorded = {_branch_of(row): row for row in rows}
+        proven = await fetch_committed_epochs(runtime)
+    recorded = {_get_branch_id(row): row for row in rows}
     found: list[dict[str, Any]] = []
     for branch in dict.fromkeys([*recorded, *prepared]):
         is_proven = branch.commit_epoch in proven.get(branch.incarnation, ())
         row, sinks = recorded.get(branch), prepared.get(branch, [])
         if row is None:
-            found.append(unrecorded(branch, app.conf.id, scope, sinks, is_proven=is_proven))
+            found.append(
+                summarize_unlogged_transaction(
+                    branch, app.conf.id, scope, sinks, is_proven=is_proven
+                )
+            )
         else:
-            found.append(summary_of(row, now_ms(), sinks, is_proven=is_proven))
+            found.append(summarize_transaction(row, now_ms(), sinks, is_proven=is_proven))
     return found
 
 
-def _oldest_in_doubt_first(document: dict[str, Any]) -> tuple[int, float]:
-    return TxnStanding[document["standing"].upper()], -(document["age_s"] or 0.0)
+def _transaction_sort_key(document: dict[str, Any]) -> tuple[int, float]:
+    return TxnCategory[document["standing"].upper()], -(document["age_s"] or 0.0)
 
 
-async def shown(options: ClientOptions, app: Any, branch: BranchId) -> dict[str, Any]:
-    """Return the JSON document of ``txn show``. The arguments are those of ``listed``."""
+async def fetch_transaction_details(
+    options: ClientOptions, app: Any, branch: BranchId
+) -> dict[str, Any]:
+    """Return the JSON document of ``txn show``, with the evidence if ``app`` is not None."""
     evidence = None
-    of = ""
+    scope = ""
     if app is not None:
-        async with sinks_of(app) as (runtime, of):
-            evidence = await gather_evidence(runtime, branch, Fencing.LOOK_ONLY)
-    async with CoordinatorClient(options) as record:
-        found = await record.transaction(of, branch.incarnation, branch.commit_epoch)
-    shows = evidence is not None and evidence.verdict is not TxnVerdict.NOTHING_LEFT
+        async with open_two_phase_sinks(app) as (runtime, scope):
+            evidence = await gather_commit_evidence(runtime, branch, EvidenceFencingMode.READ_ONLY)
+    async with CoordinatorClient(options) as client:
+        found = await client.fetch_transaction(scope, branch.incarnation, branch.commit_epoch)
+    has_evidence = evidence is not None and evidence.verdict is not TxnVerdict.NOTHING_LEFT
     return {
-        "id": shown_id(branch),
-        "is_known": bool(found.rows) or found.is_forgotten or shows,
-        "recorded": [whole(row, now_ms()) for row in found.rows],
+        "id": format_transaction_id(branch),
+        "is_known": bool(found.rows) or found.is_forgotten or has_evidence,
+        "recorded": [describe_transaction(row, now_ms()) for row in found.rows],
         "is_forgotten": found.is_forgotten,
-        "evidence": None if evidence is None else evidence_of(evidence),
+        "evidence": None if evidence is None else describe_evidence(evidence),
     }
 
 
-_RECORD_SHARE = 6
-"""Each call to the register gets this fraction (one sixth) of the command's timeout, because the
-command can succeed without the register."""
+_COORDINATOR_TIMEOUT_DIVISOR = 6
+"""The command's timeout divided by this is the timeout of one coordinator request.
 
-_KNOWN = frozenset({ChangeResult.APPLIED, ChangeResult.ALREADY})
-"""Answers that mean that the register has the change."""
+That timeout is short, because the command can succeed without the coordinator.
+"""
 
-_DECIDED = {Decision.COMMIT: TxnVerdict.COMMIT, Decision.ABORT: TxnVerdict.ABORT}
+_RECORDED_RESULTS = frozenset({ChangeResult.APPLIED, ChangeResult.ALREADY})
+"""The coordinator's responses that confirm that a change is in its transaction log."""
+
+_VERDICT_BY_DECISION = {TxnDecision.COMMIT: TxnVerdict.COMMIT, TxnDecision.ABORT: TxnVerdict.ABORT}
 
 
 @dataclass(frozen=True, slots=True)
-class Resolving:
-    """A transaction to end, and the outcome that the operator wants.
+class ManualResolution:
+    """An operator's request to commit or abort an in-doubt transaction.
 
-    is_forced: act against the evidence as well. by: operator and machine, for the register.
+    Fields:
+        is_forced: apply the outcome even if it contradicts the evidence.
+        by: the operator and host, for the transaction log.
     """
 
     branch: BranchId
@@ -318,41 +331,49 @@ class Resolving:
     by: str
 
     async def run(self, options: ClientOptions, app: Any) -> dict[str, Any]:
-        """End the transaction, and return the JSON document with the evidence and the result.
+        """Resolve the transaction, and return a JSON document with the evidence and the result.
 
         Raises:
-            OnceflowError: the worker lives, or the evidence contradicts. Nothing was done.
+            OnceflowError: the worker is still running, or the evidence contradicts the requested
+                outcome. Nothing was changed.
         """
-        options = replace(options, timeout_s=options.timeout_s / _RECORD_SHARE)
-        async with CoordinatorClient(options) as record, sinks_of(app) as (runtime, scope):
-            teller = _Teller(record, scope, app.conf.id)
-            await teller.refuse_while_alive(self.branch.incarnation)
-            evidence = await gather_evidence(runtime, self.branch, Fencing.FENCE)
-            is_forced = await self._check(teller, evidence)
-            done = await end_branch(runtime, evidence, self.wish)
-            is_recorded = await self._record(teller, evidence, done)
+        options = replace(options, timeout_s=options.timeout_s / _COORDINATOR_TIMEOUT_DIVISOR)
+        async with (
+            CoordinatorClient(options) as client,
+            open_two_phase_sinks(app) as (runtime, scope),
+        ):
+            txn_log = _AppTransactionLog(client, scope, app.conf.id)
+            await txn_log.check_worker_is_dead(self.branch.incarnation)
+            evidence = await gather_commit_evidence(runtime, self.branch, EvidenceFencingMode.FENCE)
+            is_forced = await self._check_against_evidence(txn_log, evidence)
+            done = await resolve_prepared_transaction(runtime, evidence, self.wish)
+            is_recorded = await self._record_outcome(txn_log, evidence, done)
         return {
-            "id": shown_id(self.branch),
+            "id": format_transaction_id(self.branch),
             "wish": self.wish.value,
             "is_forced": is_forced,
             "done": done,
             "is_recorded": is_recorded,
-            "evidence": evidence_of(evidence),
+            "evidence": describe_evidence(evidence),
         }
 
-    async def _check(self, teller: _Teller, evidence: Evidence) -> bool:
-        """Compare the wanted outcome with the evidence. Return whether it is forced against it."""
-        recorded = await teller.decision(self.branch)
+    async def _check_against_evidence(
+        self, txn_log: _AppTransactionLog, evidence: TxnEvidence
+    ) -> bool:
+        """Check the requested outcome against the evidence, and return whether it had to be forced.
+        A contradicting outcome is rejected, or logged as heuristic if ``is_forced`` is set.
+        """
+        recorded = await txn_log.fetch_decision(self.branch)
         against = f"the register says {recorded.name.lower()}" if recorded is not None else ""
         if evidence.verdict is TxnVerdict.NOTHING_LEFT:
             return False
         contradicts = self.wish is not evidence.verdict or (
-            recorded is not None and _DECIDED.get(recorded, self.wish) is not self.wish
+            recorded is not None and _VERDICT_BY_DECISION.get(recorded, self.wish) is not self.wish
         )
         if not contradicts:
             return False
         if not self.is_forced:
-            refuse_contradiction(evidence, self.wish)
+            check_outcome_matches_evidence(evidence, self.wish)
             raise OnceflowError(
                 f"The requested outcome, {self.wish.value}, contradicts the decision in the "
                 "coordinator's transaction log. Nothing was done. --force applies it anyway, and "
@@ -362,13 +383,15 @@ class Resolving:
             self.wish, register.Finding.FORCED_ABORT
         )
         detail = f"evidence: {evidence.verdict.value} ({'; '.join(evidence.proofs)}) {against}"
-        changes: list[Change] = [
+        changes: list[TxnLogChange] = [
             register.Heuristic(*self.branch, name, finding, detail.strip(), self.by)
             for name in sorted(evidence.prepared_in) or ["-"]
         ]
-        outcomes = await teller.tell(changes)
-        if not _KNOWN.issuperset(outcomes):
-            refused = sorted({each.name.lower() for each in outcomes if each not in _KNOWN})
+        outcomes = await txn_log.report_changes(changes)
+        if not _RECORDED_RESULTS.issuperset(outcomes):
+            refused = sorted(
+                {each.name.lower() for each in outcomes if each not in _RECORDED_RESULTS}
+            )
             raise OnceflowError(
                 "The coordinator rejected the record of the forced outcome "
                 f"({', '.join(refused)}). Nothing was done, because a forced outcome must be "
@@ -377,9 +400,11 @@ class Resolving:
             )
         return True
 
-    async def _record(self, teller: _Teller, evidence: Evidence, done: dict[str, str]) -> bool:
-        """Write the outcome to the register. Return whether the register has it."""
-        changes: list[Change] = [
+    async def _record_outcome(
+        self, txn_log: _AppTransactionLog, evidence: TxnEvidence, done: dict[str, str]
+    ) -> bool:
+        """Write the outcome to the transaction log, and return whether that succeeded."""
+        changes: list[TxnLogChange] = [
             register.Heuristic(
                 *self.branch, name, register.Finding.BRANCH_MISSING, "listed, then gone", self.by
             )
@@ -393,41 +418,47 @@ class Resolving:
         if not evidence.earlier:
             changes.append(register.Ended(*self.branch))
         try:
-            outcomes = await teller.tell(changes)
+            outcomes = await txn_log.report_changes(changes)
         except Unreachable as error:
-            say(f"The transaction was resolved, but the coordinator could not record that: {error}")
+            print_message(
+                f"The transaction was resolved, but the coordinator could not record that: {error}"
+            )
             return False
         return ChangeResult.CONTRADICTS not in outcomes
 
 
 @dataclass(frozen=True, slots=True)
-class _Teller:
-    """The register, for one application. It may be unreachable."""
+class _AppTransactionLog:
+    """One application's view of the coordinator's transaction log, which may be unreachable."""
 
     record: CoordinatorClient
     scope: str
     app: str
 
-    async def tell(self, changes: list[Change]) -> list[ChangeResult]:
-        return await self.record.tell(register.Told(self.scope, self.app, now_ms(), changes))
+    async def report_changes(self, changes: list[TxnLogChange]) -> list[ChangeResult]:
+        return await self.record.submit_changes(
+            register.ChangeBatch(self.scope, self.app, now_ms(), changes)
+        )
 
-    async def refuse_while_alive(self, incarnation: str) -> None:
-        """Refuse to end a transaction whose worker lives, because it does so by itself.
+    async def check_worker_is_dead(self, incarnation: str) -> None:
+        """Raise if the transaction's worker is still running and will resolve it itself.
 
-        A worker counts as dead if the register does not answer.
+        If the coordinator is unreachable, the worker is assumed to be dead.
         """
         try:
-            # The register's clock advances only with its log, so add an entry first.
-            await self.tell([register.Observed()])
+            # The coordinator's clock advances only with log entries, so append one first.
+            await self.report_changes([register.Observed()])
             workers = await self.record.workers(self.scope)
         except Unreachable as error:
-            say(f"The coordinator is unavailable, so only the sinks and Kafka are checked: {error}")
+            print_message(
+                f"The coordinator is unavailable, so only the sinks and Kafka are checked: {error}"
+            )
             return
-        # That clock also stands still while nobody hosts the group. So a lease is over as well if
+        # That clock also stops while no process hosts the coordinator. So a lease also expires if
         # it is too old by wall clock. If the clocks of machines differ, fencing keeps this safe.
-        told_after_ms = now_ms() - COORDINATOR_LEASE_MS
+        renewed_after_ms = now_ms() - COORDINATOR_LEASE_MS
         for lease in (row.lease for row in workers.rows):
-            if lease.incarnation == incarnation and lease.told_unix_ms > told_after_ms:
+            if lease.incarnation == incarnation and lease.told_unix_ms > renewed_after_ms:
                 raise OnceflowError(
                     f"The worker that began this transaction is still running (process {lease.pid} "
                     f"on {lease.host}), and will resolve it as soon as its sinks respond. Nothing "
@@ -436,11 +467,11 @@ class _Teller:
                     "expire."
                 )
 
-    async def decision(self, branch: BranchId) -> Decision | None:
-        """Return the recorded decision; None if there is none or the register does not answer."""
+    async def fetch_decision(self, branch: BranchId) -> TxnDecision | None:
+        """Return the logged decision; None if there is none or the coordinator is unreachable."""
         try:
-            found = await self.record.transaction(self.scope, *branch)
+            found = await self.record.fetch_transaction(self.scope, *branch)
         except Unreachable:
             return None
         decisions = [row.transaction.decision for row in found.rows]
-        return next((each for each in decisions if each is not Decision.NONE), None)
+        return next((each for each in decisions if each is not TxnDecision.NONE), None)

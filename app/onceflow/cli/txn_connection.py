@@ -1,8 +1,8 @@
-"""Connections of ``onceflow txn`` to the transaction register.
+"""Connects ``onceflow txn`` to the coordinator cluster, which stores the transaction log.
 
-A replicated group keeps the register. It is named by ``--endpoints``, by the settings, or by the
-application. If none names it, it is the group that the workers of the application host. Engine and
-group are imported in functions, so that ``--help`` is quick.
+The cluster is specified by ``--endpoints``, the settings or the application. Otherwise the
+coordinator that is embedded in the application's workers is used. The engine and the consensus
+modules are imported inside functions, so that ``--help`` is fast.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 
 from onceflow.cli.meta_options import TlsFolder, TokenFile
-from onceflow.cli.target import effective_settings
-from onceflow.coordinator.connection_options import client_options
+from onceflow.cli.target import load_effective_settings
+from onceflow.coordinator.connection_options import options_from_settings
 from onceflow.errors import ConfigError, Unreachable
 
 if TYPE_CHECKING:
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 
 Result = TypeVar("Result")
 
-_BEYOND_S = 5.0
-"""Extra time of a whole command over a single call, for closing threads and connections."""
+_CLEANUP_MARGIN_S = 5.0
+"""Extra time on top of the command's timeout, for closing threads and connections."""
 
 Endpoints = Annotated[
     str | None,
@@ -37,7 +37,7 @@ Endpoints = Annotated[
         "setting coordinator, or else the coordinator that runs next to the application's workers.",
     ),
 ]
-Wait = Annotated[
+TimeoutOption = Annotated[
     float,
     typer.Option(
         "--timeout", min=0.1, help="Seconds to wait for Kafka, the sinks and the coordinator."
@@ -46,8 +46,8 @@ Wait = Annotated[
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
-    """Options with which a command connects to the group that keeps the register."""
+class CoordinatorCliOptions:
+    """Command-line options for connecting to the coordinator that stores the transaction log."""
 
     endpoints: Endpoints = None
     cluster: Annotated[
@@ -55,32 +55,34 @@ class Reach:
     ] = None
     tls: TlsFolder = None
     token_file: TokenFile = None
-    timeout_s: Wait = 30.0
+    timeout_s: TimeoutOption = 30.0
 
-    def ask(
-        self, app: Any, question: Callable[[ClientOptions], Coroutine[None, None, Result]]
+    def run_request(
+        self, app: Any, request: Callable[[ClientOptions], Coroutine[None, None, Result]]
     ) -> Result:
-        """Ask the group with the register, in a new event loop.
+        """Run ``request`` with the coordinator's client options, in a new event loop.
 
-        If the workers of the application host the group and none of them runs, this process hosts
-        it meanwhile.
+        If the application uses an embedded coordinator that is not running, this process hosts it
+        for the duration of the request.
         """
-        settings = effective_settings(
+        settings = load_effective_settings(
             coordinator=self.endpoints,
             coordinator_cluster=self.cluster,
             coordinator_tls=self.tls and str(self.tls),
             coordinator_token_file=self.token_file and str(self.token_file),
         )
         is_named = settings.coordinator is not None or app is None
-        with nullcontext(settings) if is_named else _group_of(app) as found:
-            options = client_options(found, self.timeout_s)
+        with nullcontext(settings) if is_named else _use_app_coordinator(app) as effective_settings:
+            options = options_from_settings(effective_settings, self.timeout_s)
             if options is None:
                 raise ConfigError(
                     "No coordinator is configured. Nothing was done. Pass --endpoints, set "
                     "coordinator (ONCEFLOW_COORDINATOR), or specify the application with --app."
                 )
             try:
-                return asyncio.run(asyncio.wait_for(question(options), self.timeout_s + _BEYOND_S))
+                return asyncio.run(
+                    asyncio.wait_for(request(options), self.timeout_s + _CLEANUP_MARGIN_S)
+                )
             except TimeoutError:
                 raise Unreachable(
                     f"Kafka, a sink or the coordinator did not respond within {self.timeout_s:g} "
@@ -90,18 +92,26 @@ class Reach:
 
 
 @contextmanager
-def _group_of(app: Any) -> Generator[Settings]:
-    """Yield settings with the group that an app names, or else with one that is hosted for it."""
-    from onceflow.engine.adapter.worker import group_directory, use_group
-    from onceflow.engine.runtime.runtime import runtime_of
-    from onceflow.supervisor.embedded_coordinator import hosted_group, in_directory, present_address
+def _use_app_coordinator(app: Any) -> Generator[Settings]:
+    """Yield settings for the app's configured coordinator, or else for its embedded one."""
+    from onceflow.engine.adapter.worker import find_coordinator_directory, use_hosted_coordinator
+    from onceflow.engine.runtime.runtime import get_runtime
+    from onceflow.supervisor.embedded_coordinator import (
+        build_directory_arguments,
+        find_running_coordinator,
+        run_embedded_coordinator,
+    )
 
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     if runtime.context.settings.coordinator is not None:
         yield runtime.context.settings
         return
-    directory = group_directory(app)
-    present = present_address(directory)
-    with hosted_group(in_directory(directory)) if present is None else nullcontext(present) as at:
-        use_group(app, at)
+    directory = find_coordinator_directory(app)
+    running = find_running_coordinator(directory)
+    with (
+        run_embedded_coordinator(build_directory_arguments(directory))
+        if running is None
+        else nullcontext(running) as at
+    ):
+        use_hosted_coordinator(app, at)
         yield runtime.context.settings

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from onceflow.cli.option_groups import ExecuteOption, OutputOption, with_options
-from onceflow.cli.printing import print_result, print_table, print_text, say
-from onceflow.cli.target import AppPath, BrokerOption, operated_app
+from onceflow.cli.printing import print_message, print_result, print_table, print_text
+from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
 from onceflow.cli.upgrade_finish import finish
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import Runtime
-    from onceflow.operate.upgrade.cutover import CutoverOptions, Direction
-    from onceflow.operate.upgrade.status import Progress, Status, TableStatus
+    from onceflow.operate.upgrade.cutover import CutoverDirection, CutoverOptions
+    from onceflow.operate.upgrade.status import Progress, TableUpgradeStatus, UpgradeStatus
 
 app = typer.Typer(
     help="Replace a running application with a new version.\n\nA blue/green upgrade carries the "
@@ -30,8 +30,8 @@ app = typer.Typer(
     "could be wrong, or fenced by another command.",
 )
 
-_START_S_MAX = 30.0
-"""How long a command that changes nothing waits for the new version's workers to start."""
+_WORKER_START_TIMEOUT_S = 30.0
+"""Time that ``status`` and dry runs wait for the new version's workers to start."""
 
 WithCallsOption = Annotated[
     bool,
@@ -45,7 +45,7 @@ WithCallsOption = Annotated[
 
 @dataclass(frozen=True, slots=True)
 class CutoverFlags:
-    """The options of all commands that change the active version."""
+    """Options shared by the commands that change the active version."""
 
     now: Annotated[
         bool,
@@ -68,8 +68,8 @@ class CutoverFlags:
         typer.Option("--wait", min=1, help="Seconds to wait for the other version to catch up."),
     ] = 600.0
 
-    def options(self) -> CutoverOptions:
-        """Return the options as ``operate.upgrade.cutover`` takes them."""
+    def to_cutover_options(self) -> CutoverOptions:
+        """Convert these command-line flags to `CutoverOptions`."""
         from onceflow.operate.upgrade.cutover import CutoverOptions
 
         return CutoverOptions(self.accept, self.now, self.wait_s)
@@ -88,16 +88,20 @@ def status(
 
     Example: onceflow upgrade status shop:app
     """
-    from onceflow.operate.upgrade.status import status_of
-    from onceflow.operate.upgrade.versions import versions_of
+    from onceflow.operate.upgrade.status import read_upgrade_status
+    from onceflow.operate.upgrade.versions import open_version_pair
 
-    runtime = operated_app(app_path, broker).transport.runtime
+    runtime = load_connected_app(app_path, broker).transport.runtime
 
-    async def read() -> Status:
-        with closing(await versions_of(runtime, _START_S_MAX, say)) as versions:
-            return await status_of(versions)
+    async def fetch_status() -> UpgradeStatus:
+        with closing(
+            await open_version_pair(runtime, _WORKER_START_TIMEOUT_S, print_message)
+        ) as versions:
+            return await read_upgrade_status(versions)
 
-    print_result(document_of(asyncio.run(read())), output, print_status)
+    print_result(
+        build_upgrade_status_document(asyncio.run(fetch_status())), output, print_upgrade_status
+    )
 
 
 @app.command()
@@ -123,11 +127,11 @@ def cutover(
 
     Example: onceflow upgrade cutover shop:app --execute
     """
-    from onceflow.operate.upgrade.cutover import Direction
+    from onceflow.operate.upgrade.cutover import CutoverDirection
 
-    command = _execute if execute else _dry_run
-    runtime = operated_app(app_path, broker).transport.runtime
-    asyncio.run(command(runtime, Direction.NEW, flags.options(), output))
+    command = _execute_cutover if execute else _preview_cutover
+    runtime = load_connected_app(app_path, broker).transport.runtime
+    asyncio.run(command(runtime, CutoverDirection.NEW, flags.to_cutover_options(), output))
 
 
 @app.command()
@@ -154,70 +158,76 @@ def rollback(
 
     Example: onceflow upgrade rollback shop:app --execute
     """
-    from onceflow.operate.upgrade.cutover import Direction
+    from onceflow.operate.upgrade.cutover import CutoverDirection
 
-    command = _execute if execute else _dry_run
-    runtime = operated_app(app_path, broker).transport.runtime
-    options = replace(flags.options(), with_calls=with_calls)
-    asyncio.run(command(runtime, Direction.OLD, options, output))
+    command = _execute_cutover if execute else _preview_cutover
+    runtime = load_connected_app(app_path, broker).transport.runtime
+    options = replace(flags.to_cutover_options(), with_calls=with_calls)
+    asyncio.run(command(runtime, CutoverDirection.OLD, options, output))
 
 
 app.command()(finish)
 
 
-async def _execute(
-    runtime: Runtime, direction: Direction, options: CutoverOptions, output: OutputOption
+async def _execute_cutover(
+    runtime: Runtime, direction: CutoverDirection, options: CutoverOptions, output: OutputOption
 ) -> None:
-    from onceflow.operate.upgrade.cutover import activate
-    from onceflow.operate.upgrade.versions import versions_of
+    from onceflow.operate.upgrade.cutover import activate_version
+    from onceflow.operate.upgrade.versions import open_version_pair
 
-    with closing(await versions_of(runtime, options.wait_s, say)) as versions:
-        paused_s = await activate(versions, direction, options, say)
+    with closing(await open_version_pair(runtime, options.wait_s, print_message)) as versions:
+        paused_s = await activate_version(versions, direction, options, print_message)
     active = versions.active if paused_s is None else versions.standby
-    print_result(outcome_of(active, paused_s, None), output, lambda _: None)
+    print_result(build_cutover_document(active, paused_s, None), output, lambda _: None)
 
 
-async def _dry_run(
-    runtime: Runtime, direction: Direction, options: CutoverOptions, output: OutputOption
+async def _preview_cutover(
+    runtime: Runtime, direction: CutoverDirection, options: CutoverOptions, output: OutputOption
 ) -> None:
-    from onceflow.operate.upgrade.cutover import describe_done, is_due
-    from onceflow.operate.upgrade.status import refuse, status_of
-    from onceflow.operate.upgrade.versions import versions_of
+    from onceflow.operate.upgrade.cutover import describe_already_active, is_cutover_needed
+    from onceflow.operate.upgrade.status import check_no_blockers, read_upgrade_status
+    from onceflow.operate.upgrade.versions import open_version_pair
 
-    with closing(await versions_of(runtime, min(options.wait_s, _START_S_MAX), say)) as versions:
-        found = await status_of(versions)
-    active, standby = found.progress.active, found.progress.standby
-    document = outcome_of(active.name, None, found)
-    if not is_due(direction, active, standby):
-        print_result(document, output, describe_done(direction, active))
+    with closing(
+        await open_version_pair(
+            runtime, min(options.wait_s, _WORKER_START_TIMEOUT_S), print_message
+        )
+    ) as versions:
+        upgrade_status = await read_upgrade_status(versions)
+    active, standby = upgrade_status.progress.active, upgrade_status.progress.standby
+    document = build_cutover_document(active.name, None, upgrade_status)
+    if not is_cutover_needed(direction, active, standby):
+        print_result(document, output, describe_already_active(direction, active))
         return
-    print_result(document, output, lambda each: print_status(each["status"]))
-    refuse(active.name, [] if options.accept else found.risks.blockers)
-    say(f"Dry run: nothing was changed. Add --execute to make {standby.name} active.")
+    print_result(document, output, lambda each: print_upgrade_status(each["status"]))
+    check_no_blockers(active.name, [] if options.accept else upgrade_status.risks.blockers)
+    print_message(f"Dry run: nothing was changed. Add --execute to make {standby.name} active.")
 
 
-def outcome_of(active: str, paused_s: float | None, dry_run: Status | None) -> dict[str, Any]:
-    """Return the JSON document of a cutover or rollback. Its fields are an interface."""
+def build_cutover_document(
+    active: str, paused_s: float | None, dry_run: UpgradeStatus | None
+) -> dict[str, Any]:
+    """Return the JSON document of a cutover or rollback. Its fields are a public interface."""
     return {
         "active": active,
         "is_executed": dry_run is None,
         "paused_s": paused_s,
-        "status": None if dry_run is None else document_of(dry_run),
+        "status": None if dry_run is None else build_upgrade_status_document(dry_run),
     }
 
 
-def document_of(found: Status) -> dict[str, Any]:
-    """Return the JSON document of ``upgrade status``. Its fields are an interface."""
+def build_upgrade_status_document(upgrade_status: UpgradeStatus) -> dict[str, Any]:
+    """Return the JSON document of ``upgrade status``. Its fields are a public interface."""
     from onceflow.observe.health import ROLE_NAMES
 
-    progress = found.progress
+    progress = upgrade_status.progress
     return {
         "versions": [
             {"app": each.name, "role": ROLE_NAMES[each.role.stage], "workers": each.members}
             for each in (progress.active, progress.standby)
         ],
         "next_step": "rollback" if progress.is_rollback else "cutover",
-        "tables": [table_document(each) for each in found.tables],
+        "tables": [describe_table_status(each) for each in upgrade_status.tables],
         "partitions": [
             {
                 "topic": at.partition.topic,
@@ -228,14 +238,14 @@ def document_of(found: Status) -> dict[str, Any]:
             }
             for at in progress.inputs
         ],
-        **topics_document(progress),
-        "blockers": found.risks.blockers,
-        "warnings": found.risks.warnings,
-        "waiting_for": found.waiting_for,
+        **describe_unshared_topics(progress),
+        "blockers": upgrade_status.risks.blockers,
+        "warnings": upgrade_status.risks.warnings,
+        "waiting_for": upgrade_status.waiting_for,
     }
 
 
-def table_document(table: TableStatus) -> dict[str, Any]:
+def describe_table_status(table: TableUpgradeStatus) -> dict[str, Any]:
     """Return the part of the JSON document that describes one table."""
     report = table.report
     return {
@@ -250,18 +260,18 @@ def table_document(table: TableStatus) -> dict[str, Any]:
     }
 
 
-def topics_document(found: Progress) -> dict[str, list[str]]:
-    """Return the fields that name the input topics that only one version reads."""
-    plan, unshared = found.standby.plan, found.unshared_topics(found.standby)
+def describe_unshared_topics(progress: Progress) -> dict[str, list[str]]:
+    """Return the JSON fields that list the input topics read by only one version."""
+    plan, unshared = progress.standby.plan, progress.find_unshared_topics(progress.standby)
     deferred = [] if plan is None else sorted(plan.deferred)
     return {
         "deferred_topics": deferred,
         "consumed_topics": unshared if plan is None else sorted(plan.consumed),
-        "dropped_topics": found.unshared_topics(found.active),
+        "dropped_topics": progress.find_unshared_topics(progress.active),
     }
 
 
-def print_topics(document: Mapping[str, Any]) -> None:
+def print_unshared_topics(document: Mapping[str, Any]) -> None:
     """Print the input topics that only one version reads, and what happens to their records."""
     active, standby = (each["app"] for each in document["versions"])
     for field, reader, meaning in (
@@ -273,14 +283,14 @@ def print_topics(document: Mapping[str, Any]) -> None:
             print_text(f"topics that only {reader} reads ({meaning}): {', '.join(names)}")
 
 
-def print_status(document: Mapping[str, Any]) -> None:
-    """Print the state of an upgrade."""
+def print_upgrade_status(document: Mapping[str, Any]) -> None:
+    """Print an upgrade's status: versions, tables, input lag, warnings and blockers."""
     print_table(
         {"version": each["app"], "role": each["role"], "workers": each["workers"]}
         for each in document["versions"]
     )
     tables, step = document["tables"], document["next_step"]
-    print_table(map(_table_row, tables), title="tables")
+    print_table(map(_format_table_status_row, tables), title="tables")
     for table in tables:
         for example in table["examples"]:
             print_text(f"difference in {table['name']}: {example}")
@@ -291,7 +301,7 @@ def print_status(document: Mapping[str, Any]) -> None:
         )
     lags = [each["lag"] for each in document["partitions"]]
     print_text(f"input lag: {sum(lags):,} ({lags.count(0)} of {len(lags)} partitions caught up)")
-    print_topics(document)
+    print_unshared_topics(document)
     for field, label in (
         ("warnings", "warning"),
         ("waiting_for", f"the {step} would wait"),
@@ -303,7 +313,7 @@ def print_status(document: Mapping[str, Any]) -> None:
         print_text(f"nothing blocks the {step}")
 
 
-def _table_row(table: Mapping[str, Any]) -> dict[str, object]:
+def _format_table_status_row(table: Mapping[str, Any]) -> dict[str, object]:
     lag, compared = table["copy_lag"], table["compared"]
     return {
         "table": table["name"],

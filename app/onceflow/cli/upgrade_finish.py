@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from onceflow.cli.option_groups import ExecuteOption, OutputOption, with_options
-from onceflow.cli.printing import print_result, print_text, say
-from onceflow.cli.target import AppPath, BrokerOption, operated_app
+from onceflow.cli.printing import print_message, print_result, print_text
+from onceflow.cli.target import AppPath, BrokerOption, load_connected_app
 
 if TYPE_CHECKING:
-    from onceflow.operate.upgrade.finish import FinishPlan
+    from onceflow.operate.upgrade.finish import UpgradeFinishPlan
 
 
 @dataclass(frozen=True, slots=True)
-class FinishFlags:
-    """Which versions are removed, and what may be lost with them."""
+class UpgradeFinishFlags:
+    """Options that select the versions to remove, and accept possible data loss."""
 
     abandon: Annotated[
         bool,
@@ -48,9 +48,9 @@ class FinishFlags:
     ] = False
 
 
-@with_options(FinishFlags)
+@with_options(UpgradeFinishFlags)
 def finish(
-    flags: FinishFlags,
+    flags: UpgradeFinishFlags,
     app_path: AppPath,
     *,
     execute: ExecuteOption = False,
@@ -69,26 +69,28 @@ def finish(
 
     Example: onceflow upgrade finish shop:app --execute
     """
-    from onceflow.engine.runtime.runtime import runtime_of
+    from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.operate.upgrade import finish as finishing
 
-    runtime = runtime_of(operated_app(app_path, broker))
-    options = finishing.FinishOptions(flags.abandon, flags.accept, flags.only)
-    plan = asyncio.run(finishing.plan_finish(runtime, options))
+    runtime = get_runtime(load_connected_app(app_path, broker))
+    options = finishing.UpgradeFinishOptions(flags.abandon, flags.accept, flags.only)
+    plan = asyncio.run(finishing.plan_upgrade_finish(runtime, options))
     if execute:
-        asyncio.run(finishing.finish(runtime, plan, say))
-    print_result(_document_of(plan) | {"is_executed": execute}, output, _print_plan)
-    finishing.refuse_finish(plan)
+        asyncio.run(finishing.execute_upgrade_finish(runtime, plan, print_message))
+    print_result(
+        _build_finish_document(plan) | {"is_executed": execute}, output, _print_finish_plan
+    )
+    finishing.check_finish_allowed(plan)
     if not plan.removals:
-        say(f"The upgrade is already finished. {plan.active} is the active version.")
+        print_message(f"The upgrade is already finished. {plan.active} is the active version.")
     elif execute:
-        say(f"The upgrade is finished. {plan.active} is the active version.")
+        print_message(f"The upgrade is finished. {plan.active} is the active version.")
     else:
-        say("Dry run: nothing was changed. Add --execute to apply this plan.")
+        print_message("Dry run: nothing was changed. Add --execute to apply this plan.")
 
 
-def _document_of(plan: FinishPlan) -> dict[str, Any]:
-    """Return the JSON document of a plan. Its fields are an interface."""
+def _build_finish_document(plan: UpgradeFinishPlan) -> dict[str, Any]:
+    """Return the JSON document of ``upgrade finish``. Its fields are a public interface."""
     return {
         "active": plan.active,
         "versions": [asdict(each) for each in plan.removals],
@@ -98,7 +100,7 @@ def _document_of(plan: FinishPlan) -> dict[str, Any]:
     }
 
 
-def _print_plan(document: Mapping[str, Any]) -> None:
+def _print_finish_plan(document: Mapping[str, Any]) -> None:
     verb = "deleted" if document["is_executed"] else "to delete"
     for each in document["versions"]:
         parts = [f"consumer group {each['version']}"]

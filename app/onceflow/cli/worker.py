@@ -10,10 +10,10 @@ from typing import Annotated, Literal
 import typer
 
 from onceflow.cli.option_groups import with_options
-from onceflow.cli.target import AppPath, effective_settings
+from onceflow.cli.target import AppPath, load_effective_settings
 from onceflow.errors import ConfigError
 from onceflow.limits import WORKER_PROCESSES_MAX
-from onceflow.name_suffix import INTO
+from onceflow.name_suffix import SUFFIX_VARIABLE
 
 app = typer.Typer()
 
@@ -37,7 +37,7 @@ LogLevelOption = Annotated[
 
 
 @dataclass(frozen=True, slots=True)
-class SecondVersion:
+class ParallelVersionOptions:
     """The options of a worker that runs next to another version of its application."""
 
     upgrade_from: Annotated[
@@ -96,15 +96,16 @@ class SecondVersion:
         ),
     ] = None
 
-    def variables(self) -> dict[str, str]:
-        """Return the environment variables for the options that were given."""
+    def to_environment(self) -> dict[str, str]:
+        """Validate these options, and convert those that are set to environment variables."""
         into = self.into
         modes = {"--into": into, "--upgrade-from": self.upgrade_from, "--after": self.after}
-        given = [name for name, value in modes.items() if value is not None]
-        if len(given) > 1:
+        selected_modes = [name for name, value in modes.items() if value is not None]
+        if len(selected_modes) > 1:
             raise ConfigError(
-                f"{given[0]} cannot be combined with {given[1]}, which is another way to run next "
-                "to the old version. No workers were started. Remove one of the two options."
+                f"{selected_modes[0]} cannot be combined with {selected_modes[1]}, which is "
+                "another way to run next to the old version. No workers were started. Remove one "
+                "of the two options."
             )
         if into is not None and not re.fullmatch(r"[A-Za-z0-9._-]{1,50}", into):
             raise ConfigError(
@@ -119,15 +120,15 @@ class SecondVersion:
             # Both names are set, so that the flag overrides whichever one the environment has.
             "ONCEFLOW_SHADOW_CALLS": "allow" if self.with_calls else None,
             "ONCEFLOW_SILENT_CALLS": "allow" if self.with_calls else None,
-            INTO: into,
+            SUFFIX_VARIABLE: into,
         }
         return {name: value for name, value in values.items() if value is not None}
 
 
 @app.command()
-@with_options(SecondVersion)
+@with_options(ParallelVersionOptions)
 def worker(
-    beside: SecondVersion,
+    beside: ParallelVersionOptions,
     app_path: AppPath,
     *,
     processes: Processes = None,
@@ -153,16 +154,18 @@ def worker(
 
     Example: onceflow worker shop:app --processes 4
     """
-    os.environ.update(beside.variables())  # The application's module reads its settings itself.
-    settings = effective_settings(processes=processes)
+    os.environ.update(
+        beside.to_environment()
+    )  # The application's module reads its settings itself.
+    settings = load_effective_settings(processes=processes)
     if settings.processes == 1:
-        from onceflow.decisions.event_time.bounded_run import RunUntil
-        from onceflow.supervisor.embedded_coordinator import run_alone
+        from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+        from onceflow.supervisor.embedded_coordinator import run_single_worker
 
-        until = RunUntil.CLOSED if until_end else RunUntil.STOPPED
-        raise typer.Exit(run_alone(app_path, log_level, until))
+        until = WorkerExitCondition.CLOSED if until_end else WorkerExitCondition.STOPPED
+        raise typer.Exit(run_single_worker(app_path, log_level, until))
 
-    from onceflow.supervisor.worker_supervisor import Fleet, supervise_hosted
+    from onceflow.supervisor.worker_supervisor import WorkerPoolConfig, supervise_with_coordinator
 
-    fleet = Fleet(app_path, log_level, settings, os.environ, is_bounded=until_end)
-    raise typer.Exit(supervise_hosted(fleet))
+    pool_config = WorkerPoolConfig(app_path, log_level, settings, os.environ, is_bounded=until_end)
+    raise typer.Exit(supervise_with_coordinator(pool_config))

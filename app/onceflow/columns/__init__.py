@@ -1,1 +1,1 @@
-"""Runs of records as columns: batches, windowed aggregates, and files."""
+"""Columnar processing: record batches, windowed aggregates, and Arrow-based encodings."""

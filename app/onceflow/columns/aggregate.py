@@ -1,21 +1,21 @@
-"""The columnar windowed aggregate: batches in, changed windows out once per epoch.
+"""The columnar windowed aggregate: consumes batches, emits changed windows once per epoch.
 
-What it decides: the windows' rows. Theory of operation: ``update`` decodes a batch and checks it,
-so that each error has its record, but only collects the columns; they are folded when there are
-many, or at the seal, because the cost of folding is mostly per call. At the seal ``changed`` reads
-the rows of the touched windows, merges, and returns the windows that the epoch changed. Few records
-are folded without Arrow, with the same result (`grouping`). Until ``committed`` the merged rows are
-only in the result of ``changed``; ``abort`` drops everything.
+``update`` decodes and validates a batch, so that each error is attributed to its record, but only
+buffers the columns. They are folded when the buffer is large, or when the epoch is sealed, because
+the cost of folding is mostly per call. At the seal, ``collect_changes`` reads the stored rows of
+the affected windows, merges the new records into them, and returns the changed windows. Small
+epochs are folded without Arrow, with the same result (`grouping`). The merged rows take effect in
+``on_commit``; ``abort`` discards them.
 
-Rules of the file: sans-IO (the store is read through callbacks, nothing is written), no loop over
-records in Python. An update takes effect wholly or not at all. Integers are exact; sums of floats
-depend in their last digits on where batches and epochs end.
+The module is sans-IO (the store is read through callbacks, nothing is written) and does not loop
+over records in Python. An update is atomic. Integers are exact; the last digits of float sums
+depend on where batches and epochs end.
 
 Committed rows of recent windows are cached (`WindowCache`), so that a commit seldom reads the
 store: a key takes about 1.2 us from the store, and 0.1 us from the cache. A window that had no row
-in the store when it was first seen is *whole*: a key that is not in the cache is not in the store
-either. Only rows that Kafka has committed and the store has written are cached; whatever makes that
-doubtful empties the cache.
+in the store when it was first seen is *complete*: a key that is not in the cache is not in the
+store either. Only rows that Kafka has committed and the store has written are cached; the cache is
+cleared whenever that is uncertain.
 """
 
 from __future__ import annotations
@@ -24,48 +24,62 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from onceflow.columns.aggregate_rows import Kind, RowCodec, arrow_of_kind, window_prefix
+from onceflow.columns.aggregate_rows import (
+    NumberKind,
+    WindowRowCodec,
+    arrow_type_for_kind,
+    encode_window_key_prefix,
+)
 from onceflow.columns.aggregate_spec import (
     AggregateSpec,
     ChangedWindows,
     OutputColumn,
-    Run,
+    WindowSlice,
     json_object,
     key_at_start,
 )
-from onceflow.columns.arrow import ArrowTable, load_whole, pa, pc
-from onceflow.columns.column_extraction import Chunk, RecordReader, joined
-from onceflow.columns.grouping import Panes, few_windows, grouped, regrouped, sum_without_loss
+from onceflow.columns.arrow import ArrowTable, pa, pc, preload_arrow
+from onceflow.columns.column_extraction import AggregateInputExtractor, ColumnChunk, concat_columns
+from onceflow.columns.grouping import (
+    PaneLayout,
+    group_records,
+    group_without_arrow,
+    merge_groups,
+    overflow_safe_sum_type,
+)
 from onceflow.columns.window_merge import (
     Windows,
-    listed,
-    merged_columns,
-    merged_lists,
-    merged_rows,
-    open_windows,
-    stored_windows,
-    window_columns,
+    decode_stored_windows,
+    filter_open_windows,
+    groups_to_windows,
+    merge_arrow_columns,
+    merge_list_columns,
+    merge_row_by_row,
+    to_list_columns,
 )
-from onceflow.decisions.event_time.grace_period import Closed
+from onceflow.decisions.event_time.grace_period import ClosedWindowBounds
 from onceflow.errors import invariant
 from onceflow.limits import CACHED_WINDOW_ROWS_MAX, FEW_RECORDS_MAX, UNFOLDED_RECORDS_MAX
 
 if TYPE_CHECKING:
     from onceflow.columns.batch import RecordBatch
 
-Fetch: TypeAlias = Callable[[list[bytes]], Sequence[bytes | None]]
-"""Reads the committed rows of these store keys, one answer per key, in their order."""
+RowFetcher: TypeAlias = Callable[[list[bytes]], Sequence[bytes | None]]
+"""Reads the committed row of each store key, in key order; None for a missing row."""
 
-Absent: TypeAlias = Callable[[bytes, bytes], bool]
-"""Returns whether the store has no committed row from one store key up to before another."""
+RangeEmptyCheck: TypeAlias = Callable[[bytes, bytes], bool]
+"""Returns whether the store has no committed row in a half-open range of store keys."""
 
 INTEGER_SUM_SAFE = 1 << 62
-"""Below this bound on a sum's magnitude int64 cannot overflow while a group is summed."""
+"""Sums whose magnitude stays below this limit cannot overflow int64 during grouping."""
 
 
 @dataclass(frozen=True, slots=True)
-class FoldedRows:
-    """What an epoch changed in one partition: four lists of equal length, one entry per window."""
+class ChangedWindowRows:
+    """The windows that one transaction changed in one partition.
+
+    The four lists are parallel: each has one entry per changed window.
+    """
 
     store_keys: list[bytes]
     rows: list[bytes]
@@ -77,33 +91,35 @@ class FoldedRows:
 
 
 @dataclass(slots=True)
-class _Pending:
-    """What one partition received in this epoch.
+class _PendingRecords:
+    """The records that one partition received in this epoch.
 
     Attributes:
-        fetch: reads the store.
-        absent: asks the store whether a window is without rows, or None.
-        chunks: records that are not folded yet, by kind.
-        groups: folded records, by kind.
-        chunk_records: how many records ``chunks`` hold.
-        sum_bound: no integer sum of the epoch's records is larger than this.
-        latest_ms: highest timestamp of the epoch's records.
+        fetch: reads committed rows from the store.
+        is_range_empty: checks whether a window has no rows in the store; may be None.
+        chunks: the records that are not folded yet, by number kind.
+        groups: the folded records, by number kind.
+        chunk_records: the number of records in ``chunks``.
+        sum_bound: an upper bound on the magnitude of any integer sum of these records.
+        latest_ms: the highest timestamp of these records.
     """
 
-    fetch: Fetch
-    absent: Absent | None
-    chunks: dict[Kind, list[Chunk]] = field(default_factory=dict[Kind, list[Chunk]])
-    groups: dict[Kind, ArrowTable] = field(default_factory=dict[Kind, ArrowTable])
+    fetch: RowFetcher
+    is_range_empty: RangeEmptyCheck | None
+    chunks: dict[NumberKind, list[ColumnChunk]] = field(
+        default_factory=dict[NumberKind, list[ColumnChunk]]
+    )
+    groups: dict[NumberKind, ArrowTable] = field(default_factory=dict[NumberKind, ArrowTable])
     chunk_records: int = 0
     sum_bound: int = 0
     latest_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class _Sealed:
-    """What ``changed`` gave out, until it is committed."""
+class _RowsAwaitingCommit:
+    """Rows that ``collect_changes`` returned and that await the commit."""
 
-    runs: list[Run]
+    runs: list[WindowSlice]
     store_keys: list[bytes]
     rows: list[bytes]
 
@@ -111,15 +127,15 @@ class _Sealed:
 class WindowedFold:
     """A windowed aggregate over the partitions of one worker.
 
-    An epoch is any number of ``update``s, then ``changed`` once per partition, then ``committed``;
-    or ``abort`` at any point.
+    An epoch is any number of ``update``s, then ``collect_changes`` once per partition, then
+    ``on_commit``; or ``abort`` at any point.
 
     Args:
-        spec: what to compute.
-        output_keys: makes the keys of the output records; by default ``key@start``.
-        output_values: makes their values; by default JSON, such as ``{"n":2,"sum":91.0}``.
-        cached_rows_max: how many committed rows to remember, so that they need not be read again;
-            0 turns it off.
+        spec: the windows and aggregates to compute.
+        output_keys: builds the keys of the output records; by default ``key@start``.
+        output_values: builds their values; by default JSON, such as ``{"n":2,"sum":91.0}``.
+        cached_rows_max: the number of committed rows to cache, to avoid reading them again;
+            0 disables the cache.
     """
 
     def __init__(
@@ -130,42 +146,49 @@ class WindowedFold:
         output_values: OutputColumn = json_object,
         cached_rows_max: int = CACHED_WINDOW_ROWS_MAX,
     ) -> None:
-        load_whole()
+        preload_arrow()
         self.spec = spec
         self._output_keys = output_keys
         self._output_values = output_values
-        self._reader = RecordReader(spec)
-        self._panes = Panes(spec.size_ms, spec.step_ms)
+        self._extractor = AggregateInputExtractor(spec)
+        self._panes = PaneLayout(spec.size_ms, spec.step_ms)
         self._few_records_max = FEW_RECORDS_MAX * spec.step_ms // spec.size_ms
-        self._codec = RowCodec(spec.numbers)
+        self._codec = WindowRowCodec(spec.numbers)
         self._cache = WindowCache(cached_rows_max)
-        self._pending: dict[int, _Pending] = {}
-        self._sealed: dict[int, list[_Sealed]] = {}
-        # Windows that had no row in the store when the seal looked: (partition, start).
-        self._whole: set[tuple[int, int]] = set()
+        self._pending: dict[int, _PendingRecords] = {}
+        self._sealed: dict[int, list[_RowsAwaitingCommit]] = {}
+        # The (partition, start) of windows that had no row in the store at the seal.
+        self._complete_windows: set[tuple[int, int]] = set()
         self._horizon_ms: dict[int, int] = {}
         self._first_open_ms: dict[int, int] = {}
 
-    def judge_by(self, partition: int, closed: Closed | None) -> None:
-        """Leave records out of windows that are closed for good, from the next epoch on."""
+    def set_closed_windows(self, partition: int, closed: ClosedWindowBounds | None) -> None:
+        """Set which windows of a partition are closed.
+
+        From the next epoch on, no records are added to these windows.
+        """
         if closed is not None:
             self._first_open_ms[partition] = closed.first_open_ms
 
     def update(
-        self, partition: int, batch: RecordBatch, fetch: Fetch, absent: Absent | None = None
+        self,
+        partition: int,
+        batch: RecordBatch,
+        fetch: RowFetcher,
+        absent: RangeEmptyCheck | None = None,
     ) -> None:
-        """Take a batch into the epoch, wholly or, if it raises, not at all.
+        """Add a batch to the epoch. If this raises, no record of the batch was added.
 
         Args:
-            partition: whose windows it goes into.
+            partition: the partition whose windows are updated.
             batch: the records.
             fetch: reads committed rows; it is kept and called at the seal.
             absent: returns whether a store range is empty; it is kept and called at the seal,
                 once per window that was not seen before. With it, keys of windows that begin
-                while this worker runs are never read. None: they are read one by one.
+                while this worker runs are never read. Without it, they are read one by one.
 
         Raises:
-            ColumnDecodeError: names the record at fault. Reaction: let it out of the agent.
+            ColumnDecodeError: identifies the invalid record. Let it propagate out of the agent.
         """
         invariant(
             partition not in self._sealed,
@@ -174,52 +197,52 @@ class WindowedFold:
         )
         if not len(batch):
             return
-        reading = self._reader.read(batch)
+        extracted = self._extractor.extract(batch)
         pending = self._pending.get(partition)
         if pending is None:
-            pending = self._pending[partition] = _Pending(fetch, absent)
-        pending.fetch, pending.absent = fetch, absent
-        for kind, chunk in reading.chunks.items():
+            pending = self._pending[partition] = _PendingRecords(fetch, absent)
+        pending.fetch, pending.is_range_empty = fetch, absent
+        for kind, chunk in extracted.chunks.items():
             pending.chunks.setdefault(kind, []).append(chunk)
             pending.sum_bound += chunk.magnitude * len(chunk)
         pending.chunk_records += len(batch)
-        if pending.latest_ms is None or reading.latest_ms > pending.latest_ms:
-            pending.latest_ms = reading.latest_ms
+        if pending.latest_ms is None or extracted.latest_ms > pending.latest_ms:
+            pending.latest_ms = extracted.latest_ms
         if pending.chunk_records >= UNFOLDED_RECORDS_MAX:
-            self._fold(pending)
+            self._aggregate_buffered_records(pending)
 
     def latest_ms(self, partition: int) -> int | None:
-        """Give the highest event time among the epoch's records of a partition, or None."""
+        """Return the highest event time of a partition in this epoch, or None."""
         pending = self._pending.get(partition)
         return None if pending is None else pending.latest_ms
 
-    def changed(self, partition: int) -> FoldedRows:
-        """Fold the epoch of a partition and give every window that it changed, each once.
+    def collect_changes(self, partition: int) -> ChangedWindowRows:
+        """Fold the epoch's records of a partition and return each changed window once.
 
         Raises:
-            ProcessingError: a sum does not fit 64 bits; no single record is to blame. Reaction:
-                abort the epoch; smaller epochs find the record.
-            TaskCorrupted: a stored row is not one of this aggregate.
+            ProcessingError: a sum overflows 64 bits. No single record is at fault, so
+                abort the epoch; smaller epochs then isolate the record.
+            TaskCorrupted: a stored row was not written by this aggregate.
         """
-        folded = FoldedRows([], [], [], [])
+        folded = ChangedWindowRows([], [], [], [])
         pending = self._pending.pop(partition, None)
         if pending is None:
             return folded
         few = not pending.groups and pending.chunk_records <= self._few_records_max
-        merge = self._merged_few if few else self._merged_many
+        merge = self._merge_in_python if few else self._merge_with_arrow
         sealed = self._sealed.setdefault(partition, [])
         for windows in merge(partition, pending):
             rows = self._codec.pack(windows.kind, windows.counts, windows.numbers)
-            outputs = self._outputs(windows)
+            outputs = self._to_changed_windows(windows)
             folded.store_keys.extend(windows.store_keys)
             folded.rows.extend(rows)
             folded.output_keys.extend(self._output_keys(outputs))
             folded.output_values.extend(self._output_values(outputs))
-            sealed.append(_Sealed(windows.runs, windows.store_keys, rows))
+            sealed.append(_RowsAwaitingCommit(windows.runs, windows.store_keys, rows))
         return folded
 
-    def committed(self) -> None:
-        """Cache the epoch's rows, because Kafka has committed and the store has written them."""
+    def on_commit(self) -> None:
+        """Cache the epoch's rows, now that they are committed in Kafka and in the store."""
         invariant(
             not self._pending,
             "INV-EPOCH-2: an epoch was committed before all of its records were aggregated",
@@ -232,162 +255,177 @@ class WindowedFold:
                     if horizon_ms is not None and start_ms < horizon_ms:
                         continue
                     entries = zip(part.store_keys[first:end], part.rows[first:end], strict=True)
-                    whole = (partition, start_ms) in self._whole
-                    self._whole.discard((partition, start_ms))
-                    self._cache.remember(partition, start_ms, entries, whole=whole)
+                    whole = (partition, start_ms) in self._complete_windows
+                    self._complete_windows.discard((partition, start_ms))
+                    self._cache.add_rows(partition, start_ms, entries, is_complete=whole)
         self._sealed.clear()
-        self._whole.clear()
+        self._complete_windows.clear()
 
     def abort(self) -> None:
-        """Drop everything that is not committed, and whatever is remembered of the store."""
+        """Discard all uncommitted data and clear the cache."""
         self._pending.clear()
         self._sealed.clear()
-        self._whole.clear()
+        self._complete_windows.clear()
         self._horizon_ms.clear()
         self._cache.clear()
 
-    def forget(self, partition: int) -> None:
-        """Drop all data of a partition that leaves: another worker will write its rows."""
+    def drop_partition(self, partition: int) -> None:
+        """Drop all data of a revoked partition, because another worker will write its rows."""
         self._pending.pop(partition, None)
         self._sealed.pop(partition, None)
         self._horizon_ms.pop(partition, None)
         self._first_open_ms.pop(partition, None)
-        self._cache.forget(partition)
+        self._cache.evict_windows(partition)
 
-    def expired(self, partition: int, stream_time_ms: int) -> bytes | None:
-        """Give the horizon of a partition: all store keys below it belong to expired windows.
+    def expire_windows(self, partition: int, stream_time_ms: int) -> bytes | None:
+        """Remove expired windows from the cache, and return the store key to delete up to.
 
         Returns:
             the exclusive upper bound of a range delete, or None if nothing expires. A record that
-            comes later than that starts its window from nothing.
+            arrives after its window expired starts that window from scratch.
         """
         if self.spec.expires_ms is None:
             return None
-        return self.gone(partition, stream_time_ms - self.spec.expires_ms - self.spec.size_ms + 1)
+        return self.evict_before(
+            partition, stream_time_ms - self.spec.expires_ms - self.spec.size_ms + 1
+        )
 
-    def gone(self, partition: int, horizon_ms: int) -> bytes:
-        """Forget the windows that start before a time; give the first store key behind them."""
+    def evict_before(self, partition: int, horizon_ms: int) -> bytes:
+        """Remove the windows that start before ``horizon_ms`` from the cache.
+
+        Return the first store key after the keys of these windows.
+        """
         self._horizon_ms[partition] = horizon_ms
-        self._cache.forget(partition, before_ms=horizon_ms)
-        return window_prefix(horizon_ms)
+        self._cache.evict_windows(partition, before_ms=horizon_ms)
+        return encode_window_key_prefix(horizon_ms)
 
-    def results(
+    def build_results(
         self, rows: Mapping[bytes, bytes], keys: OutputColumn, values: OutputColumn
     ) -> tuple[list[bytes], list[bytes], list[int]]:
-        """Give the output records of stored windows: keys, values, and times in ms.
+        """Return the output records of stored windows: keys, values, and timestamps in ms.
 
-        The time is the last moment of the window.
+        A record's timestamp is the last millisecond of its window.
         """
-        made: tuple[list[bytes], list[bytes], list[int]] = ([], [], [])
-        for kind in Kind:
+        results: tuple[list[bytes], list[bytes], list[int]] = ([], [], [])
+        for kind in NumberKind:
             of_kind = {key: row for key, row in rows.items() if row[0] & 1 == kind}
             if of_kind:
-                outputs = self._outputs(stored_windows(kind, of_kind, self._codec))
-                made[0].extend(keys(outputs))
-                made[1].extend(values(outputs))
+                outputs = self._to_changed_windows(
+                    decode_stored_windows(kind, of_kind, self._codec)
+                )
+                results[0].extend(keys(outputs))
+                results[1].extend(values(outputs))
                 for start_ms, first, end in outputs.runs:
-                    made[2].extend([start_ms + self.spec.size_ms - 1] * (end - first))
-        return made
+                    results[2].extend([start_ms + self.spec.size_ms - 1] * (end - first))
+        return results
 
-    def _fold(self, pending: _Pending) -> None:
-        """Turn the collected records into groups."""
+    def _aggregate_buffered_records(self, pending: _PendingRecords) -> None:
+        """Aggregate the buffered records by key and by time slice (pane)."""
         numbers = self._codec.numbers
         exact = pending.sum_bound >= INTEGER_SUM_SAFE
         for kind, chunks in pending.chunks.items():
-            timestamps_ms = joined([chunk.timestamps_ms for chunk in chunks], pa.int64())
-            keys = joined([chunk.keys for chunk in chunks], pa.binary())
+            timestamps_ms = concat_columns([chunk.timestamps_ms for chunk in chunks], pa.int64())
+            keys = concat_columns([chunk.keys for chunk in chunks], pa.binary())
             values = None
             if numbers:
-                values = joined([chunk.values for chunk in chunks], arrow_of_kind(kind))
-                if exact and kind is Kind.INTEGER:
-                    values = pc.cast(values, sum_without_loss())
-            groups = grouped(self._panes.starts(timestamps_ms), keys, values, numbers)
+                values = concat_columns(
+                    [chunk.values for chunk in chunks], arrow_type_for_kind(kind)
+                )
+                if exact and kind is NumberKind.INTEGER:
+                    values = pc.cast(values, overflow_safe_sum_type())
+            groups = group_records(
+                self._panes.compute_pane_starts(timestamps_ms), keys, values, numbers
+            )
             held = pending.groups.get(kind)
             if held is not None:
-                groups = regrouped([held.cast(groups.schema), groups], numbers)
+                groups = merge_groups([held.cast(groups.schema), groups], numbers)
             pending.groups[kind] = groups
         pending.chunks.clear()
         pending.chunk_records = 0
 
-    def _merged_few(self, partition: int, pending: _Pending) -> list[Windows[list[Any]]]:
-        """Fold few records, and merge what they add with the committed rows."""
+    def _merge_in_python(
+        self, partition: int, pending: _PendingRecords
+    ) -> list[Windows[list[Any]]]:
+        """Aggregate a few records without Arrow, and merge them with the committed rows."""
         added = [
-            few_windows(kind, chunks, self._panes, self._codec.numbers)
+            group_without_arrow(kind, chunks, self._panes, self._codec.numbers)
             for kind, chunks in pending.chunks.items()
         ]
-        added = self._open(partition, added)
-        stored = [self._stored(partition, pending, windows) for windows in added]
+        added = self._drop_closed_windows(partition, added)
+        stored = [self._read_stored_rows(partition, pending, windows) for windows in added]
         if len(added) == 1:
-            merged = merged_lists(added[0], stored[0], self._codec)
+            merged = merge_list_columns(added[0], stored[0], self._codec)
             if merged is not None:
                 return [merged]
-        return self._merged_rows(added, stored)
+        return self._merge_row_by_row(added, stored)
 
-    def _merged_many(self, partition: int, pending: _Pending) -> list[Windows[list[Any]]]:
-        """Fold the epoch's records, and merge what they add with the committed rows."""
-        self._fold(pending)
+    def _merge_with_arrow(
+        self, partition: int, pending: _PendingRecords
+    ) -> list[Windows[list[Any]]]:
+        """Aggregate the records with Arrow, and merge them with the committed rows."""
+        self._aggregate_buffered_records(pending)
         numbers = self._codec.numbers
         added = [
-            window_columns(kind, self._panes.spread(groups, numbers), numbers)
+            groups_to_windows(kind, self._panes.spread_over_windows(groups, numbers), numbers)
             for kind, groups in pending.groups.items()
         ]
-        added = self._open(partition, added)
-        stored = [self._stored(partition, pending, windows) for windows in added]
+        added = self._drop_closed_windows(partition, added)
+        stored = [self._read_stored_rows(partition, pending, windows) for windows in added]
         if len(added) == 1 and pending.sum_bound < INTEGER_SUM_SAFE:
-            merged = merged_columns(added[0], stored[0], self._codec)
+            merged = merge_arrow_columns(added[0], stored[0], self._codec)
             if merged is not None:
                 return [merged]
-        return self._merged_rows(list(map(listed, added)), stored)
+        return self._merge_row_by_row(list(map(to_list_columns, added)), stored)
 
-    def _open(self, partition: int, added: list[Windows[Any]]) -> list[Windows[Any]]:
-        """Leave out windows that are closed for good."""
+    def _drop_closed_windows(self, partition: int, added: list[Windows[Any]]) -> list[Windows[Any]]:
+        """Return the windows that are still open."""
         first_open_ms = self._first_open_ms.get(partition)
         if first_open_ms is None:
             return added
-        found = [open_windows(windows, first_open_ms) for windows in added]
+        found = [filter_open_windows(windows, first_open_ms) for windows in added]
         return [windows for windows in found if windows.keys]
 
-    def _merged_rows(
+    def _merge_row_by_row(
         self, added: list[Windows[list[Any]]], stored: list[list[bytes | None]]
     ) -> list[Windows[list[Any]]]:
         """Merge windows one by one with the committed rows."""
         rows = {
             store_key: row
-            for windows, answers in zip(added, stored, strict=True)
-            for store_key, row in zip(windows.store_keys, answers, strict=True)
+            for windows, stored_rows in zip(added, stored, strict=True)
+            for store_key, row in zip(windows.store_keys, stored_rows, strict=True)
             if row is not None
         }
-        return merged_rows(added, rows, self._codec)
+        return merge_row_by_row(added, rows, self._codec)
 
-    def _stored(
-        self, partition: int, pending: _Pending, windows: Windows[Any]
+    def _read_stored_rows(
+        self, partition: int, pending: _PendingRecords, windows: Windows[Any]
     ) -> list[bytes | None]:
-        """Give the committed row of each window, from memory where it is known."""
+        """Return the committed row of each window, from the cache if possible."""
         rows: list[bytes | None] = []
         unknown: list[int] = []
         for start_ms, first, end in windows.runs:
-            cached = self._cache.window(partition, start_ms)
+            cached = self._cache.get_window(partition, start_ms)
             if cached is not None:
                 found = list(map(cached.rows.get, windows.store_keys[first:end]))
                 rows += found
-                if not cached.whole:
+                if not cached.is_complete:
                     unknown += [at for at, row in enumerate(found, first) if row is None]
                 continue
             rows += [None] * (end - first)
-            if pending.absent is not None and pending.absent(
-                window_prefix(start_ms), window_prefix(start_ms + 1)
+            if pending.is_range_empty is not None and pending.is_range_empty(
+                encode_window_key_prefix(start_ms), encode_window_key_prefix(start_ms + 1)
             ):
-                self._whole.add((partition, start_ms))
+                self._complete_windows.add((partition, start_ms))
             else:
                 unknown += range(first, end)
         if unknown:
-            answers = pending.fetch([windows.store_keys[at] for at in unknown])
-            for at, row in zip(unknown, answers, strict=True):
+            fetched = pending.fetch([windows.store_keys[at] for at in unknown])
+            for at, row in zip(unknown, fetched, strict=True):
                 rows[at] = row
         return rows
 
-    def _outputs(self, windows: Windows[list[Any]]) -> ChangedWindows:
-        """Give the windows as an output function sees them."""
+    def _to_changed_windows(self, windows: Windows[list[Any]]) -> ChangedWindows:
+        """Convert windows to the form that output functions receive."""
         aggregates = {"count": windows.counts, **windows.numbers}
         if "mean" in self.spec.aggregates:
             sums = windows.numbers["sum"]
@@ -403,56 +441,59 @@ class WindowedFold:
 
 @dataclass(slots=True)
 class CachedWindow:
-    """Rows of one window of one partition."""
+    """The cached rows of one window of one partition."""
 
-    whole: bool
+    is_complete: bool
     rows: dict[bytes, bytes] = field(default_factory=dict[bytes, bytes])
 
 
 class WindowCache:
-    """Committed rows by partition and window, at most ``rows_max`` over all partitions."""
+    """Caches committed rows by partition and window, up to ``rows_max`` rows in total."""
 
     def __init__(self, rows_max: int) -> None:
         self._rows_max = rows_max
         self._row_count = 0
-        # In the order in which they were touched, the latest last.
+        # Ordered from least to most recently updated.
         self._windows: dict[tuple[int, int], CachedWindow] = {}
 
     def __len__(self) -> int:
         return self._row_count
 
-    def window(self, partition: int, start_ms: int) -> CachedWindow | None:
-        """Give what is known of a window, or None."""
+    def get_window(self, partition: int, start_ms: int) -> CachedWindow | None:
+        """Return the cached rows of a window, or None."""
         return self._windows.get((partition, start_ms))
 
-    def remember(
+    def add_rows(
         self,
         partition: int,
         start_ms: int,
         entries: Iterable[tuple[bytes, bytes]],
         *,
-        whole: bool,
+        is_complete: bool,
     ) -> None:
-        """Take committed (store key, row) pairs; ``whole`` counts only for a new window."""
-        at = (partition, start_ms)
-        window = self._windows.pop(at, None) or CachedWindow(whole)
-        self._windows[at] = window
+        """Cache committed (store key, row) pairs of one window.
+
+        ``is_complete`` is used only if the window is not cached yet.
+        """
+        window_id = (partition, start_ms)
+        window = self._windows.pop(window_id, None) or CachedWindow(is_complete)
+        self._windows[window_id] = window
         known = len(window.rows)
         window.rows.update(entries)
         self._row_count += len(window.rows) - known
         while self._row_count > self._rows_max:
-            self._drop(next(iter(self._windows)))
+            self._drop_window(next(iter(self._windows)))
 
-    def forget(self, partition: int, before_ms: int | None = None) -> None:
+    def evict_windows(self, partition: int, before_ms: int | None = None) -> None:
         """Drop a partition's windows that start before ``before_ms``, or all of them."""
         for at in list(self._windows):
             if at[0] == partition and (before_ms is None or at[1] < before_ms):
-                self._drop(at)
+                self._drop_window(at)
 
     def clear(self) -> None:
-        """Drop everything."""
+        """Remove all cached windows."""
         self._windows.clear()
         self._row_count = 0
 
-    def _drop(self, at: tuple[int, int]) -> None:
-        self._row_count -= len(self._windows.pop(at).rows)
+    def _drop_window(self, window_id: tuple[int, int]) -> None:
+        self._row_count -= len(self._windows.pop(window_id).rows)

@@ -4,13 +4,13 @@ Layout of a store key: the window's start, then the key's own bytes. The start i
 with the sign bit flipped, so that the order of bytes is the order of time, also before 1970, and
 expiry is a range delete.
 
-Layout of a row: words of 8 bytes, little-endian, whatever the machine, because changelogs travel.
-The first word is ``count * 2 + kind``; then follow sum, minimum and maximum, as far as the
-aggregates need them: int64 if the kind is ``INTEGER``, float64 if it is ``FLOAT``. A changelog
-record of a window is (store key, row) as they are.
+Layout of a row: words of 8 bytes, little-endian, whatever the machine, because other machines read
+the changelog. The first word is ``count * 2 + kind``; it is followed by the sum, minimum and
+maximum, if the aggregates need them: int64 if the kind is ``INTEGER``, float64 if it is ``FLOAT``.
+A changelog record of a window is the unmodified (store key, row) pair.
 
-All functions here work on whole columns: ``array('q')`` strides and Arrow buffers, no loop over
-rows in Python but the ones that join or cut ``bytes``.
+All functions here work on whole columns: they use ``array('q')`` strides and Arrow buffers, and
+loop over rows in Python only to join or slice ``bytes``.
 """
 
 from __future__ import annotations
@@ -32,26 +32,32 @@ WORD_BYTES = 8
 START_BYTES = 8
 """Length of the part of a store key that holds the window's start."""
 
-BEHIND = b"\xff"
-"""The store key before which all windows stand."""
+WINDOW_KEYS_END = b"\xff"
+"""A store key that sorts after the keys of all windows."""
 
-GRACE_KEY = BEHIND * START_BYTES
-"""Store key of the row that says up to when windows are closed for good."""
+GRACE_KEY = WINDOW_KEYS_END * START_BYTES
+"""Store key of the row that records up to which time windows are closed."""
 
 NUMBERS_KEY = GRACE_KEY + b"numbers"
-"""Store key of the row that names the windows' numbers, which the length of rows does not show."""
+"""Store key of the row that lists which of sum, minimum and maximum are stored.
+
+The list is needed because different choices give window rows of the same length.
+"""
 
 SIZE_KEY = GRACE_KEY + b"size"
-"""Store key of the row that says how long the windows are."""
+"""Store key of the row that holds the window size."""
 
 _SIGN_BIT = 1 << 63
 
-_TIMES = b"\x7f", b"\xa0"
-"""Between these is the first byte of all times, also of those that are given in nanoseconds."""
+_TIME_FIRST_BYTE_RANGE = b"\x7f", b"\xa0"
+"""The range of values that the first byte of an encoded time can have.
+
+The range also covers times that were given in nanoseconds.
+"""
 
 
-class Kind(IntEnum):
-    """What a window's sum, minimum and maximum are made of.
+class NumberKind(IntEnum):
+    """The numeric type of a window's sum, minimum and maximum.
 
     ``INTEGER``: every value of the window was a JSON integer; the numbers are exact 64-bit ones.
     ``FLOAT``: at least one value had a fraction or an exponent; the numbers are float64.
@@ -61,37 +67,40 @@ class Kind(IntEnum):
     FLOAT = 1
 
 
-_NOTHING: dict[Kind, dict[str, int | float]] = {
-    Kind.INTEGER: {"sum": 0, "min": (1 << 63) - 1, "max": -(1 << 63)},
-    Kind.FLOAT: {"sum": 0.0, "min": float("inf"), "max": float("-inf")},
+_IDENTITY_VALUES: dict[NumberKind, dict[str, int | float]] = {
+    NumberKind.INTEGER: {"sum": 0, "min": (1 << 63) - 1, "max": -(1 << 63)},
+    NumberKind.FLOAT: {"sum": 0.0, "min": float("inf"), "max": float("-inf")},
 }
-"""The numbers of a window without records: merging them changes nothing."""
+"""The sum, minimum and maximum of an empty window; merging them changes nothing."""
 
 
-def arrow_of_kind(kind: Kind) -> ArrowType:
-    """Give the type of a column of such numbers."""
-    return pa.int64() if kind is Kind.INTEGER else pa.float64()
+def arrow_type_for_kind(kind: NumberKind) -> ArrowType:
+    """Return the Arrow type for numbers of this kind."""
+    return pa.int64() if kind is NumberKind.INTEGER else pa.float64()
 
 
-def window_prefix(start_ms: int) -> bytes:
-    """Give the store key prefix of the windows that start at ``start_ms``.
+def encode_window_key_prefix(start_ms: int) -> bytes:
+    """Return the store key prefix of the windows that start at ``start_ms``.
 
-    It is also the lower bound of them and of all later ones in the store's order.
+    In the store's order it is also the lower bound of these and all later windows.
     """
     return (start_ms + _SIGN_BIT).to_bytes(START_BYTES, "big")
 
 
-def window_start_ms(store_key: bytes) -> int:
+def decode_window_start_ms(store_key: bytes) -> int:
     return int.from_bytes(store_key[:START_BYTES], "big") - _SIGN_BIT
 
 
-def begins_with_time(store_key: bytes) -> bool:
-    """Return whether a store key can be that of an aggregate; those of tables hardly can."""
-    return _TIMES[0] <= store_key[:1] < _TIMES[1]
+def has_time_prefix(store_key: bytes) -> bool:
+    """Return whether a store key starts with an encoded time, as an aggregate's keys do.
+
+    The keys of ordinary tables rarely pass this check.
+    """
+    return _TIME_FIRST_BYTE_RANGE[0] <= store_key[:1] < _TIME_FIRST_BYTE_RANGE[1]
 
 
-def numbers_of(column: ArrowArray) -> list[Any]:
-    """Give the numbers of a column of 64-bit numbers without nulls."""
+def column_to_numbers(column: ArrowArray) -> list[Any]:
+    """Convert an Arrow column of 64-bit numbers without nulls to a list."""
     # Twenty times faster than to_pylist(), which makes an Arrow scalar of each.
     start = column.offset * WORD_BYTES
     numbers: array[Any] = array("q" if pa.types.is_integer(column.type) else "d")
@@ -99,13 +108,13 @@ def numbers_of(column: ArrowArray) -> list[Any]:
     return numbers.tolist()
 
 
-def column_of(words: array[int], arrow_type: ArrowType) -> ArrowArray:
-    """Lay an Arrow column of 64-bit numbers over words, without copying."""
+def words_to_column(words: array[int], arrow_type: ArrowType) -> ArrowArray:
+    """Wrap 64-bit words in an Arrow column, without copying."""
     return pa.Array.from_buffers(arrow_type, len(words), [None, pa.py_buffer(words)])
 
 
-def bytes_of(column: ArrowArray) -> list[bytes]:
-    """Give the entries of a binary column without nulls."""
+def column_to_bytes(column: ArrowArray) -> list[bytes]:
+    """Convert a binary Arrow column without nulls to a list."""
     ends = array("i")
     ends.frombytes(memoryview(column.buffers()[1])[column.offset * 4 :][: len(column) * 4 + 4])
     heap = column.buffers()[2]
@@ -113,13 +122,13 @@ def bytes_of(column: ArrowArray) -> list[bytes]:
     return [data[start:end] for start, end in pairwise(ends)]
 
 
-def texts_of(numbers: Sequence[int | float]) -> list[bytes]:
-    """Give finite 64-bit numbers as JSON texts; floats in the shortest form that reads back."""
+def encode_json_numbers(numbers: Sequence[int | float]) -> list[bytes]:
+    """Encode finite 64-bit numbers as JSON, floats in the shortest form that round-trips."""
     return orjson.dumps(numbers)[1:-1].split(b",") if numbers else []
 
 
-class RowCodec:
-    """Packs and unpacks columns of rows.
+class WindowRowCodec:
+    """Converts between the stored rows of windows and columns of numbers.
 
     Args:
         numbers: which of ``sum``, ``min``, ``max`` a row holds, in that order.
@@ -130,16 +139,18 @@ class RowCodec:
         self._words = 1 + len(numbers)
         self.row_bytes = self._words * WORD_BYTES
         self._structs = {
-            Kind.INTEGER: struct.Struct("<q" + "q" * len(numbers)),
-            Kind.FLOAT: struct.Struct("<q" + "d" * len(numbers)),
+            NumberKind.INTEGER: struct.Struct("<q" + "q" * len(numbers)),
+            NumberKind.FLOAT: struct.Struct("<q" + "d" * len(numbers)),
         }
-        self._nothing = {
-            kind: self._structs[kind].pack(kind, *(_NOTHING[kind][name] for name in numbers))
-            for kind in Kind
+        self._empty_rows = {
+            kind: self._structs[kind].pack(
+                kind, *(_IDENTITY_VALUES[kind][name] for name in numbers)
+            )
+            for kind in NumberKind
         }
 
     def pack(
-        self, kind: Kind, counts: list[int], numbers: Mapping[str, Sequence[int | float]]
+        self, kind: NumberKind, counts: list[int], numbers: Mapping[str, Sequence[int | float]]
     ) -> list[bytes]:
         mark = int(kind)
         heads = [count * 2 + mark for count in counts]
@@ -147,38 +158,44 @@ class RowCodec:
         return list(map(self._structs[kind].pack, heads, *columns))
 
     def unpack(
-        self, rows: Sequence[bytes | None], kind: Kind
+        self, rows: Sequence[bytes | None], kind: NumberKind
     ) -> tuple[array[int], dict[str, array[int]]]:
-        """Give the columns of these rows; an absent row is a window of ``kind`` without records.
+        """Unpack rows into columns; a missing row counts as an empty window of ``kind``.
 
         Returns:
-            the heads, and the words of each number by its name.
+            the first word (count and kind) of each row, and a column per number, by name.
 
         Raises:
-            TaskCorrupted: a row has not the length of a row of these aggregates.
+            TaskCorrupted: a row has the wrong length for these aggregates.
         """
         words = array("q")
-        words.frombytes(self._packed(rows, kind))
+        words.frombytes(self._concatenate_rows(rows, kind))
         if sys.byteorder == "big":
             words.byteswap()
         return words[0 :: self._words], {
             name: words[position :: self._words] for position, name in enumerate(self.numbers, 1)
         }
 
-    def unpack_few(self, rows: Sequence[bytes | None], kind: Kind) -> list[tuple[Any, ...]]:
-        """Give the same columns as plain numbers, the heads first; at least one row."""
-        return list(zip(*self._structs[kind].iter_unpack(self._packed(rows, kind)), strict=True))
+    def unpack_few(self, rows: Sequence[bytes | None], kind: NumberKind) -> list[tuple[Any, ...]]:
+        """Unpack a few stored rows into columns of Python numbers.
 
-    def unpack_row(self, row: bytes | None) -> tuple[Kind, int, list[int | float]]:
-        """Give kind, count and numbers of one row; an absent one is a window without records."""
-        packed = self._packed([row], Kind.INTEGER)
-        kind = Kind(packed[0] & 1)
+        The first column holds the first word of each row, which encodes the count and the number
+        kind.
+        """
+        return list(
+            zip(*self._structs[kind].iter_unpack(self._concatenate_rows(rows, kind)), strict=True)
+        )
+
+    def unpack_row(self, row: bytes | None) -> tuple[NumberKind, int, list[int | float]]:
+        """Return the kind, count and numbers of a row; a missing row is an empty window."""
+        packed = self._concatenate_rows([row], NumberKind.INTEGER)
+        kind = NumberKind(packed[0] & 1)
         head, *numbers = self._structs[kind].unpack(packed)
         return kind, head >> 1, numbers
 
-    def _packed(self, rows: Sequence[bytes | None], kind: Kind) -> bytes:
-        """Join the rows; absent ones become windows of ``kind`` without records."""
-        nothing = self._nothing[kind]
+    def _concatenate_rows(self, rows: Sequence[bytes | None], kind: NumberKind) -> bytes:
+        """Concatenate the rows, with an empty window of ``kind`` for each missing row."""
+        nothing = self._empty_rows[kind]
         packed = b"".join([nothing if row is None else row for row in rows])
         if len(packed) != len(rows) * self.row_bytes:
             raise TaskCorrupted(

@@ -1,4 +1,4 @@
-"""What a columnar windowed aggregate computes, and what it sends for a changed window."""
+"""The specification of a columnar windowed aggregate, and its default output format."""
 
 from __future__ import annotations
 
@@ -8,28 +8,34 @@ from functools import cached_property
 from itertools import chain, repeat
 from typing import Any, TypeAlias
 
-from onceflow.columns.aggregate_rows import texts_of
+from onceflow.columns.aggregate_rows import encode_json_numbers
 from onceflow.columns.arrow import ArrowArray, ArrowTable, pa
-from onceflow.decisions.event_time.grace_period import Closed, closed_by
+from onceflow.decisions.event_time.grace_period import (
+    ClosedWindowBounds,
+    compute_closed_window_bounds,
+)
 from onceflow.errors import ConfigError
 
-Run: TypeAlias = tuple[int, int, int]
-"""Rows of one window: its start in ms, the first row, the row after the last."""
+WindowSlice: TypeAlias = tuple[int, int, int]
+"""The row range of one window: (start in ms, first row, exclusive end row)."""
 
 RECORD_TIMESTAMP = "record"
-"""``AggregateSpec.timestamp`` for the timestamp that Kafka delivers with the record."""
+"""The value of ``AggregateSpec.timestamp`` that selects the record's Kafka timestamp."""
 
-_NEEDS: dict[str, tuple[str, ...]] = {
+_REQUIRED_NUMBERS: dict[str, tuple[str, ...]] = {
     "count": (),
     "sum": ("sum",),
     "min": ("min",),
     "max": ("max",),
     "mean": ("sum",),
 }
-"""The aggregates, and which numbers a row must hold for each beside the count."""
+"""Maps each supported aggregate to the numbers that a window must store to compute it.
+
+The record count is always stored, so it is not listed.
+"""
 
 _JSON_NAMES = {"count": "n"}
-"""Names in the default output that differ from the aggregate's own."""
+"""The aggregates that have a different field name in the default JSON output."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,21 +43,21 @@ class AggregateSpec:
     """A windowed aggregate over one stream.
 
     Attributes:
-        name: of the aggregate and of its table.
+        name: the name of the aggregate and of its table.
         key: the JSON field to group by, a string or an integer (17 and "17" are the same key);
             None groups by the record's own key.
         value: the JSON field that is summed, a number; None if only records are counted.
-        aggregates: of ``count``, ``sum``, ``min``, ``max``, ``mean``; they are put out in this
+        aggregates: any of ``count``, ``sum``, ``min``, ``max``, ``mean``; they are emitted in this
             order. Sums are exact 64-bit integers as long as every value of the window was a JSON
-            integer, and float64 from the first one with a fraction or an exponent on.
+            integer, and float64 once a value has a fraction or an exponent.
         size_ms: length of a window, at least ``step_ms``; 0 for sessions.
-        step_ms: distance between windows, which end at multiples of it since 1970, as those of
-            tables do; equal to ``size_ms`` for tumbling windows.
+        step_ms: the hop between windows. As in windowed tables, windows end at multiples of it
+            since 1970. It is equal to ``size_ms`` for tumbling windows.
         timestamp: ``record`` for the record's timestamp, or a JSON field in integer milliseconds.
-        expires_ms: how long after its end, in event time, a window is kept; None: for ever.
-        grace_ms: how long after its end a window takes records, after which it closes for good;
-            None: windows do not close for good.
-        gap_ms: the longest distance between neighbours in a session; None for windows.
+        expires_ms: how long after its end, in event time, a window is kept; None: forever.
+        grace_ms: how long after its end a window accepts records before it closes; None: windows
+            never close.
+        gap_ms: the inactivity gap of session windows; None for fixed-size windows.
     """
 
     name: str
@@ -66,11 +72,11 @@ class AggregateSpec:
     gap_ms: int | None = None
 
     def __post_init__(self) -> None:
-        unknown = [name for name in self.aggregates if name not in _NEEDS]
+        unknown = [name for name in self.aggregates if name not in _REQUIRED_NUMBERS]
         if unknown or not self.aggregates or len(set(self.aggregates)) < len(self.aggregates):
             raise ConfigError(
                 f"aggregate {self.name!r}: aggregates must list one or more of "
-                f"{', '.join(_NEEDS)}, without duplicates; got {self.aggregates!r}"
+                f"{', '.join(_REQUIRED_NUMBERS)}, without duplicates; got {self.aggregates!r}"
             )
         if self.gap_ms is None and not 0 < self.step_ms <= self.size_ms:
             raise ConfigError(
@@ -97,18 +103,28 @@ class AggregateSpec:
                 "field, use app.topic(..., time='field')"
             )
 
-    def closed(self, clock_ms: int | None) -> Closed | None:
-        """Return which windows are closed for good at a clock; None if there are none."""
-        if clock_ms is None or self.grace_ms is None:
-            return None
-        return closed_by(clock_ms - self.grace_ms, self.size_ms, self.step_ms)
+    def get_closed_window_bounds(self, watermark_ms: int | None) -> ClosedWindowBounds | None:
+        """Return the bounds of the windows that are closed at a watermark.
 
-    def due_ms(self, start_ms: int) -> int:
-        """Return the clock at which the window with this start closes for good."""
+        Returns None if there is no watermark or no grace period.
+        """
+        if watermark_ms is None or self.grace_ms is None:
+            return None
+        return compute_closed_window_bounds(
+            watermark_ms - self.grace_ms, self.size_ms, self.step_ms
+        )
+
+    def close_time_ms(self, start_ms: int) -> int:
+        """Return the watermark at which the window with this start closes."""
         return start_ms + self.size_ms + (self.grace_ms or 0)
 
-    def missed(self, at_ms: int, closed: Closed) -> list[tuple[float, float]]:
-        """Return start and last moment, in seconds, of the closed windows that a record is in."""
+    def find_missed_windows(
+        self, at_ms: int, closed: ClosedWindowBounds
+    ) -> list[tuple[float, float]]:
+        """Return the windows that contain a timestamp but are already closed.
+
+        Each window is a (start, end) pair in seconds. Both bounds are inclusive.
+        """
         first_end_ms = (at_ms // self.step_ms + 1) * self.step_ms
         stop_ms = min(at_ms + 1, closed.first_open_ms)
         starts = range(first_end_ms - self.size_ms, stop_ms, self.step_ms)
@@ -116,8 +132,8 @@ class AggregateSpec:
 
     @property
     def numbers(self) -> tuple[str, ...]:
-        """Which of ``sum``, ``min``, ``max`` a row holds, in the order in which it holds them."""
-        needed = {number for name in self.aggregates for number in _NEEDS[name]}
+        """The subset of ``sum``, ``min`` and ``max`` that a row stores, in storage order."""
+        needed = {number for name in self.aggregates for number in _REQUIRED_NUMBERS[name]}
         return tuple(number for number in ("sum", "min", "max") if number in needed)
 
 
@@ -140,7 +156,7 @@ class ChangedWindows:
     """
 
     keys: list[bytes]
-    runs: list[Run]
+    runs: list[WindowSlice]
     numbers: dict[str, list[Any]]
     ends_ms: list[int] | None = None
 
@@ -149,7 +165,7 @@ class ChangedWindows:
 
     @cached_property
     def starts_ms(self) -> ArrowArray:
-        """The window's start per window, an int64 column."""
+        """The start of each window, as an Arrow int64 column."""
         starts = chain.from_iterable(repeat(at, end - first) for at, first, end in self.runs)
         return pa.array(starts, pa.int64(), size=len(self))
 
@@ -170,15 +186,15 @@ class ChangedWindows:
 
 
 OutputColumn: TypeAlias = Callable[[ChangedWindows], Sequence[bytes]]
-"""Makes the keys, or the values, of the output records: one entry per changed window, in order.
+"""Builds the keys or the values of the output records: one entry per changed window, in order.
 
-It is called up to twice per partition and epoch: integer and float windows come apart, so that a
-column has one type and integers stay exact.
+It is called up to twice per partition and epoch: integer and float windows are passed separately,
+so that a column has one type and integers stay exact.
 """
 
 
 def key_at_start(windows: ChangedWindows) -> list[bytes]:
-    """Give ``key@start`` per window, the start in milliseconds: the default output key."""
+    """Return the default output key of each window: ``key@start``, with the start in ms."""
     texts: list[bytes] = []
     for start_ms, first, end in windows.runs:
         suffix = b"@%d" % start_ms
@@ -186,17 +202,18 @@ def key_at_start(windows: ChangedWindows) -> list[bytes]:
     return texts
 
 
-def key_of_session(sessions: ChangedWindows) -> list[bytes]:
-    """Give ``key@start-end`` per session: the default output key of those that are over.
+def format_session_keys(sessions: ChangedWindows) -> list[bytes]:
+    """Return the default output key of each closed session: ``key@start-end``.
 
-    A late record may begin a session at the start of one whose result was already sent.
+    The end is included because a late record may begin a new session with the same start as a
+    session whose result was already emitted.
     """
     ends = sessions.ends_ms or ()
     return [b"%b-%d" % each for each in zip(key_at_start(sessions), ends, strict=True)]
 
 
 def json_object(windows: ChangedWindows) -> list[bytes]:
-    """Give a JSON object per window, such as ``{"n":2,"sum":91.0}``: the default output value.
+    """Return the default output value of each window: JSON such as ``{"n":2,"sum":91.0}``.
 
     Sessions have their end in it, ``{"end":1700000001000,"n":2}``.
 
@@ -207,5 +224,5 @@ def json_object(windows: ChangedWindows) -> list[bytes]:
         columns = {"end": windows.ends_ms, **columns}
     members = [b'"%b":%%b' % _JSON_NAMES.get(name, name).encode() for name in columns]
     template = b"{" + b",".join(members) + b"}"
-    texts = zip(*map(texts_of, columns.values()), strict=True)
+    texts = zip(*map(encode_json_numbers, columns.values()), strict=True)
     return [template % window for window in texts]

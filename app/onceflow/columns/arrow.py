@@ -1,12 +1,12 @@
-"""The one place that imports pyarrow; the rest of the room takes its modules from here.
+"""The only module that imports pyarrow; the rest of the package uses its proxies.
 
-They are imported at their first use: that takes a third of a second, and most workers never need
-them. So no module may use them while it is imported itself.
+pyarrow is imported on first use, because that takes a third of a second and most workers never need
+it. No module may therefore use the proxies at import time.
 
-pyarrow ships no types, so its modules are ``Any``, once, here, and the names of its classes that
-stand in signatures are aliases. What is decided here: Arrow runs on the calling thread. A
-worker shares its cores with other workers, and its epochs are far too small (some 10,000 records)
-for a pool of threads to pay: the pool only burns processor time.
+pyarrow ships no type hints, so its modules are typed as ``Any`` here, and its classes have aliases
+for use in signatures. Arrow always runs on the calling thread: a worker shares its cores with other
+workers, and its epochs (about 10,000 records) are far too small to benefit from a thread pool,
+which would only waste CPU time.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from importlib import import_module
 from typing import Any, TypeAlias
 
 
-class _OnFirstUse:
-    """pyarrow or a module of it, which is imported when something of it is first used."""
+class _LazyModule:
+    """A proxy that imports pyarrow, or one of its submodules, on first attribute access."""
 
     def __init__(self, submodule: str) -> None:
         self._submodule = submodule
@@ -26,14 +26,14 @@ class _OnFirstUse:
         import pyarrow  # noqa: ICN001, PLC0415  # pyright: ignore[reportMissingTypeStubs]
 
         found = getattr(import_module(pyarrow.__name__ + self._submodule), name)
-        setattr(self, name, found)  # so that this method is not asked again
+        setattr(self, name, found)  # so that this method is not called again
         return found
 
 
-pa: Any = _OnFirstUse("")
-pc: Any = _OnFirstUse(".compute")
-csv: Any = _OnFirstUse(".csv")
-parquet: Any = _OnFirstUse(".parquet")
+pa: Any = _LazyModule("")
+pc: Any = _LazyModule(".compute")
+csv: Any = _LazyModule(".csv")
+parquet: Any = _LazyModule(".parquet")
 
 ArrowArray: TypeAlias = Any
 """A ``pyarrow.Array``."""
@@ -55,19 +55,20 @@ ArrowType: TypeAlias = Any
 
 
 def is_columnar(value: object) -> bool:
-    """Whether a value is an Arrow table or record batch."""
+    """Return whether a value is an Arrow table or record batch."""
     return "pyarrow" in sys.modules and isinstance(value, pa.Table | pa.RecordBatch)
 
 
-def load_if_imported() -> None:
-    """Let pyarrow load the rest if the program has imported it: its agents will use it."""
+def preload_arrow_if_imported() -> None:
+    """Preload pyarrow if the application has imported it, since its agents will then use it."""
     if "pyarrow" in sys.modules:
-        load_whole()
+        preload_arrow()
 
 
-def load_whole() -> None:
-    """Let pyarrow load now what it would load while records wait, for a second or more.
+def preload_arrow() -> None:
+    """Trigger pyarrow's lazy imports now, so that they do not delay records by a second or more.
 
-    Its first array loads pandas, where that is installed, and its first group the readers of files.
+    The first array imports pandas, if installed, and the first ``group_by`` imports the file
+    readers.
     """
     pa.table({"key": pa.array([0])}).group_by("key").aggregate([])

@@ -1,8 +1,8 @@
-"""Arrow schemas: from a record class's annotations, and how JSON is read by a schema.
+"""Derives Arrow schemas from a record class's annotations, and JSON decoding types from a schema.
 
-Rules of the file: a type is either supported exactly or refused with ``ConfigError``; there is no
-"anything else becomes text". A field may be null only if the schema says so: ``Optional`` in an
-annotation, ``nullable=True`` in a schema (Arrow's default).
+A type is either supported exactly or rejected with ``ConfigError``; unsupported types never fall
+back to strings. A field may be null only if the schema says so: ``Optional`` in an annotation,
+``nullable=True`` in a schema (Arrow's default).
 
 Must never import Faust: it takes annotations, not record classes.
 """
@@ -21,19 +21,22 @@ from onceflow.columns.arrow import ArrowField, ArrowSchema, ArrowType, pa
 from onceflow.errors import ConfigError
 
 PythonType: TypeAlias = Any
-"""A type expression, as msgspec takes it."""
+"""A type expression that msgspec accepts."""
 
 
 @dataclass(frozen=True, slots=True)
-class RecordFields:
-    """The fields of a record class as columns, with the values that an agent gets one by one.
+class RecordDecodingSpec:
+    """Describes how to decode a record class into columns.
+
+    The columns hold the same values that a per-record agent would see.
 
     Attributes:
-        schema: a column per field of the class.
-        kinds: how each is read from JSON, by its name there, in the same order.
-        defaults: what a missing one is, by the same names.
-        read: gives the object that an agent gets for a value; raises ValueError or TypeError.
-        is_plain: whether reading JSON by ``kinds`` gives what ``read`` gives, where it succeeds.
+        schema: one column per field of the class.
+        kinds: the type as which each field is decoded, by JSON name, in schema order.
+        defaults: the value of each missing field, by JSON name.
+        read: decodes a value into the object that an agent receives; raises ValueError or
+            TypeError.
+        is_plain: whether decoding by ``kinds``, if it succeeds, gives the same values as ``read``.
     """
 
     schema: ArrowSchema
@@ -43,36 +46,39 @@ class RecordFields:
     is_plain: bool
 
 
-def record_fields(
+def build_record_decoding_spec(
     annotations: Mapping[str, Any],
     names: Mapping[str, str],
     defaults: Mapping[str, Any],
     read: Callable[[Any], Any],
     *,
     is_plain: bool,
-) -> RecordFields:
-    """Describe a record class; ``names`` and ``defaults`` are by field, see `RecordFields`."""
+) -> RecordDecodingSpec:
+    """Describe how to decode the values of a record class into Arrow columns.
+
+    ``names`` and ``defaults`` are keyed by field name.
+    """
     schema = schema_from_annotations(annotations)
     kinds: dict[str, PythonType] = {}
     for field in schema:
-        # Null stands for a default that is none, and a time is read by our own reader of times.
+        # Null is accepted only without a default value. Timestamps go through our own parser.
         has_default = defaults.get(field.name) is not None
         is_time = pa.types.is_timestamp(field.type)
-        kind = str if is_time else python_type(field.with_nullable(False))
+        kind = str if is_time else decoding_type_for_field(field.with_nullable(False))
         kinds[names[field.name]] = kind | None if field.nullable and not has_default else kind
     missing = {names[name]: default for name, default in defaults.items()}
-    return RecordFields(schema, kinds, missing, read, is_plain)
+    return RecordDecodingSpec(schema, kinds, missing, read, is_plain)
 
 
 @cache
-def _arrow_of_annotation() -> Mapping[object, ArrowType]:
+def _arrow_types_by_annotation() -> Mapping[object, ArrowType]:
     return {
         str: pa.string(),
         int: pa.int64(),
         float: pa.float64(),
         bool: pa.bool_(),
         bytes: pa.binary(),
-        # Faust writes times in ISO 8601; microseconds are what Python's datetime resolves.
+        # Faust writes times in ISO 8601; Python's datetime has microsecond resolution.
         datetime: pa.timestamp("us", tz="UTC"),
     }
 
@@ -93,7 +99,7 @@ _PYTHON_OF_ARROW: Sequence[tuple[str, PythonType]] = (
 
 
 def schema_from_annotations(annotations: Mapping[str, Any]) -> ArrowSchema:
-    """Give the Arrow schema of a class with these annotations, fields in their order.
+    """Return the Arrow schema of a class with these annotations, in field order.
 
     Args:
         annotations: resolved types by field name, as ``typing.get_type_hints`` gives them: str, int
@@ -103,27 +109,29 @@ def schema_from_annotations(annotations: Mapping[str, Any]) -> ArrowSchema:
     Returns:
         a ``pyarrow.Schema``; only ``Optional`` fields may be null.
     """
-    return pa.schema([_field(name, annotation) for name, annotation in annotations.items()])
+    return pa.schema(
+        [_field_from_annotation(name, annotation) for name, annotation in annotations.items()]
+    )
 
 
-def _field(name: str, annotation: Any) -> ArrowField:
+def _field_from_annotation(name: str, annotation: Any) -> ArrowField:
     if get_origin(annotation) in (Union, types.UnionType):
         members = [member for member in get_args(annotation) if member is not type(None)]
         if len(members) == 1 and len(get_args(annotation)) > 1:
-            return _field(name, members[0]).with_nullable(True)
-        raise _unsupported(name, annotation)
+            return _field_from_annotation(name, members[0]).with_nullable(True)
+        raise _unsupported_type_error(name, annotation)
     if annotation in (list, Sequence) or get_origin(annotation) in (list, Sequence):
         if not get_args(annotation):
-            raise _unsupported(name, annotation)
-        item = _field("item", get_args(annotation)[0])
+            raise _unsupported_type_error(name, annotation)
+        item = _field_from_annotation("item", get_args(annotation)[0])
         return pa.field(name, pa.list_(item), nullable=False)
-    arrow_type = _arrow_of_annotation().get(annotation)
+    arrow_type = _arrow_types_by_annotation().get(annotation)
     if arrow_type is None:
-        raise _unsupported(name, annotation)
+        raise _unsupported_type_error(name, annotation)
     return pa.field(name, arrow_type, nullable=False)
 
 
-def _unsupported(name: str, annotation: object) -> ConfigError:
+def _unsupported_type_error(name: str, annotation: object) -> ConfigError:
     return ConfigError(
         f"field {name!r} has the type {annotation!r}, which onceflow cannot convert to an Arrow "
         "column, so its values would be lost. Pass to_arrow() a pyarrow schema with only the "
@@ -131,21 +139,21 @@ def _unsupported(name: str, annotation: object) -> ConfigError:
     )
 
 
-def python_type(field: ArrowField) -> PythonType:
-    """Give the type by which msgspec reads a JSON field into this Arrow field."""
-    found = _python_type_of(field.name, field.type)
+def decoding_type_for_field(field: ArrowField) -> PythonType:
+    """Return the type as which msgspec decodes a JSON field for this Arrow field."""
+    found = _non_null_decoding_type(field.name, field.type)
     return found | None if field.nullable else found
 
 
-def _python_type_of(name: str, arrow_type: ArrowType) -> PythonType:
-    """Give the type without regard to null."""
+def _non_null_decoding_type(name: str, arrow_type: ArrowType) -> PythonType:
+    """Return the decoding type for an Arrow type, ignoring nullability."""
     if pa.types.is_list(arrow_type) or pa.types.is_large_list(arrow_type):
-        return list[python_type(arrow_type.value_field)]
+        return list[decoding_type_for_field(arrow_type.value_field)]
     if pa.types.is_struct(arrow_type):
         members = {
-            member.name: NotRequired[python_type(member)]
+            member.name: NotRequired[decoding_type_for_field(member)]
             if member.nullable
-            else python_type(member)
+            else decoding_type_for_field(member)
             for member in arrow_type
         }
         return cast("Callable[[str, Mapping[str, object]], type]", TypedDict)(name, members)

@@ -1,9 +1,9 @@
 """A run of consecutive records of one partition, as columns.
 
-What an agent receives from ``stream.batches()``. The columns are plain lists of what Kafka
-delivered; ``to_arrow()`` decodes them into Arrow arrays, which polars, DuckDB and pandas read in
-place. Rules of the file: a value that does not decode is an error that names its record, never a
-null, because a null would be a lost record that nobody sees.
+An agent receives these from ``stream.batches()``. The columns are plain lists of Kafka's raw data;
+``to_arrow()`` decodes them into Arrow arrays, which polars, DuckDB and pandas read in place. A
+value that does not decode is an error that names its record, never a null, because a null would be
+a lost record that nobody sees.
 """
 
 from __future__ import annotations
@@ -16,15 +16,20 @@ from operator import attrgetter
 from typing import Any, cast
 
 from onceflow.columns.arrow import ArrowArray, ArrowBatch, ArrowField, ArrowSchema, ArrowType, pa
-from onceflow.columns.arrow_schema import RecordFields, python_type
-from onceflow.columns.json_decoding import JsonRows, ValueRows, decoded, json_decoder
-from onceflow.columns.json_parsing import read_time
-from onceflow.columns.timestamps import is_digits, ms_of
+from onceflow.columns.arrow_schema import RecordDecodingSpec, decoding_type_for_field
+from onceflow.columns.json_decoding import (
+    JsonFieldDecoder,
+    MappingFieldDecoder,
+    create_json_decoder,
+    decode_column,
+)
+from onceflow.columns.json_parsing import parse_iso_time
+from onceflow.columns.timestamps import is_long_number, parse_timestamp_ms
 from onceflow.errors import ColumnDecodeError, ConfigError
 
 KEY_COLUMN, VALUE_COLUMN = "_key", "_value"
 OFFSET_COLUMN, TIMESTAMP_COLUMN = "_offset", "_timestamp"
-"""Columns that ``to_arrow`` adds; the underscore keeps them apart from fields of the values."""
+"""Columns that ``to_arrow`` adds; the underscore avoids clashes with value fields."""
 
 
 class RecordBatch:
@@ -64,8 +69,8 @@ class RecordBatch:
         ```
 
     Internal:
-        read: reads a value that is no JSON into a mapping, or raises ValueError; None for JSON.
-        halves: returns what `sides` does; None if the records are no pairs.
+        read: decodes a non-JSON value into a mapping, or raises ValueError; None for JSON.
+        halves: returns the result of `sides`; None unless the records are join results.
     """
 
     __slots__ = (
@@ -90,7 +95,7 @@ class RecordBatch:
         offsets: list[int],
         timestamps: list[int],
         headers: list[Any] | None = None,
-        schema: ArrowSchema | Callable[[], RecordFields | None] | None = None,
+        schema: ArrowSchema | Callable[[], RecordDecodingSpec | None] | None = None,
     ) -> None:
         self.topic = topic
         self.partition = partition
@@ -107,7 +112,7 @@ class RecordBatch:
         return len(self.offsets)
 
     def __getitem__(self, records: slice) -> RecordBatch:
-        """Give the records of a slice as a batch of their own; a single index is refused."""
+        """Return a slice of the records as a new batch; a single index raises TypeError."""
         if not isinstance(records, slice):  # pyright: ignore[reportUnnecessaryIsInstance]
             raise TypeError(
                 f"a batch supports slices (batch[a:b]), but not the index {records!r}. To read "
@@ -125,7 +130,7 @@ class RecordBatch:
         )
         part.read = self.read
         if self.halves is not None:
-            part.halves = partial(self._halves_of, records)
+            part.halves = partial(self._slice_sides, records)
         return part
 
     def __repr__(self) -> str:
@@ -148,7 +153,7 @@ class RecordBatch:
             )
         return self.halves()
 
-    def _halves_of(self, records: slice) -> tuple[RecordBatch, RecordBatch]:
+    def _slice_sides(self, records: slice) -> tuple[RecordBatch, RecordBatch]:
         left, right = self.sides()
         return left[records], right[records]
 
@@ -175,14 +180,14 @@ class RecordBatch:
             ColumnDecodeError: A record cannot be decoded. Do not catch this error: the agent's
                 error policy then applies to that record alone.
         """
-        record: RecordFields | None = None
+        record: RecordDecodingSpec | None = None
         if schema is None:
             schema = self.schema
             if callable(schema):
-                record = cast("RecordFields | None", schema())
+                record = cast("RecordDecodingSpec | None", schema())
                 schema = record.schema if record else None
         columns: dict[str, ArrowArray] = {
-            KEY_COLUMN: self._key_column(keys),
+            KEY_COLUMN: self._build_key_column(keys),
             OFFSET_COLUMN: pa.array(self.offsets, pa.int64()),
             TIMESTAMP_COLUMN: pa.array(self.timestamps, pa.timestamp("ms", tz="UTC")),
         }
@@ -196,64 +201,68 @@ class RecordBatch:
                     "to_arrow() adds"
                 )
         metadata = [pa.field(name, column.type) for name, column in columns.items()]
-        columns |= self._fields(schema) if record is None else self._fields_of_records(record)
+        columns |= (
+            self._decode_by_schema(schema) if record is None else self._decode_by_model(record)
+        )
         return pa.RecordBatch.from_arrays(
             list(columns.values()), schema=pa.schema([*metadata, *schema], schema.metadata)
         )
 
-    def _fields(self, schema: ArrowSchema) -> dict[str, ArrowArray]:
+    def _decode_by_schema(self, schema: ArrowSchema) -> dict[str, ArrowArray]:
         if self.read is not None:
-            kinds = {field.name: python_type(field) for field in schema}
-            read_rows = ValueRows(self.read, kinds)
+            kinds = {field.name: decoding_type_for_field(field) for field in schema}
+            read_rows = MappingFieldDecoder(self.read, kinds)
             mappings = read_rows.decode(self.values, self.blame)
             return {
-                field.name: self._record_column(field, read_rows.column(mappings, field.name))
+                field.name: self._build_field_column(
+                    field, read_rows.get_column(mappings, field.name)
+                )
                 for field in schema
             }
-        rows = _rows_of(schema)
+        rows = _get_json_decoder(schema)
         documents = rows.decode(self.values, self.blame)
         return {
-            field.name: self._column(
-                f"field {field.name!r}", rows.column(documents, field.name), field.type
+            field.name: self._build_column(
+                f"field {field.name!r}", rows.get_column(documents, field.name), field.type
             )
             for field in schema
         }
 
-    def _fields_of_records(self, record: RecordFields) -> dict[str, ArrowArray]:
-        """Read the columns of a record class, with the values that an agent gets one by one.
+    def _decode_by_model(self, record: RecordDecodingSpec) -> dict[str, ArrowArray]:
+        """Decode the fields of a record class into the values that a per-record agent sees.
 
-        The types of the fields can read most values as well, ten times as fast. The class may
-        accept values that they refuse. So it has the last word, and says what is wrong.
+        Decoding by field type handles most values and is ten times as fast. The class may accept
+        values that the types reject, so it is the fallback and the source of error messages.
         """
         if record.is_plain:
             rows = (
-                JsonRows(record.kinds, record.defaults)
+                JsonFieldDecoder(record.kinds, record.defaults)
                 if self.read is None
-                else ValueRows(self.read, record.kinds, record.defaults)
+                else MappingFieldDecoder(self.read, record.kinds, record.defaults)
             )
             with suppress(ColumnDecodeError):
                 documents = rows.decode(self.values, self.blame)
                 return {
-                    field.name: self._record_column(field, rows.column(documents, name))
+                    field.name: self._build_field_column(field, rows.get_column(documents, name))
                     for field, name in zip(record.schema, record.kinds, strict=True)
                 }
-        objects = decoded("value", self.values, record.read, self.blame)
+        objects = decode_column("value", self.values, record.read, self.blame)
         columns: dict[str, ArrowArray] = {}
         for field in record.schema:
-            # Some fields are converted when they are looked at.
+            # Some fields are converted when they are accessed.
             what = f"field {field.name!r}"
-            entries = decoded(what, objects, attrgetter(field.name), self.blame)
-            column = columns[field.name] = self._record_column(field, entries)
-            if _holds_whole(field.type) and column.to_pylist() != entries:
+            entries = decode_column(what, objects, attrgetter(field.name), self.blame)
+            column = columns[field.name] = self._build_field_column(field, entries)
+            if _is_lossless_type(field.type) and column.to_pylist() != entries:
                 index = next(i for i, e in enumerate(entries) if column[i].as_py() != e)
                 raise self.blame(index, what, f"{entries[index]!r} is not a valid {field.type}")
         return columns
 
-    def _record_column(self, field: ArrowField, entries: list[Any]) -> ArrowArray:
+    def _build_field_column(self, field: ArrowField, entries: list[Any]) -> ArrowArray:
         what = f"field {field.name!r}"
         if pa.types.is_timestamp(field.type):
-            entries = decoded(what, entries, _time, self.blame)
-        column = self._column(what, entries, field.type)
+            entries = decode_column(what, entries, _to_datetime, self.blame)
+        column = self._build_column(what, entries, field.type)
         if column.null_count and not field.nullable:
             raise self.blame(
                 entries.index(None), what, "the value is null, but the field is not Optional"
@@ -261,7 +270,7 @@ class RecordBatch:
         return column
 
     def blame(self, index: int, what: str, reason: str) -> ColumnDecodeError:
-        """Give the error that names one record of the batch."""
+        """Return a decode error that is attributed to one record of the batch."""
         offset = self.offsets[index]
         return ColumnDecodeError(
             f"{self.topic}[{self.partition}] offset {offset}: cannot decode {what}: {reason}. All "
@@ -271,7 +280,7 @@ class RecordBatch:
             partition=(self.topic, self.partition),
         )
 
-    def _key_column(self, keys: ArrowType | ArrowSchema | None) -> ArrowArray:
+    def _build_key_column(self, keys: ArrowType | ArrowSchema | None) -> ArrowArray:
         if keys is None:
             return pa.array(self.keys, pa.binary())
         if isinstance(keys, pa.Schema):
@@ -279,14 +288,16 @@ class RecordBatch:
         if pa.types.is_string(keys) or pa.types.is_large_string(keys):
             decode = bytes.decode
         else:
-            decode = json_decoder(python_type(pa.field("key", keys, nullable=False)))
-        entries = decoded(
+            decode = create_json_decoder(
+                decoding_type_for_field(pa.field("key", keys, nullable=False))
+            )
+        entries = decode_column(
             "key", self.keys, lambda key: None if key is None else decode(key), self.blame
         )
-        return self._column("key", entries, keys)
+        return self._build_column("key", entries, keys)
 
-    def _column(self, what: str, entries: Sequence[Any], arrow_type: ArrowType) -> ArrowArray:
-        """Make one column of decoded entries; find the record to blame if one does not fit."""
+    def _build_column(self, what: str, entries: Sequence[Any], arrow_type: ArrowType) -> ArrowArray:
+        """Build a column from decoded entries; if an entry does not fit, raise for its record."""
         try:
             return pa.array(entries, arrow_type)
         except (pa.ArrowException, OverflowError, ValueError, TypeError):
@@ -299,23 +310,36 @@ class RecordBatch:
 
 
 @lru_cache(maxsize=64)
-def _rows_of(schema: ArrowSchema) -> JsonRows:
-    """Give the reader of a schema's fields. Making it takes as long as reading 200 records."""
-    return JsonRows({field.name: python_type(field) for field in schema})
+def _get_json_decoder(schema: ArrowSchema) -> JsonFieldDecoder:
+    """Return the JSON decoder for an Arrow schema.
+
+    Decoders are cached, because creating one costs as much as decoding 200 records.
+    """
+    return JsonFieldDecoder({field.name: decoding_type_for_field(field) for field in schema})
 
 
-def _holds_whole(kind: ArrowType) -> bool:
-    """Return whether a column of this type gives back the very values that it was made of."""
+def _is_lossless_type(kind: ArrowType) -> bool:
+    """Return whether an Arrow type is expected to hold Python values unchanged.
+
+    This is true of integers, booleans, strings, and lists of these types.
+    """
     if pa.types.is_list(kind):
-        return _holds_whole(kind.value_type)
+        return _is_lossless_type(kind.value_type)
     return pa.types.is_integer(kind) or pa.types.is_boolean(kind) or pa.types.is_string(kind)
 
 
-def _time(at: Any) -> datetime | None:
-    """Return a record's time, which is a text where its class does not convert it."""
-    if at is None or isinstance(at, datetime):
-        return at
-    if isinstance(at, str):
-        return datetime.fromtimestamp(ms_of(at) / 1000, UTC) if is_digits(at) else read_time(at)
-    message = f"{at!r} is not a valid time"
+def _to_datetime(value: Any) -> datetime | None:
+    """Convert the value of a time field to a datetime.
+
+    The value is still a string if the record class did not parse it.
+    """
+    if value is None or isinstance(value, datetime):
+        return value
+    if isinstance(value, str):
+        return (
+            datetime.fromtimestamp(parse_timestamp_ms(value) / 1000, UTC)
+            if is_long_number(value)
+            else parse_iso_time(value)
+        )
+    message = f"{value!r} is not a valid time"
     raise TypeError(message)

@@ -1,11 +1,11 @@
-"""Reads from a batch the columns that an aggregate needs, and checks every record of it.
+"""Extracts and validates the columns of a batch that an aggregate needs.
 
-What it decides: which record is at fault. All that can be wrong with a record is found here, before
-any of its batch is folded: no JSON, a field that is missing, null or of another type, no key, a
-number or a timestamp out of bounds.
+Every invalid record is detected and identified here, before any record of its batch is folded:
+invalid JSON, a field that is missing, null or of another type, no key, a number or a timestamp out
+of bounds.
 
-Columns of few records stay lists, which cost nothing to make; those of more become Arrow arrays.
-Lists of the batch itself are copied, because the batch is the agent's.
+Small columns stay lists, which are cheap to build; larger columns become Arrow arrays.
+The batch's own lists are copied, because the agent may modify them.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from functools import partial
 from itertools import compress
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from onceflow.columns.aggregate_rows import Kind
+from onceflow.columns.aggregate_rows import NumberKind
 from onceflow.columns.aggregate_spec import RECORD_TIMESTAMP, AggregateSpec
 from onceflow.columns.arrow import ArrowArray, ArrowType, pa, pc
-from onceflow.columns.json_decoding import JsonRows
+from onceflow.columns.json_decoding import JsonFieldDecoder
 from onceflow.columns.timestamps import PLAUSIBLE_UNTIL_MS
 from onceflow.limits import EVENT_TIME_MS_MAX, FEW_RECORDS_MAX
 
@@ -31,18 +31,18 @@ if TYPE_CHECKING:
 _YEAR_1970: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 Column: TypeAlias = list[Any] | ArrowArray
-"""A list if its batch has up to ``FEW_RECORDS_MAX`` records, else an Arrow array."""
+"""A column: a list for up to ``FEW_RECORDS_MAX`` records, otherwise an Arrow array."""
 
 
 @dataclass(frozen=True, slots=True)
-class Chunk:
-    """Columns of records of one kind.
+class ColumnChunk:
+    """The columns of a batch's records with integer values, or with float values.
 
     Attributes:
-        timestamps_ms: int64.
-        keys: binary, without nulls.
-        values: int64 or float64; None if only records are counted.
-        magnitude: no integer value is larger than this.
+        timestamps_ms: the event times, as int64.
+        keys: the grouping keys, as binary without nulls.
+        values: the values to aggregate, as int64 or float64; None if records are only counted.
+        magnitude: an upper bound on the absolute value of the integer values.
     """
 
     timestamps_ms: Column
@@ -55,15 +55,19 @@ class Chunk:
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
-    """A batch as an aggregate sees it."""
+class ExtractedColumns:
+    """The columns that an aggregate needs from one batch.
 
-    chunks: dict[Kind, Chunk]
+    Records with integer values and records with float values are in separate chunks. ``latest_ms``
+    is the highest event time in the batch.
+    """
+
+    chunks: dict[NumberKind, ColumnChunk]
     latest_ms: int
 
 
-class RecordReader:
-    """Reads batches for one aggregate."""
+class AggregateInputExtractor:
+    """Extracts and validates the key, value and timestamp columns for one aggregate."""
 
     def __init__(self, spec: AggregateSpec) -> None:
         self._key, self._value = spec.key, spec.value
@@ -76,53 +80,60 @@ class RecordReader:
         ):
             if name is not None:
                 roles.setdefault(name, []).append(accepted)
-        # One field in two roles, such as the highest timestamp, can only be an integer.
-        self._rows = JsonRows(
+        # A field with two roles, such as value and timestamp, must be an integer.
+        self._decoder = JsonFieldDecoder(
             {name: accepted[0] if len(accepted) == 1 else int for name, accepted in roles.items()}
         )
         self._reads_json = bool(roles)
 
-    def read(self, batch: RecordBatch) -> Reading:
-        """Read a batch that is not empty."""
+    def extract(self, batch: RecordBatch) -> ExtractedColumns:
+        """Extract and validate the columns of a non-empty batch."""
         documents: list[Any] = []
         if self._reads_json:
-            read = None if batch.read is None else partial(self._read_plain, batch.read)
-            documents = self._rows.decode(batch.values, batch.blame, read)
-        timestamps_ms, latest_ms = self._timestamps(batch, documents)
-        keys = self._keys(batch, documents)
+            read = None if batch.read is None else partial(self._decode_non_json, batch.read)
+            documents = self._decoder.decode(batch.values, batch.blame, read)
+        timestamps_ms, latest_ms = self._extract_timestamps(batch, documents)
+        keys = self._extract_keys(batch, documents)
         if self._value is None:
-            return Reading({Kind.INTEGER: Chunk(timestamps_ms, keys, None)}, latest_ms)
-        values = self._rows.column(documents, self._value)
-        chunks: dict[Kind, Chunk] = {}
+            return ExtractedColumns(
+                {NumberKind.INTEGER: ColumnChunk(timestamps_ms, keys, None)}, latest_ms
+            )
+        values = self._decoder.get_column(documents, self._value)
+        chunks: dict[NumberKind, ColumnChunk] = {}
         types = set(map(type, values))
         if types == {float}:
-            chunks[Kind.FLOAT] = Chunk(timestamps_ms, keys, _floats(values))
+            chunks[NumberKind.FLOAT] = ColumnChunk(timestamps_ms, keys, _build_float_column(values))
         elif types == {int}:
-            column, magnitude = self._integers(batch, values)
-            chunks[Kind.INTEGER] = Chunk(timestamps_ms, keys, column, magnitude)
+            column, magnitude = self._build_integer_values(batch, values)
+            chunks[NumberKind.INTEGER] = ColumnChunk(timestamps_ms, keys, column, magnitude)
         else:
-            # The integers are checked among the others, so that an error names the right record.
+            # Integers are checked at their original index, so errors name the right record.
             whole = [value if type(value) is int else 0 for value in values]
-            column, magnitude = self._integers(batch, whole)
-            mask = _mask([type(value) is int for value in values])
-            rest = _mask([type(value) is float for value in values])
-            chunks[Kind.INTEGER] = Chunk(
-                _picked(timestamps_ms, mask), _picked(keys, mask), _picked(column, mask), magnitude
+            column, magnitude = self._build_integer_values(batch, whole)
+            mask = _build_mask([type(value) is int for value in values])
+            rest = _build_mask([type(value) is float for value in values])
+            chunks[NumberKind.INTEGER] = ColumnChunk(
+                _filter_column(timestamps_ms, mask),
+                _filter_column(keys, mask),
+                _filter_column(column, mask),
+                magnitude,
             )
-            floats = _floats([value for value in values if type(value) is float])
-            chunks[Kind.FLOAT] = Chunk(_picked(timestamps_ms, rest), _picked(keys, rest), floats)
-        return Reading(chunks, latest_ms)
+            floats = _build_float_column([value for value in values if type(value) is float])
+            chunks[NumberKind.FLOAT] = ColumnChunk(
+                _filter_column(timestamps_ms, rest), _filter_column(keys, rest), floats
+            )
+        return ExtractedColumns(chunks, latest_ms)
 
-    def _read_plain(self, read: Callable[[bytes], Any], value: bytes) -> Any:
-        """Read a value that is no JSON, with its event time in milliseconds."""
+    def _decode_non_json(self, read: Callable[[bytes], Any], value: bytes) -> Any:
+        """Decode a non-JSON value and convert its event time to milliseconds."""
         row = read(value)
         if row.__class__ is dict and isinstance(at := row.get(self._timestamp), datetime):
             since = (at if at.tzinfo is not None else at.replace(tzinfo=UTC)) - _YEAR_1970
             row[self._timestamp] = since // timedelta(milliseconds=1)
         return row
 
-    def _keys(self, batch: RecordBatch, documents: list[Any]) -> Column:
-        """Give the group key of each record as its bytes."""
+    def _extract_keys(self, batch: RecordBatch, documents: list[Any]) -> Column:
+        """Return the grouping key of each record as bytes."""
         if self._key is None:
             if None in batch.keys:
                 raise batch.blame(
@@ -130,48 +141,52 @@ class RecordReader:
                     "key",
                     "the record has no key, and the aggregate groups records by key",
                 )
-            return batch.keys[:] if _are_few(batch.keys) else pa.array(batch.keys, pa.binary())
-        keys = self._rows.column(documents, self._key)
+            return (
+                batch.keys[:] if _has_few_entries(batch.keys) else pa.array(batch.keys, pa.binary())
+            )
+        keys = self._decoder.get_column(documents, self._key)
         try:
-            return _binary(keys)
+            return _build_binary_column(keys)
         except TypeError:
-            return _binary([str(key) for key in keys])
+            return _build_binary_column([str(key) for key in keys])
 
-    def _timestamps(self, batch: RecordBatch, documents: list[Any]) -> tuple[Column, int]:
-        """Give the event time of each record, and the highest."""
+    def _extract_timestamps(self, batch: RecordBatch, documents: list[Any]) -> tuple[Column, int]:
+        """Return the event time of each record, and the highest event time."""
         if self._timestamp is None:
-            what, timestamps, bound_ms = "timestamp", batch.timestamps[:], EVENT_TIME_MS_MAX
+            what, timestamps, limit_ms = "timestamp", batch.timestamps[:], EVENT_TIME_MS_MAX
         else:
             # A larger number has another unit, or is a date written as digits.
-            what, bound_ms = f"field {self._timestamp!r}", PLAUSIBLE_UNTIL_MS
-            timestamps = self._rows.column(documents, self._timestamp)
-        column, earliest_ms, latest_ms = _int64(batch, what, timestamps)
-        if max(-earliest_ms, latest_ms) > bound_ms:
-            index = next(i for i, at in enumerate(timestamps) if abs(at) > bound_ms)
+            what, limit_ms = f"field {self._timestamp!r}", PLAUSIBLE_UNTIL_MS
+            timestamps = self._decoder.get_column(documents, self._timestamp)
+        column, earliest_ms, latest_ms = _build_int64_column(batch, what, timestamps)
+        if max(-earliest_ms, latest_ms) > limit_ms:
+            index = next(i for i, at in enumerate(timestamps) if abs(at) > limit_ms)
             raise batch.blame(
                 index, what, f"{timestamps[index]} is out of range for a timestamp in milliseconds"
             )
         return column, latest_ms
 
-    def _integers(self, batch: RecordBatch, values: list[int]) -> tuple[Column, int]:
-        """Give a column of integer values, and their bound."""
-        column, lowest, highest = _int64(batch, f"field {self._value!r}", values)
+    def _build_integer_values(self, batch: RecordBatch, values: list[int]) -> tuple[Column, int]:
+        """Return a column of integer values, and their largest magnitude."""
+        column, lowest, highest = _build_int64_column(batch, f"field {self._value!r}", values)
         return column, max(-lowest, highest)
 
 
-def joined(columns: Sequence[Column], arrow_type: ArrowType) -> ArrowArray:
+def concat_columns(columns: Sequence[Column], arrow_type: ArrowType) -> ArrowArray:
     return pa.concat_arrays(
         [pa.array(column, arrow_type) if isinstance(column, list) else column for column in columns]
     )
 
 
-def _are_few(entries: Sequence[Any]) -> bool:
+def _has_few_entries(entries: Sequence[Any]) -> bool:
     return len(entries) <= FEW_RECORDS_MAX
 
 
-def _int64(batch: RecordBatch, what: str, numbers: list[int]) -> tuple[Column, int, int]:
-    """Give a column of integers, the lowest and the highest."""
-    if _are_few(numbers):
+def _build_int64_column(
+    batch: RecordBatch, what: str, numbers: list[int]
+) -> tuple[Column, int, int]:
+    """Return a column of integers with its minimum and maximum."""
+    if _has_few_entries(numbers):
         lowest, highest = min(numbers), max(numbers)
         if lowest >= -(1 << 63) and highest < 1 << 63:
             return numbers, lowest, highest
@@ -186,19 +201,19 @@ def _int64(batch: RecordBatch, what: str, numbers: list[int]) -> tuple[Column, i
     return column, extent["min"].as_py(), extent["max"].as_py()
 
 
-def _floats(numbers: list[float]) -> Column:
-    return numbers if _are_few(numbers) else pa.array(numbers, pa.float64())
+def _build_float_column(numbers: list[float]) -> Column:
+    return numbers if _has_few_entries(numbers) else pa.array(numbers, pa.float64())
 
 
-def _binary(texts: list[str]) -> Column:
-    """Give texts as bytes; raises a TypeError if some are integers."""
-    return list(map(str.encode, texts)) if _are_few(texts) else pa.array(texts, pa.binary())
+def _build_binary_column(texts: list[str]) -> Column:
+    """Encode strings into a binary column; raise TypeError if some are integers."""
+    return list(map(str.encode, texts)) if _has_few_entries(texts) else pa.array(texts, pa.binary())
 
 
-def _mask(chosen: list[bool]) -> Column:
-    return chosen if _are_few(chosen) else pa.array(chosen)
+def _build_mask(chosen: list[bool]) -> Column:
+    return chosen if _has_few_entries(chosen) else pa.array(chosen)
 
 
-def _picked(column: Column, mask: Column) -> Column:
-    """Give the entries of a column where the mask is true."""
-    return list(compress(column, mask)) if _are_few(mask) else pc.filter(column, mask)
+def _filter_column(column: Column, mask: Column) -> Column:
+    """Return the entries of a column where the mask is true."""
+    return list(compress(column, mask)) if _has_few_entries(mask) else pc.filter(column, mask)

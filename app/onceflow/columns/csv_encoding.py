@@ -1,7 +1,7 @@
-"""Arrow data as the texts that databases load: CSV, and one array literal per column.
+"""Encodes Arrow data for bulk loading into databases: as CSV, or as one array literal per column.
 
-Decided here: how Arrow's values look as text. No step of it is per row in Python, except for types
-that Arrow has no text for, whose values go through a converter of the caller.
+No step loops over rows in Python, except for types that Arrow cannot format, whose values go
+through a converter that the caller supplies.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from typing import Any, Final, cast
 from onceflow.columns.arrow import ArrowArray, ArrowTable, ArrowType, csv, is_columnar, pa, pc
 from onceflow.errors import SerializationError
 
-_SIMPLE: Final = frozenset({bool, float, int, str})
+_SIMPLE_TYPES: Final = frozenset({bool, float, int, str})
 
-_TYPES: Final[tuple[tuple[str, type], ...]] = (
+_PYTHON_TYPE_BY_PREDICATE: Final[tuple[tuple[str, type], ...]] = (
     ("is_null", type(None)),
     ("is_boolean", bool),
     ("is_integer", int),
@@ -42,22 +42,22 @@ _TYPES: Final[tuple[tuple[str, type], ...]] = (
 
 
 def as_arrow_table(value: object) -> ArrowTable | None:
-    """The value as a ``pyarrow.Table`` if it is one or a ``pyarrow.RecordBatch``; else None.
+    """Return an Arrow table or record batch as a ``pyarrow.Table``, or None for other values.
 
-    Times with a zone are converted to UTC, so that one instant has one text.
+    Zoned timestamps are converted to UTC, so that each instant has a single text form.
     """
     if not is_columnar(value):
         return None
     is_batch = isinstance(value, pa.RecordBatch)
-    return _told_alike(pa.Table.from_batches([value]) if is_batch else value)
+    return _normalize_column_types(pa.Table.from_batches([value]) if is_batch else value)
 
 
-def _told_alike(table: ArrowTable) -> ArrowTable:
+def _normalize_column_types(table: ArrowTable) -> ArrowTable:
     for index, field in enumerate(table.schema):
         if pa.types.is_timestamp(field.type) and field.type.tz not in {None, "UTC"}:
             to = pa.timestamp(field.type.unit, "UTC")
         elif pa.types.is_string_view(field.type):
-            # Arrow's CSV writer does not know them.
+            # Arrow's CSV writer does not support string views.
             to = pa.string()
         else:
             continue
@@ -65,11 +65,11 @@ def _told_alike(table: ArrowTable) -> ArrowTable:
     return table
 
 
-def simple_table(rows: Sequence[object]) -> ArrowTable | None:
-    """Rows as columns, if they are dicts with the same names and of simple values; else None.
+def try_rows_to_table(rows: Sequence[object]) -> ArrowTable | None:
+    """Convert dicts with the same keys and simple values to a table; return None for other rows.
 
-    Simple are numbers that fit 64 bits, texts, booleans and None, of one type per column. It costs
-    less than handling the rows one by one, which remains for all others.
+    Simple values are 64-bit numbers, strings, booleans and None, with one type per column. This is
+    faster than encoding the rows one by one, which is the fallback.
     """
     if set(map(type, rows)) != {dict}:
         return None
@@ -82,7 +82,7 @@ def simple_table(rows: Sequence[object]) -> ArrowTable | None:
         try:
             values = [row[name] for row in dicts]
             types = set(map(type, values)) - {type(None)}
-            if len(types) > 1 or not types <= _SIMPLE:
+            if len(types) > 1 or not types <= _SIMPLE_TYPES:
                 return None
             columns[name] = pa.array(values)
         except (KeyError, OverflowError, UnicodeError, pa.ArrowException):
@@ -90,35 +90,40 @@ def simple_table(rows: Sequence[object]) -> ArrowTable | None:
     return pa.table(columns)
 
 
-def value_types(table: ArrowTable) -> dict[str, type]:
-    """The Python type that the values of each column have, by the column's name.
+def get_column_types(table: ArrowTable) -> dict[str, type]:
+    """Return the Python type of each column's values, by column name.
 
-    For Arrow's extension types it is ``object``: each value has to be looked at.
+    For Arrow's extension types it is ``object``: each value has to be inspected.
     """
     names = cast("list[str]", table.column_names)
     if len(set(names)) != len(names):
         raise SerializationError(
             f"an Arrow table has duplicate column names: {names}. Rename or drop the duplicates."
         )
-    return {field.name: _python_type(field.type) for field in table.schema}
+    return {field.name: _to_python_type(field.type) for field in table.schema}
 
 
-def _python_type(of: ArrowType) -> type:
-    if pa.types.is_dictionary(of):
-        return _python_type(of.value_type)
-    for test, python in _TYPES:
-        if getattr(pa.types, test)(of):
+def _to_python_type(arrow_type: ArrowType) -> type:
+    if pa.types.is_dictionary(arrow_type):
+        return _to_python_type(arrow_type.value_type)
+    for test, python in _PYTHON_TYPE_BY_PREDICATE:
+        if getattr(pa.types, test)(arrow_type):
             return python
     return object
 
 
-def null_columns(table: ArrowTable) -> set[str]:
-    """Names of the columns that have a null."""
+def find_columns_with_nulls(table: ArrowTable) -> set[str]:
+    """Return the names of the columns that contain a null."""
     return {name for name in table.column_names if table[name].null_count}
 
 
-def with_texts(table: ArrowTable, converters: Mapping[str, Callable[[Any], str]]) -> ArrowTable:
-    """The table with the named columns as text, value by value; nulls stay."""
+def convert_columns_to_text(
+    table: ArrowTable, converters: Mapping[str, Callable[[Any], str]]
+) -> ArrowTable:
+    """Return the table with some of its columns converted to strings.
+
+    ``converters`` maps a column name to the function that converts each value. Nulls stay null.
+    """
     for name, convert in converters.items():
         values = [None if each is None else convert(each) for each in table[name].to_pylist()]
         table = table.set_column(
@@ -127,16 +132,19 @@ def with_texts(table: ArrowTable, converters: Mapping[str, Callable[[Any], str]]
     return table
 
 
-def texts_of(table: ArrowTable) -> list[tuple[str | None, ...]]:
-    """The texts of each row's values, None for a null."""
+def table_to_text_rows(table: ArrowTable) -> list[tuple[str | None, ...]]:
+    """Return each row as a tuple of strings, with None for a null."""
     columns = [pc.cast(column, pa.string()).to_pylist() for column in table.columns]
     return list(zip(*columns, strict=True))
 
 
-def csv_bytes(table: ArrowTable) -> bytes:
-    """The rows as UTF-8 CSV without a header; a null is nothing, an empty text is ``""``."""
+def encode_csv(table: ArrowTable) -> bytes:
+    """Encode the rows as UTF-8 CSV without a header.
+
+    A null is written as an empty field. An empty string is written as ``""``.
+    """
     out = pa.BufferOutputStream()
-    # Texts are always quoted and nulls never, so that an empty text differs from none.
+    # Strings are always quoted and nulls never, so an empty string differs from null.
     form = csv.WriteOptions(include_header=False, quoting_style="needed")
     try:
         csv.write_csv(table, out, form)
@@ -145,15 +153,20 @@ def csv_bytes(table: ArrowTable) -> bytes:
     return out.getvalue().to_pybytes()
 
 
-def array_literals(tables: Sequence[ArrowTable], bare: set[str]) -> list[str]:
-    """Each column as the text of an SQL array, ``{1,NULL,3}``; ``bare`` ones need no quotes."""
+def encode_array_literals(tables: Sequence[ArrowTable], bare: set[str]) -> list[str]:
+    """Encode each column as an SQL array literal, such as ``{1,NULL,3}``.
+
+    The values are quoted, except in the columns that are named in ``bare``.
+    """
     return [
-        "{" + ",".join([_elements(t[name], is_bare=name in bare) for t in tables if len(t)]) + "}"
+        "{"
+        + ",".join([_join_array_elements(t[name], is_bare=name in bare) for t in tables if len(t)])
+        + "}"
         for name in tables[0].column_names
     ]
 
 
-def _elements(column: ArrowArray, *, is_bare: bool) -> str:
+def _join_array_elements(column: ArrowArray, *, is_bare: bool) -> str:
     texts = pc.cast(column, pa.string()).combine_chunks()
     if not is_bare:
         for special in ("\\", '"'):

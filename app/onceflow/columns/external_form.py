@@ -1,4 +1,4 @@
-"""The external form of objects: what topics, sinks and schemas get in place of an object.
+"""Converts objects to their external form: the plain data that topics, sinks and schemas receive.
 
 Each class is converted as its library presents it: pydantic's classes by their serializer, structs
 with their renames and tags, dataclasses and attrs classes by their fields, and others by Faust's
@@ -22,184 +22,208 @@ from uuid import UUID
 import msgspec
 import orjson
 
-from onceflow.columns.pydantic_types import PydanticWriter, v1_json_form
-from onceflow.columns.scalar_conversion import may_be_scalar, plain_scalar
+from onceflow.columns.pydantic_types import PydanticWriter, dump_v1_model
+from onceflow.columns.scalar_conversion import may_convert_to_builtin_scalar, to_builtin_scalar
 from onceflow.columns.type_inspection import (
     CLASSES_CACHED_MAX,
-    attributes_of,
+    get_field_values,
     has_fields,
     is_pydantic_class,
     is_pydantic_model,
     is_pydantic_v1,
 )
 
-NATIVE: Final = (datetime, date, time, timedelta, Decimal, UUID)
-"""Types whose form depends on where a value goes: JSON, a schema or a database decides."""
+NATIVE_TYPES: Final = (datetime, date, time, timedelta, Decimal, UUID)
+"""Types that are left for the destination (JSON, a schema or a database) to encode."""
 
-_KEPT: Final = frozenset({type(None), bool, int, float, str, *NATIVE})
+_PASSTHROUGH_TYPES: Final = frozenset({type(None), bool, int, float, str, *NATIVE_TYPES})
 
 _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 
 
-class Fields(StrEnum):
-    """Which fields of an object are written."""
+class SerializedFieldSet(StrEnum):
+    """Selects which fields of an object are serialized."""
 
     PUBLIC = "public"
-    """As in Faust: a class's ``__json__`` applies, and attributes of dataclasses and attrs classes
-    are left out if their names begin with an underscore."""
+    """Public fields, as in Faust: a class's ``__json__`` is used, and attributes of dataclasses and
+    attrs classes are omitted if their names begin with an underscore.
+    """
     ALL = "all"
-    """All declared fields, for a reader that makes the object again."""
+    """All declared fields, for a reader that reconstructs the object."""
 
 
-class Syntax(StrEnum):
-    """What the destination can hold."""
+class OutputValueFormat(StrEnum):
+    """Whether the destination takes JSON values or native Python values."""
 
     JSON = "json"
-    """Bytes become text, and pydantic serializes in its JSON mode."""
+    """JSON values: bytes become base64 strings, and pydantic uses its JSON mode."""
     NATIVE = "native"
-    """Bytes stay, and pydantic serializes in its Python mode."""
+    """Python values: bytes are unchanged, and pydantic uses its Python mode."""
 
 
-class ExternalForm(NamedTuple):
-    """A function that converts a value, with objects at any depth.
+class PlainDataConverter(NamedTuple):
+    """A callable that converts a value and its nested objects to plain dicts and lists.
 
     Fields:
         dropped: receives the private fields that are left out, as ``Class._name``.
     """
 
-    fields: Fields = Fields.PUBLIC
-    syntax: Syntax = Syntax.JSON
+    fields: SerializedFieldSet = SerializedFieldSet.PUBLIC
+    syntax: OutputValueFormat = OutputValueFormat.JSON
     dropped: set[str] | None = None
 
     def __call__(self, value: Any) -> Any:
         cls = value.__class__
-        return value if cls in _KEPT else _converter_of(cls, self.fields)(self, value)
+        return (
+            value if cls in _PASSTHROUGH_TYPES else _select_converter(cls, self.fields)(self, value)
+        )
 
 
-external: Final = ExternalForm()
+to_external: Final = PlainDataConverter()
 """Converts a value for JSON that other programs read."""
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def _converter_of(cls: Any, fields: Fields) -> Callable[[ExternalForm, Any], Any]:
+def _select_converter(
+    cls: Any, fields: SerializedFieldSet
+) -> Callable[[PlainDataConverter, Any], Any]:
     """Return the function that converts the objects of a class."""
     is_dataclass = hasattr(cls, "__dataclass_fields__")
     # Faust's codec does not look for __json__ in dataclasses.
-    prefers_fields = is_dataclass or (fields is Fields.ALL and has_fields(cls))
-    rules: list[tuple[bool, Callable[[ExternalForm, Any], Any]]] = [
-        (issubclass(cls, dict), _members),
-        (issubclass(cls, _COLLECTIONS), _items),
+    prefers_fields = is_dataclass or (fields is SerializedFieldSet.ALL and has_fields(cls))
+    rules: list[tuple[bool, Callable[[PlainDataConverter, Any], Any]]] = [
+        (issubclass(cls, dict), _convert_mapping),
+        (issubclass(cls, _COLLECTIONS), _convert_collection),
         (issubclass(cls, Enum), lambda form, member: form(member.value)),
-        (issubclass(cls, bytes) or may_be_scalar(cls), _scalar),
+        (issubclass(cls, bytes) or may_convert_to_builtin_scalar(cls), _convert_scalar),
         # Encoders convert the members of a faust.Record.
         (
             hasattr(cls, "to_representation") and not has_fields(cls),
             lambda _, v: v.to_representation(),
         ),
         (hasattr(cls, "__json__") and not prefers_fields, lambda form, v: form(v.__json__())),
-        (is_pydantic_v1(cls), _pydantic_v1),
-        (_has_own_dump(cls), _own_dump),
-        (is_dataclass and is_pydantic_class(cls), _pydantic_dataclass),
-        (is_pydantic_class(cls), _pydantic),
-        (issubclass(cls, msgspec.Struct), _struct),
-        (is_dataclass and fields is Fields.PUBLIC and "__slots__" not in vars(cls), _vars),
-        (has_fields(cls), _attributes),
+        (is_pydantic_v1(cls), _convert_pydantic_v1),
+        (_overrides_model_dump(cls), _convert_by_model_dump),
+        (is_dataclass and is_pydantic_class(cls), _convert_pydantic_dataclass),
+        (is_pydantic_class(cls), _convert_pydantic),
+        (issubclass(cls, msgspec.Struct), _convert_struct),
+        (
+            is_dataclass and fields is SerializedFieldSet.PUBLIC and "__slots__" not in vars(cls),
+            _convert_instance_dict,
+        ),
+        (has_fields(cls), _convert_attributes),
         (True, lambda _, value: value),
     ]
     return next(convert for applies, convert in rules if applies)
 
 
-def _members(form: ExternalForm, members: Mapping[Any, Any]) -> dict[Any, Any]:
+def _convert_mapping(form: PlainDataConverter, members: Mapping[Any, Any]) -> dict[Any, Any]:
     return {
-        name if name.__class__ is str else _name(form, name): (
-            each if each.__class__ in _KEPT else form(each)
+        name if name.__class__ is str else _convert_mapping_key(form, name): (
+            each if each.__class__ in _PASSTHROUGH_TYPES else form(each)
         )
         for name, each in members.items()
     }
 
 
-def _name(form: ExternalForm, key: Any) -> Any:
+def _convert_mapping_key(form: PlainDataConverter, key: Any) -> Any:
     found = form(key)
-    return str(found) if isinstance(found, Decimal) and form.syntax is Syntax.JSON else found
+    return (
+        str(found)
+        if isinstance(found, Decimal) and form.syntax is OutputValueFormat.JSON
+        else found
+    )
 
 
-def _items(form: ExternalForm, items: Iterable[Any]) -> list[Any]:
-    return [each if each.__class__ in _KEPT else form(each) for each in items]
+def _convert_collection(form: PlainDataConverter, items: Iterable[Any]) -> list[Any]:
+    return [each if each.__class__ in _PASSTHROUGH_TYPES else form(each) for each in items]
 
 
-def _scalar(form: ExternalForm, value: Any) -> Any:
-    value = plain_scalar(value)
-    is_text = isinstance(value, bytes) and form.syntax is Syntax.JSON
+def _convert_scalar(form: PlainDataConverter, value: Any) -> Any:
+    value = to_builtin_scalar(value)
+    is_text = isinstance(value, bytes) and form.syntax is OutputValueFormat.JSON
     return b64encode(value).decode() if is_text else value
 
 
-def _pydantic_v1(form: ExternalForm, value: Any) -> Any:
-    return v1_json_form(value) if form.syntax is Syntax.JSON else value.dict(by_alias=True)
+def _convert_pydantic_v1(form: PlainDataConverter, value: Any) -> Any:
+    return (
+        dump_v1_model(value) if form.syntax is OutputValueFormat.JSON else value.dict(by_alias=True)
+    )
 
 
-def _own_dump(form: ExternalForm, value: Any) -> Any:
-    mode = "json" if form.syntax is Syntax.JSON else "python"
+def _convert_by_model_dump(form: PlainDataConverter, value: Any) -> Any:
+    mode = "json" if form.syntax is OutputValueFormat.JSON else "python"
     return value.model_dump(mode=mode, by_alias=True)
 
 
-def _pydantic(form: ExternalForm, value: Any) -> Any:
-    writer = _writer_of(value.__class__)
-    return writer.json_form(value) if form.syntax is Syntax.JSON else writer.native_form(value)
+def _convert_pydantic(form: PlainDataConverter, value: Any) -> Any:
+    writer = _get_pydantic_writer(value.__class__)
+    return (
+        writer.dump_json_form(value)
+        if form.syntax is OutputValueFormat.JSON
+        else writer.dump_native_form(value)
+    )
 
 
-def _pydantic_dataclass(form: ExternalForm, value: Any) -> Any:
-    found = _pydantic(form, value)
-    return _published(form, value.__class__, found) if found.__class__ is dict else found
+def _convert_pydantic_dataclass(form: PlainDataConverter, value: Any) -> Any:
+    found = _convert_pydantic(form, value)
+    return _drop_private_fields(form, value.__class__, found) if found.__class__ is dict else found
 
 
-def _attributes(form: ExternalForm, value: Any) -> dict[str, Any]:
-    return _members(form, _published(form, value.__class__, attributes_of(value) or {}))
+def _convert_attributes(form: PlainDataConverter, value: Any) -> dict[str, Any]:
+    return _convert_mapping(
+        form, _drop_private_fields(form, value.__class__, get_field_values(value) or {})
+    )
 
 
-def _vars(form: ExternalForm, value: Any) -> dict[str, Any]:
-    """Convert a dataclass as Faust does: the attributes of the object, fields or not."""
+def _convert_instance_dict(form: PlainDataConverter, value: Any) -> dict[str, Any]:
+    """Convert a dataclass as Faust does, including attributes that are not declared fields."""
     declared = value.__dataclass_fields__
     written: dict[str, Any] = {}
-    for name, each in _published(form, value.__class__, value.__dict__).items():
+    for name, each in _drop_private_fields(form, value.__class__, value.__dict__).items():
         if name in declared:
-            written[name] = each if each.__class__ in _KEPT else form(each)
-        elif not name.startswith("_") and not has_objects(converted := form(each)):
+            written[name] = each if each.__class__ in _PASSTHROUGH_TYPES else form(each)
+        elif not name.startswith("_") and not may_contain_custom_objects(converted := form(each)):
             written[name] = converted  # but not, for example, a lock or a logger
     return written
 
 
-def _published(form: ExternalForm, cls: Any, members: dict[str, Any]) -> dict[str, Any]:
-    private = _private_fields(cls)
-    if not private or form.fields is Fields.ALL:
+def _drop_private_fields(
+    form: PlainDataConverter, cls: Any, members: dict[str, Any]
+) -> dict[str, Any]:
+    private = _get_private_fields(cls)
+    if not private or form.fields is SerializedFieldSet.ALL:
         return members
     if form.dropped is not None:
         form.dropped.update(f"{cls.__name__}.{name}" for name in private & members.keys())
     return {name: each for name, each in members.items() if name not in private}
 
 
-def _struct(form: ExternalForm, value: msgspec.Struct) -> Any:
+def _convert_struct(form: PlainDataConverter, value: msgspec.Struct) -> Any:
     config = value.__struct_config__
     names = zip(value.__struct_fields__, value.__struct_encode_fields__, strict=True)
     members = {name: getattr(value, attribute) for attribute, name in names}
     if config.array_like:
         return form([*([config.tag] if config.tag_field else ()), *members.values()])
-    omitted = _defaults_in(value) if config.omit_defaults else ()
-    kept = {n: v for n, v in members.items() if v is not msgspec.UNSET and n not in omitted}
-    return _members(form, {config.tag_field: config.tag, **kept} if config.tag_field else kept)
+    omitted = _find_fields_at_default(value) if config.omit_defaults else ()
+    included = {n: v for n, v in members.items() if v is not msgspec.UNSET and n not in omitted}
+    return _convert_mapping(
+        form, {config.tag_field: config.tag, **included} if config.tag_field else included
+    )
 
 
-def _has_own_dump(cls: Any) -> bool:
+def _overrides_model_dump(cls: Any) -> bool:
     """Return whether a pydantic model overrides ``model_dump``."""
     return is_pydantic_model(cls) and cls.model_dump.__module__ != "pydantic.main"
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def _writer_of(cls: type[Any]) -> PydanticWriter:
-    return PydanticWriter(cls, json_part)
+def _get_pydantic_writer(cls: type[Any]) -> PydanticWriter:
+    return PydanticWriter(cls, json_default)
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def _private_fields(cls: Any) -> frozenset[str]:
+def _get_private_fields(cls: Any) -> frozenset[str]:
     fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else cls.__attrs_attrs__
     return frozenset(field.name for field in fields if field.name.startswith("_"))
 
@@ -207,7 +231,7 @@ def _private_fields(cls: Any) -> frozenset[str]:
 _struct_fields: Final = lru_cache(CLASSES_CACHED_MAX)(msgspec.structs.fields)
 
 
-def _defaults_in(value: msgspec.Struct) -> list[str]:
+def _find_fields_at_default(value: msgspec.Struct) -> list[str]:
     """Return the names of the fields that msgspec omits because they have their default."""
     return [
         field.encode_name
@@ -217,75 +241,89 @@ def _defaults_in(value: msgspec.Struct) -> list[str]:
     ]
 
 
-def json_part(value: Any) -> Any:
-    """Return what stands in JSON for a part of a value that an encoder does not know.
+def json_default(value: Any) -> Any:
+    """Return a JSON-serializable replacement for an object that an encoder does not support.
 
     Raises:
-        TypeError: the part has no form in JSON.
+        TypeError: the value cannot be represented in JSON.
     """
-    found = str(value) if isinstance(value, Decimal) else plain_scalar(value)
+    found = str(value) if isinstance(value, Decimal) else to_builtin_scalar(value)
     if found is value and not isinstance(value, bytes):
-        found = external(value)
+        found = to_external(value)
     if found is value:
         message = f"a value of type {type(value).__name__} cannot be serialized as JSON"
         raise TypeError(message)
     return found
 
 
-def has_objects(value: Any) -> bool:
-    """Return whether a value may have objects at any depth: more than JSON's and native types."""
+def may_contain_custom_objects(value: Any) -> bool:
+    """Return whether a value may contain, at any depth, anything but JSON and native types."""
     try:
-        orjson.dumps(value, _as_none, orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_NON_STR_KEYS)
+        orjson.dumps(
+            value, _reject_non_native, orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_NON_STR_KEYS
+        )
     except TypeError:
         return True
     return False
 
 
-def _as_none(value: Any) -> None:
-    if not isinstance(value, (*NATIVE, bytes)):
+def _reject_non_native(value: Any) -> None:
+    if not isinstance(value, (*NATIVE_TYPES, bytes)):
         raise TypeError
 
 
-def columns_of(value: Any) -> dict[str, Any] | None:
-    """Return the columns of an object by the names of its fields; None if it has no fields.
+def object_to_columns(value: Any) -> dict[str, Any] | None:
+    """Return an object's column values by field name, or None if it has no fields.
 
     A column of a pydantic class has a Python value, such as a ``Decimal`` or a ``datetime``. If
     the field holds other objects, such as models or URLs, it has the same JSON form as in a topic.
     """
-    cls, attributes = value.__class__, attributes_of(value)
+    cls, attributes = value.__class__, get_field_values(value)
     if attributes is None or not (is_pydantic_class(cls) or is_pydantic_v1(cls)):
         return attributes
     if is_pydantic_v1(cls):
         columns = value.dict()
     else:
-        columns = value.model_dump() if is_pydantic_model(cls) else _writer_of(cls).columns(value)
+        columns = (
+            value.model_dump()
+            if is_pydantic_model(cls)
+            else _get_pydantic_writer(cls).dump_columns(value)
+        )
     if not isinstance(columns, dict):
         return None
     columns = cast("dict[str, Any]", columns)
-    nested = [name for name, each in columns.items() if _is_json(each, attributes.get(name, each))]
+    nested = [
+        name for name, each in columns.items() if _needs_json_form(each, attributes.get(name, each))
+    ]
     if not nested:
         return columns
-    members, names = ExternalForm(Fields.ALL)(value), _names_in_json(cls)
+    members, names = PlainDataConverter(SerializedFieldSet.ALL)(value), _get_json_aliases(cls)
     return columns | {name: members.get(names.get(name, name), columns[name]) for name in nested}
 
 
-def _is_json(column: Any, attribute: Any) -> bool:
-    """Return whether a column takes the JSON form of its field, having no native value."""
-    if column.__class__ in _KEPT or may_be_scalar(column.__class__):
+def _needs_json_form(column: Any, attribute: Any) -> bool:
+    """Return whether a column value must be replaced by the JSON form of its field.
+
+    This is the case if the field holds objects that a database has no type for.
+    """
+    if column.__class__ in _PASSTHROUGH_TYPES or may_convert_to_builtin_scalar(column.__class__):
         return False
     # A secret stays an object, which sinks reject, because its JSON form is only asterisks.
-    return has_objects(attribute) and not hasattr(column, "get_secret_value")
+    return may_contain_custom_objects(attribute) and not hasattr(column, "get_secret_value")
 
 
-def _names_in_json(cls: Any) -> dict[str, str]:
+def _get_json_aliases(cls: Any) -> dict[str, str]:
     if is_pydantic_v1(cls):
         return {name: field.alias for name, field in cls.__fields__.items()}
     fields = cls.__pydantic_fields__ if hasattr(cls, "__pydantic_fields__") else dict[str, Any]()
     return {name: field.serialization_alias or name for name, field in fields.items()}
 
 
-def declared_fields(kind: Any, required: object) -> dict[str, tuple[Any, Any]]:
-    """Return the annotation and the default of each member of a class's form, or ``required``."""
+def get_declared_fields(kind: Any, required: object) -> dict[str, tuple[Any, Any]]:
+    """Return the (annotation, default) pair of each field that a class serializes.
+
+    For a field without a default, the ``required`` argument is returned as the default.
+    """
     if is_pydantic_v1(kind):
         return {
             field.alias: (field.annotation, required if field.required else field.default)

@@ -1,11 +1,11 @@
-"""Reads JSON values into columns, each value on its own, so that each error has its record.
+"""Decodes JSON values into columns one by one, so that each error is attributed to its record.
 
 Values are decoded one by one, never joined into one document: two broken values could otherwise
 complete each other into something that decodes. With msgspec this costs no more than the joined
 document does (tests/bench/bench_columns.py).
 
-`ValueRows` stands in place of `JsonRows` for values that a function reads into mappings, such as
-those with a schema.
+`MappingFieldDecoder` replaces `JsonFieldDecoder` for values that a function reads into mappings,
+such as those with a schema.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ if TYPE_CHECKING:
     from onceflow.errors import ColumnDecodeError
 
     Blame: TypeAlias = Callable[[int, str, str], ColumnDecodeError]
-    """Makes an error from the number of the record, the part of it, and the reason."""
+    """Creates an error from the record's index, the part that failed to decode, and the reason."""
 
-REFUSED: Final = (ValueError, TypeError, RecursionError)
-"""What decoders raise for keys and values that they cannot read."""
+DECODE_ERRORS: Final = (ValueError, TypeError, RecursionError)
+"""The exceptions that decoders raise for invalid keys and values."""
 
 
-class JsonRows:
-    """Decodes the named fields of JSON objects; what is not named is skipped.
+class JsonFieldDecoder:
+    """Decodes the named fields of JSON objects and skips all other fields.
 
     Args:
         fields: the type expression of each JSON field by its name in the JSON. A type that admits
-            None makes the field optional: absent is None.
-        defaults: what other fields are when they are absent, by the same names.
+            None makes the field optional, with None as its default.
+        defaults: the values of other missing fields, by JSON name.
     """
 
     __slots__ = ("_attributes", "_decode", "_row")
@@ -42,7 +42,7 @@ class JsonRows:
     def __init__(
         self, fields: Mapping[str, Any], defaults: Mapping[str, Any] = MappingProxyType({})
     ) -> None:
-        # JSON names may be no identifiers, so the struct has names of its own.
+        # JSON names need not be identifiers, so the struct has names of its own.
         self._attributes = {name: f"f{index}" for index, name in enumerate(fields)}
         absent = {name: None for name, kind in fields.items() if type(None) in get_args(kind)}
         absent.update(defaults)
@@ -55,7 +55,7 @@ class JsonRows:
             members,
             rename={attribute: name for name, attribute in self._attributes.items()},
             kw_only=True,
-            # Rows live for one call and hold no cycles; tracking them would only cost.
+            # Rows live for one call and hold no cycles; GC tracking would be wasted.
             gc=False,
         )
         self._decode = msgspec.json.Decoder(row).decode
@@ -67,29 +67,30 @@ class JsonRows:
         blame: Blame,
         read: Callable[[Any], Any] | None = None,
     ) -> list[Any]:
-        """Give a row object per value. Raises as `decoded`.
+        """Return one row object per value. Raises like `decode_column`.
 
-        ``read`` returns the mapping in a value that is no JSON, or raises one of `REFUSED`.
+        For non-JSON values, ``read`` decodes a value into a mapping or raises one of
+        `DECODE_ERRORS`.
         """
         decode = self._decode
         if read is not None:
-            decode = partial(self._converted, read)
-        return decoded("value", values, decode, blame)
+            decode = partial(self._decode_non_json, read)
+        return decode_column("value", values, decode, blame)
 
-    def _converted(self, read: Callable[[Any], Any], value: bytes | None) -> Any:
+    def _decode_non_json(self, read: Callable[[Any], Any], value: bytes | None) -> Any:
         return msgspec.convert(read(value), self._row)
 
-    def column(self, rows: list[Any], name: str) -> list[Any]:
-        """Give the JSON field ``name`` of each row."""
+    def get_column(self, rows: list[Any], name: str) -> list[Any]:
+        """Return the JSON field ``name`` of each row."""
         return list(map(attrgetter(self._attributes[name]), rows))
 
 
-def json_decoder(annotation: Any) -> Callable[[bytes], Any]:
-    """Give a function that reads one JSON document as this type expression."""
+def create_json_decoder(annotation: Any) -> Callable[[bytes], Any]:
+    """Return a function that decodes one JSON document as the given type."""
     return msgspec.json.Decoder(annotation).decode
 
 
-def decoded(
+def decode_column(
     what: str,
     column: Sequence[bytes | None],
     decode: Callable[[Any], Any],
@@ -102,24 +103,24 @@ def decoded(
     """
     try:
         return list(map(decode, column))
-    except REFUSED:
+    except DECODE_ERRORS:
         for index, entry in enumerate(column):
             try:
                 decode(entry)
-            except REFUSED as reason:
+            except DECODE_ERRORS as reason:
                 why = "the value is null (a tombstone)" if entry is None else str(reason)
                 raise blame(index, what, why) from reason
         raise
 
 
-class ValueRows:
-    """Reads the named fields of values; others are left out.
+class MappingFieldDecoder:
+    """Decodes values into mappings with a given function, and extracts the named fields.
 
     Args:
-        read: returns the mapping in a value, or raises ValueError or TypeError.
-        fields: the type expression of each field by its name. Only one thing of it counts: if it
-            admits None, the field may be absent.
-        defaults: what other fields are when they are absent, by the same names.
+        read: decodes a value into a mapping, or raises ValueError or TypeError.
+        fields: the type of each field by name. It is used only to see whether it admits None, in
+            which case the field may be missing.
+        defaults: the values of other missing fields, by name.
     """
 
     __slots__ = ("_absent", "_read", "_required")
@@ -139,10 +140,10 @@ class ValueRows:
         }
 
     def decode(self, values: Sequence[bytes | None], blame: Blame) -> list[Any]:
-        """Give a mapping per value. Raises as `decoded`."""
-        return decoded("value", values, self._mapping, blame)
+        """Return one mapping per value. Raises like `decode_column`."""
+        return decode_column("value", values, self._decode_mapping, blame)
 
-    def _mapping(self, value: bytes | None) -> Any:
+    def _decode_mapping(self, value: bytes | None) -> Any:
         if value is None:
             message = "the value is null (a tombstone)"
             raise ValueError(message)
@@ -155,7 +156,7 @@ class ValueRows:
             raise ValueError(message)
         return row
 
-    def column(self, rows: list[Any], name: str) -> list[Any]:
-        """Give the field ``name`` of each row."""
+    def get_column(self, rows: list[Any], name: str) -> list[Any]:
+        """Return the field ``name`` of each row."""
         absent = self._absent.get(name)
         return [row.get(name, absent) for row in rows]

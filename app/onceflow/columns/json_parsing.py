@@ -1,11 +1,11 @@
-"""Reads JSON and times as other programs write them: one reading, whatever else is installed.
+"""Parses JSON and times as other programs write them, whichever optional libraries are installed.
 
-Rules of the file: nothing is lost without a word. What a reading cannot hold, such as ``1e400`` as
-a float, is a ValueError.
+Nothing is lost silently: a value that cannot be represented, such as ``1e400`` as a float, raises
+ValueError.
 
-The quick readers come first and take almost everything. What they refuse is read again with
-patience: not-a-number and infinity, which Python, Java and JavaScript libraries write into JSON;
-halves of surrogate pairs; a byte order mark; UTF-16, as Windows saves it.
+The fast parsers run first and accept almost everything. Input that they reject is parsed again
+leniently, which accepts NaN and infinity (as Python, Java and JavaScript libraries write them),
+lone surrogates, a byte order mark, and UTF-16 (as Windows saves it).
 """
 
 from __future__ import annotations
@@ -21,65 +21,76 @@ from typing import Any
 import msgspec
 import orjson
 
-read_strictly = msgspec.json.Decoder().decode
-"""Reads a JSON document as its standard says, and raises a ValueError for anything else."""
+parse_strict_json = msgspec.json.Decoder().decode
+"""Parses standard JSON, and raises ValueError for anything else."""
 
-write_plain: Callable[[Any], bytes] = msgspec.json.Encoder().encode
-"""Writes texts, whole numbers, booleans and None, also in lists and mappings, with orjson's bytes
-and without its buffer of 4 kB. Half of a surrogate pair is a UnicodeEncodeError."""
+encode_simple_json: Callable[[Any], bytes] = msgspec.json.Encoder().encode
+"""Encodes strings, integers, booleans and None as JSON, also in lists and dicts.
+
+The bytes are the same as orjson's, but do not occupy a 4 kB buffer. A lone surrogate raises
+UnicodeEncodeError.
+"""
 
 _SHORT_DATE = re.compile(r"(\d{4})(?:-(\d{1,2})(?:-(\d{1,2})([T ].*)?)?)?")
-"""A year, a month or a day, whose numbers may have one digit, and perhaps a time of day."""
+"""Matches a year, month or date, with optional zero padding and time of day."""
 
 
 class NestedTooDeepError(ValueError):
-    """A JSON document holds more lists or mappings inside each other than Python reads."""
+    """A JSON document is nested more deeply than Python can parse."""
 
 
 def read_json(text: bytes | str, not_finite: Callable[[str], Any] = float) -> Any:
-    """Return what a JSON document says; whole numbers of any size are exact.
+    """Parse a JSON document; integers of any size are exact.
 
     ``not_finite`` returns the value of ``NaN``, ``Infinity`` and ``-Infinity``.
 
     Raises:
-        NestedTooDeepError: its lists or mappings are nested too deep.
-        ValueError: it is no JSON, or has a number that no float can hold.
+        NestedTooDeepError: its arrays or objects are nested too deeply.
+        ValueError: it is not valid JSON, or has a number that no float can hold.
     """
     try:
-        return read_strictly(text)
+        return parse_strict_json(text)
     except (ValueError, RecursionError):
-        return _read_patiently(text, _float, not_finite)
+        return _parse_json_leniently(text, _parse_finite_float, not_finite)
 
 
-class ExactFloat(float):
-    """A number of a JSON document that a float does not write with the same digits."""
+class FloatWithSourceDigits(float):
+    """A float that remembers how it was written in JSON.
+
+    It is used for numbers that ``repr`` would write with different digits.
+    """
 
     digits: str
 
 
-def _exact(digits: str) -> float:
-    number = _float(digits)
+def _parse_exact_float(digits: str) -> float:
+    number = _parse_finite_float(digits)
     if repr(number) == digits:
         return number
-    exact = ExactFloat(number)
+    exact = FloatWithSourceDigits(number)
     exact.digits = digits
     return exact
 
 
-_read_exactly = msgspec.json.Decoder(float_hook=_exact).decode
+_read_exactly = msgspec.json.Decoder(float_hook=_parse_exact_float).decode
 
 
-def read_json_exactly(text: bytes | str) -> Any:
-    """Return what `read_json` does, but as `ExactFloat` what would lose digits as a float."""
+def read_json_keeping_digits(text: bytes | str) -> Any:
+    """Parse like `read_json`, but return `FloatWithSourceDigits` for numbers that would lose
+    digits.
+    """
     try:
         return _read_exactly(text)
     except (ValueError, RecursionError):
-        return _read_patiently(text, _exact, float)
+        return _parse_json_leniently(text, _parse_exact_float, float)
 
 
-def map_exact_floats(value: Any, convert: Callable[[ExactFloat], Any]) -> Any:
-    """Return a document with each `ExactFloat` converted; the same object if it has none."""
-    if isinstance(value, ExactFloat):
+def map_exact_floats(value: Any, convert: Callable[[FloatWithSourceDigits], Any]) -> Any:
+    """Apply ``convert`` to each `FloatWithSourceDigits` in a decoded JSON document.
+
+    Only the lists and dicts that change are copied.
+    """
+    if isinstance(value, FloatWithSourceDigits):
         return convert(value)
     if value.__class__ is list:
         items = [map_exact_floats(each, convert) for each in value]
@@ -91,30 +102,33 @@ def map_exact_floats(value: Any, convert: Callable[[ExactFloat], Any]) -> Any:
     return value
 
 
-def exact_text(value: Any) -> bytes | None:
-    """Return the JSON that `read_json_exactly` reads as a value; None if there is none."""
+def encode_json_keeping_digits(value: Any) -> bytes | None:
+    """Encode a value as JSON, keeping the original digits of its numbers.
+
+    Return None if `read_json_keeping_digits` could not restore the value from JSON.
+    """
     try:
-        return write_plain(_spelled(value))
+        return encode_simple_json(_embed_raw_numbers(value))
     except (TypeError, UnicodeEncodeError):
         return None
 
 
-def _spelled(value: Any) -> Any:
+def _embed_raw_numbers(value: Any) -> Any:
     cls = value.__class__
     if value is None or cls is str or cls is int or cls is bool:
         return value
     if cls is float:
         return value if math.isfinite(value) else msgspec.Raw(json.dumps(value))
-    if cls is ExactFloat:
+    if cls is FloatWithSourceDigits:
         return msgspec.Raw(value.digits)
     if cls is list:
-        return [*map(_spelled, value)]
+        return [*map(_embed_raw_numbers, value)]
     if cls is dict and all(name.__class__ is str for name in value):
-        return {name: _spelled(each) for name, each in value.items()}
+        return {name: _embed_raw_numbers(each) for name, each in value.items()}
     raise TypeError(cls)
 
 
-def _read_patiently(
+def _parse_json_leniently(
     text: bytes | str, number: Callable[[str], float], not_finite: Callable[[str], Any]
 ) -> Any:
     try:
@@ -124,7 +138,7 @@ def _read_patiently(
         raise NestedTooDeepError(message) from None
 
 
-def _float(digits: str) -> float:
+def _parse_finite_float(digits: str) -> float:
     number = float(digits)
     if math.isinf(number):
         message = f"the number {digits[:40]} is too large for a float"
@@ -132,43 +146,46 @@ def _float(digits: str) -> float:
     return number
 
 
-def text_or_digits(raw: bytes) -> Any:
-    """Return bytes as JSON can have them: as text, or as ``{"hex": digits}`` if they are none."""
+def bytes_to_json_value(raw: bytes) -> Any:
+    """Return bytes as a string, or as ``{"hex": digits}`` if they are not valid UTF-8."""
     try:
         return raw.decode()
     except UnicodeDecodeError:
         return {"hex": raw.hex()}
 
 
-def packed(text: bytes) -> bytes:
-    """Return a copy of what orjson wrote: the original keeps 4 kB of memory, however short."""
-    return _JOINED((text, b""))
+def copy_to_exact_size(text: bytes) -> bytes:
+    """Copy orjson's output to save memory.
+
+    The original occupies 4 kB, even if the text is short.
+    """
+    return _join_bytes((text, b""))
 
 
-_JOINED = b"".join
+_join_bytes = b"".join
 
 
-def plain_json(value: Any) -> bytes:
-    """Return dicts, lists, texts and numbers as JSON, whatever the size of the numbers."""
+def encode_plain_json(value: Any) -> bytes:
+    """Encode dicts, lists, strings and numbers of any size as JSON."""
     try:
         return orjson.dumps(value)
     except TypeError:
-        # Whole numbers beyond 64 bits, and halves of surrogate pairs.
-        return python_json(value)
+        # Integers beyond 64 bits, and lone surrogates.
+        return encode_stdlib_json(value)
 
 
-def python_json(value: Any) -> bytes:
-    """Return JSON by Python's own encoder, which is slow, and writes NaN and infinity too."""
+def encode_stdlib_json(value: Any) -> bytes:
+    """Encode with the standard library, which is slow but also writes NaN and infinity."""
     try:
         return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
     except UnicodeEncodeError:
         return json.dumps(value, separators=(",", ":")).encode()
 
 
-def read_time(text: str) -> datetime:
-    """Return the time that a text in ISO 8601 names, to the microsecond; what is finer is cut off.
+def parse_iso_time(text: str) -> datetime:
+    """Parse an ISO 8601 string, truncating to microseconds.
 
-    Without an offset in the text the time has no time zone.
+    The result is naive if the string has no UTC offset.
     """
     if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance] - JSON may have anything there
         message = (

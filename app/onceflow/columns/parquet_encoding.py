@@ -1,8 +1,8 @@
-"""Rows for Parquet files: from what agents yield to Arrow, packed, and into a file.
+"""Converts the rows that agents yield to Arrow, packs them, and writes them as Parquet files.
 
-Rules of the file: a row either fits the schema exactly or is refused with an error that can be
-blamed on its record; nothing is dropped, and a null is written only where the schema admits it.
-Packed rows are an Arrow stream, so that what waits for its file is typed already.
+A row either fits the schema exactly or is rejected with an error that is attributed to its record.
+Nothing is dropped, and a null is written only where the schema allows it. Packed rows are an Arrow
+stream, so buffered rows are already typed.
 """
 
 from __future__ import annotations
@@ -26,31 +26,34 @@ from onceflow.columns.arrow import (
     pc,
 )
 from onceflow.columns.arrow_schema import schema_from_annotations
-from onceflow.columns.scalar_conversion import plain_scalar
+from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.errors import ConfigError, DataAtRisk, SerializationError
 
 RowValues: TypeAlias = tuple[Any, ...]
-"""Values of one row, in the order of the files' columns."""
+"""The values of one row, in the column order of the Parquet files."""
 
-_SINGLE_END: Final = 2.0**127
-"""Below it no float of 32 bits becomes infinite."""
+_FLOAT32_SAFE_MAX: Final = 2.0**127
+"""Numbers below this magnitude stay finite as 32-bit floats."""
 
 ROW_GROUP_ROWS: Final = 131_072
-"""Rows of a row group: some megabytes, what readers take at once."""
+"""Rows per row group: a few megabytes, the unit in which readers load a file."""
 
 
-def rows_of_columns(columns: ArrowTable) -> list[dict[str, Any]]:
+def table_to_rows(columns: ArrowTable) -> list[dict[str, Any]]:
     names = columns.schema.names
     if len(set(names)) < len(names):
         raise SerializationError(
             f"the columns {', '.join(names)} contain a duplicate name, so one column would be "
             "lost. Rename or drop it"
         )
-    return _in_microseconds(columns).to_pylist()
+    return _cast_to_microseconds(columns).to_pylist()
 
 
-def _in_microseconds(columns: ArrowTable) -> ArrowTable:
-    """Give times a unit that Python's types have: Pandas would decide what becomes of others."""
+def _cast_to_microseconds(columns: ArrowTable) -> ArrowTable:
+    """Cast the columns with nanosecond precision to microseconds.
+
+    Without the cast, their Python values would depend on whether pandas is installed.
+    """
     types = pa.types
     fields: list[ArrowField] = []
     for field in columns.schema:
@@ -74,8 +77,8 @@ def _in_microseconds(columns: ArrowTable) -> ArrowTable:
         ) from error
 
 
-def schema_of(source: object) -> ArrowSchema:
-    """Give the schema that a user described.
+def to_arrow_schema(source: object) -> ArrowSchema:
+    """Convert a user's schema description to an Arrow schema.
 
     Args:
         source: a ``pyarrow.Schema``, a record class with annotations, or a mapping of names to
@@ -93,18 +96,20 @@ def schema_of(source: object) -> ArrowSchema:
     )
 
 
-class ParquetRows:
-    """Turns rows and columns into packed Arrow of one schema.
+class ParquetRowEncoder:
+    """Validates rows and columns against a schema and packs them as an Arrow stream.
 
     Raises:
         ConfigError: the partition column is missing, or Parquet has no such type.
     """
 
     def __init__(self, schema: ArrowSchema, partition_by: str | None) -> None:
-        self._schema = schema = pa.schema([_stored(field) for field in schema])
+        self._schema = schema = pa.schema([_to_parquet_storable_field(field) for field in schema])
         self._names = frozenset(schema.names)
         self._partition_by = partition_by
-        self._fields = [(field.name, field, _check_of(field.type)) for field in schema]
+        self._fields = [
+            (field.name, field, _create_fast_type_check(field.type)) for field in schema
+        ]
         if partition_by is not None and partition_by not in self._names:
             raise ConfigError(
                 f"partition_by={partition_by!r} is not a column of the schema. Its columns are "
@@ -113,19 +118,19 @@ class ParquetRows:
         self.file_schema: ArrowSchema = pa.schema(
             [field for field in schema if field.name != partition_by]
         )
-        _refuse_unwritable(self.file_schema)
-        self._strict_inside = frozenset(
+        _check_parquet_support(self.file_schema)
+        self._nested_not_null_columns = frozenset(
             field.name
             for field in self.file_schema
-            if not all(inner.nullable for inner in _fields_inside(field))
+            if not all(inner.nullable for inner in _iter_nested_fields(field))
         )
         self.checksum = zlib.crc32(self.file_schema.serialize().to_pybytes())
-        """Equal for equal schemas, in every process."""
+        """A checksum of the file schema that is the same in every process."""
 
-    def row_values(self, row: Mapping[str, Any]) -> RowValues:
-        """Give a row's values in the order of the files' columns, checked against the schema.
+    def extract_row_values(self, row: Mapping[str, Any]) -> RowValues:
+        """Return a row's values in the order of the file's columns, checked against the schema.
 
-        They are copies where they could change: the row is written when its epoch ends.
+        Mutable values are copied, because the row is written only when its epoch ends.
         """
         if not self._names.issuperset(row):
             unknown = ", ".join(repr(name) for name in row if name not in self._names)
@@ -138,21 +143,21 @@ class ParquetRows:
             value = row.get(name)
             if value is None:
                 if not field.nullable:
-                    raise _no_value(name)
+                    raise _missing_value_error(name)
             elif fits is None or not fits(value):
-                value = plain_scalar(value)
-                _column([value], field)
+                value = to_builtin_scalar(value)
+                _build_exact_column([value], field)
                 value = deepcopy(value)
             if name != self._partition_by:
                 values.append(value)
         return tuple(values)
 
-    def from_columns(self, columns: ArrowTable) -> list[tuple[Any, ArrowBatch]]:
+    def split_by_partition(self, columns: ArrowTable) -> list[tuple[Any, ArrowBatch]]:
         """Split a table or batch by the partition column.
 
         Returns:
-            for each part its value in that column (None if there is no partition column), and its
-            rows.
+            a (partition value, rows) pair per part. The value is None if there is no partition
+            column.
         """
         if sorted(columns.schema.names) != sorted(self._names):
             raise SerializationError(
@@ -160,44 +165,45 @@ class ParquetRows:
                 f"{', '.join(self._schema.names)}"
             )
         table = columns if isinstance(columns, pa.Table) else pa.Table.from_batches([columns])
-        fitted = [self._fitted(table.column(field.name), field) for field in self._schema]
+        fitted = [self._cast_column(table.column(field.name), field) for field in self._schema]
         table = pa.Table.from_arrays(fitted, schema=self._schema)
         parts: list[tuple[Any, Any]] = [(None, table)]
         if self._partition_by is not None:
             column = table.column(self._partition_by)
             parts = [
-                (value.as_py(), table.filter(_equal(column, value))) for value in column.unique()
+                (value.as_py(), table.filter(_build_equality_mask(column, value)))
+                for value in column.unique()
             ]
         return [
-            (value, self._checked(batch))
+            (value, self._reject_forbidden_nulls(batch))
             for value, part in parts
             for batch in part.combine_chunks().to_batches()
         ]
 
-    def _fitted(self, column: Any, field: ArrowField) -> Any:
+    def _cast_column(self, column: Any, field: ArrowField) -> Any:
         if column.type.id != field.type.id or pa.types.is_nested(field.type):
-            _check_kind(column, field)
-        if _loses(column, field.type):
-            raise _misfit(field, f"converting from {column.type} would lose data")
+            _check_column_type(column, field)
+        if _cast_loses_data(column, field.type):
+            raise _type_mismatch_error(field, f"converting from {column.type} would lose data")
         try:
             return column.cast(field.type)
         except (pa.ArrowException, TypeError, ValueError) as error:
-            if field.name not in self._strict_inside:
-                raise _misfit(field, error) from error
-        # Arrow also refuses nulls that lie below a null struct, where Polars and joins leave them.
-        # Values that are built anew have none there, and Parquet takes them.
-        return pa.chunked_array([_column(column.to_pylist(), field)])
+            if field.name not in self._nested_not_null_columns:
+                raise _type_mismatch_error(field, error) from error
+        # Arrow also rejects nulls that lie below a null struct, where Polars and joins leave them.
+        # A rebuilt column has no nulls there, so Parquet accepts it.
+        return pa.chunked_array([_build_exact_column(column.to_pylist(), field)])
 
-    def _checked(self, batch: ArrowBatch) -> ArrowBatch:
+    def _reject_forbidden_nulls(self, batch: ArrowBatch) -> ArrowBatch:
         for index, field in enumerate(self._schema):
             if not field.nullable and batch.column(index).null_count:
-                raise _no_value(field.name)
-            if field.name in self._strict_inside:
-                _refuse_nulls_inside(batch.column(index), (field.name,))
+                raise _missing_value_error(field.name)
+            if field.name in self._nested_not_null_columns:
+                _check_nested_nulls(batch.column(index), (field.name,))
         return batch
 
     def pack(self, parts: Sequence[ArrowBatch | RowValues]) -> bytes:
-        """Give rows, checked before, and batches as an Arrow stream of the files' schema."""
+        """Serialize validated rows and batches as an Arrow stream with the file schema."""
         batches: list[Any] = []
         for is_row, members in groupby(parts, lambda part: type(part) is tuple):
             if is_row:
@@ -218,20 +224,20 @@ class ParquetRows:
         return sink.getvalue().to_pybytes()
 
 
-def _no_value(name: str) -> SerializationError:
+def _missing_value_error(name: str) -> SerializationError:
     return SerializationError(
         f"column {name!r} has no value, but it is not nullable in the Parquet schema"
     )
 
 
-def _misfit(field: ArrowField, error: object) -> SerializationError:
+def _type_mismatch_error(field: ArrowField, error: object) -> SerializationError:
     return SerializationError(
         f"column {field.name!r} does not fit its type {field.type} in the Parquet schema: {error}"
     )
 
 
-def _refuse_unwritable(schema: ArrowSchema) -> None:
-    """Refuse types that Arrow has and Parquet has not, before any row is committed."""
+def _check_parquet_support(schema: ArrowSchema) -> None:
+    """Reject Arrow types that Parquet does not support, before any row is committed."""
     try:
         parquet.ParquetWriter(pa.MockOutputStream(), schema).close()
     except pa.ArrowException as error:
@@ -240,14 +246,17 @@ def _refuse_unwritable(schema: ArrowSchema) -> None:
         ) from error
 
 
-def _stored(field: ArrowField) -> ArrowField:
-    """Give a field a type that holds all values of several batches together.
+def _to_parquet_storable_field(field: ArrowField) -> ArrowField:
+    """Return the field with the type that is used to store it in Parquet files.
 
-    The dictionaries of two batches may have more values together than the indexes of one can count;
-    Parquet makes its own dictionaries.
-    Seconds become milliseconds in the file, where some overflow.
+    A dictionary type is replaced by the type of its values. Two batches together may have more
+    distinct values than the dictionary's index type can count, and Parquet builds its own
+    dictionaries anyway.
+
+    Timestamps in seconds are replaced by milliseconds. The file stores milliseconds, and some
+    values overflow in that conversion.
     """
-    if any(pa.types.is_dictionary(inner.type) for inner in _fields_inside(field)):
+    if any(pa.types.is_dictionary(inner.type) for inner in _iter_nested_fields(field)):
         raise ConfigError(
             f"column {field.name!r} has a nested dictionary type ({field.type}), which the file "
             "sink does not support. In schema=, replace the dictionary type with the type of its "
@@ -260,14 +269,16 @@ def _stored(field: ArrowField) -> ArrowField:
     return field
 
 
-def _loses(values: Any, wanted: ArrowType) -> bool:
-    """Whether Arrow's cast leaves out a part of these values without a word."""
+def _cast_loses_data(values: Any, wanted: ArrowType) -> bool:
+    """Return whether casting these values would silently lose data."""
     if pa.types.is_floating(wanted) and pa.types.is_floating(values.type):
         return pc.any(pc.and_(pc.is_finite(values), pc.is_inf(values.cast(wanted)))).as_py() is True
     if pa.types.is_time(wanted) and pa.types.is_integer(values.type):
         ends = pc.min_max(values).as_py()
-        return ends["max"] is not None and not 0 <= ends["min"] <= ends["max"] < _day_of(wanted)
-    if not _may_lose(values.type, wanted):
+        return ends["max"] is not None and not 0 <= ends["min"] <= ends[
+            "max"
+        ] < _count_units_per_day(wanted)
+    if not _cast_may_lose_data(values.type, wanted):
         return False
     try:
         # Pandas has no dates, only times at midnight, and these are the same afterwards.
@@ -276,24 +287,27 @@ def _loses(values: Any, wanted: ArrowType) -> bool:
         return True
 
 
-def _day_of(time: ArrowType) -> int:
-    """Return how many units of a type of times a day has."""
+def _count_units_per_day(time: ArrowType) -> int:
+    """Return the length of a day in the unit of an Arrow time type."""
     return pa.scalar(timedelta(days=1)).cast(pa.duration(time.unit)).value
 
 
-def _may_lose(found: ArrowType, wanted: ArrowType) -> bool:
+def _cast_may_lose_data(found: ArrowType, wanted: ArrowType) -> bool:
     types = pa.types
     if types.is_struct(found) and types.is_struct(wanted):
-        kept = {field.name: field.type for field in wanted}
-        return any(f.name not in kept or _may_lose(f.type, kept[f.name]) for f in found)
+        wanted_types = {field.name: field.type for field in wanted}
+        return any(
+            f.name not in wanted_types or _cast_may_lose_data(f.type, wanted_types[f.name])
+            for f in found
+        )
     if types.is_nested(found) and types.is_nested(wanted) and not types.is_struct(found):
-        pairs = zip(_inner_fields(found), _inner_fields(wanted), strict=False)
-        return any(_may_lose(one.type, other.type) for one, other in pairs)
+        pairs = zip(_get_child_fields(found), _get_child_fields(wanted), strict=False)
+        return any(_cast_may_lose_data(one.type, other.type) for one, other in pairs)
     return types.is_date(wanted) and types.is_timestamp(found)
 
 
-def _inner_fields(arrow_type: ArrowType) -> list[ArrowField]:
-    """Give the fields directly inside values of a type, except keys of maps: none is ever null."""
+def _get_child_fields(arrow_type: ArrowType) -> list[ArrowField]:
+    """Return the direct child fields of a type, except map keys, which are never null."""
     if not pa.types.is_nested(arrow_type):
         return []
     if pa.types.is_struct(arrow_type):
@@ -301,15 +315,18 @@ def _inner_fields(arrow_type: ArrowType) -> list[ArrowField]:
     return [arrow_type.item_field if pa.types.is_map(arrow_type) else arrow_type.value_field]
 
 
-def _fields_inside(field: ArrowField) -> Iterator[ArrowField]:
-    """Give the fields inside a field, at any depth."""
-    for inner in _inner_fields(field.type):
+def _iter_nested_fields(field: ArrowField) -> Iterator[ArrowField]:
+    """Yield the fields nested in a field, at any depth."""
+    for inner in _get_child_fields(field.type):
         yield inner
-        yield from _fields_inside(inner)
+        yield from _iter_nested_fields(inner)
 
 
-def _inner_values(array: ArrowArray) -> list[ArrowArray]:
-    """Give the values of each inner field, without what lies below nulls or outside a slice."""
+def _get_child_arrays(array: ArrowArray) -> list[ArrowArray]:
+    """Return the values of each child field of a nested Arrow array.
+
+    Values whose parent is null are left out. So are values outside the array's slice.
+    """
     if pa.types.is_struct(array.type):
         return array.drop_null().flatten()
     if pa.types.is_map(array.type):
@@ -318,14 +335,14 @@ def _inner_values(array: ArrowArray) -> list[ArrowArray]:
     return [array.flatten()]
 
 
-def _refuse_nulls_inside(array: ArrowArray, path: tuple[str, ...]) -> None:
-    """Refuse nulls inside a column's values, at any depth, where the type admits none.
+def _check_nested_nulls(array: ArrowArray, path: tuple[str, ...]) -> None:
+    """Reject nulls in nested fields that are not nullable, at any depth.
 
-    Arrow makes such columns without a word, and only the writer of the file finds them.
+    Arrow builds such columns without an error, and only the Parquet writer would notice.
     """
     if not pa.types.is_nested(array.type):
         return
-    for field, values in zip(_inner_fields(array.type), _inner_values(array), strict=True):
+    for field, values in zip(_get_child_fields(array.type), _get_child_arrays(array), strict=True):
         inner = (*path, field.name)
         if values.null_count and not field.nullable:
             raise SerializationError(
@@ -333,29 +350,32 @@ def _refuse_nulls_inside(array: ArrowArray, path: tuple[str, ...]) -> None:
                 "the Parquet schema. Remove the None, or allow it in schema=: list[str | None] "
                 "instead of list[str], or nullable=True in pyarrow"
             )
-        _refuse_nulls_inside(values, inner)
+        _check_nested_nulls(values, inner)
 
 
-def _is_text(value: Any) -> bool:
+def _is_utf8_string(value: Any) -> bool:
     if type(value) is not str:
         return False
     try:
-        # A lone surrogate is no UTF-8, which Arrow would find out only when the epoch ends.
+        # A lone surrogate is not valid UTF-8, which Arrow would find out only when the epoch ends.
         return value.isascii() or bool(value.encode())
     except UnicodeEncodeError:
         return False
 
 
-def _is_single(value: Any) -> bool:
-    return type(value) is float and abs(value) < _SINGLE_END
+def _fits_float32(value: Any) -> bool:
+    return type(value) is float and abs(value) < _FLOAT32_SAFE_MAX
 
 
-def _exactly(kind: type) -> Callable[[Any], bool]:
+def _create_exact_type_check(kind: type) -> Callable[[Any], bool]:
     return lambda value: type(value) is kind
 
 
-def _check_of(arrow_type: ArrowType) -> Callable[[Any], bool] | None:
-    """Give a quick check for values that surely fit; others are left to Arrow. None: all are."""
+def _create_fast_type_check(arrow_type: ArrowType) -> Callable[[Any], bool] | None:
+    """Return a function that quickly recognizes values that certainly fit an Arrow type.
+
+    Return None if the type has no such check. Arrow must then check every value.
+    """
     types = pa.types
     if types.is_integer(arrow_type):
         bits = arrow_type.bit_width
@@ -371,52 +391,55 @@ def _check_of(arrow_type: ArrowType) -> Callable[[Any], bool] | None:
             return None
         return lambda value: type(value) is datetime and (value.tzinfo is not None) is has_zone
     found = (
-        (types.is_float64, _exactly(float)),
-        (types.is_float32, _is_single),
-        (types.is_string, _is_text),
-        (types.is_boolean, _exactly(bool)),
-        (types.is_binary, _exactly(bytes)),
-        (types.is_date32, _exactly(date)),
+        (types.is_float64, _create_exact_type_check(float)),
+        (types.is_float32, _fits_float32),
+        (types.is_string, _is_utf8_string),
+        (types.is_boolean, _create_exact_type_check(bool)),
+        (types.is_binary, _create_exact_type_check(bytes)),
+        (types.is_date32, _create_exact_type_check(date)),
     )
     return next((check for matches, check in found if matches(arrow_type)), None)
 
 
-def _check_kind(column: Any, field: ArrowField) -> None:
-    """Refuse what a row may not have there: a cast would make numbers of texts."""
+def _check_column_type(column: Any, field: ArrowField) -> None:
+    """Reject a column whose values would not be accepted in a single row.
+
+    A cast alone is too lenient: it would turn strings into numbers.
+    """
     try:
         pa.array(column.drop_null()[:1].to_pylist(), field.type)
     except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
-        raise _misfit(field, error) from error
+        raise _type_mismatch_error(field, error) from error
 
 
-def _column(values: list[Any], field: ArrowField) -> ArrowArray:
-    """Give values as a column of this field's type, if they fit it exactly."""
+def _build_exact_column(values: list[Any], field: ArrowField) -> ArrowArray:
+    """Build a column of this field's type; raise unless the values fit it exactly."""
     if any(isinstance(value, time) and value.tzinfo is not None for value in values):
-        raise _misfit(
+        raise _type_mismatch_error(
             field,
             "Parquet time columns have no time zone, so the value's time zone would be lost",
         )
     try:
         column = pa.array(values, field.type)
-        _refuse_nulls_inside(column, (field.name,))
-        # Asked for integers, Arrow cuts 1.5 to 1 without an error. It raises one when it chooses
-        # the type itself, and then casts the column to integers.
+        _check_nested_nulls(column, (field.name,))
+        # Given an integer type, Arrow truncates 1.5 to 1 without an error. It raises one when it
+        # chooses the type itself, and then casts the column to integers.
         found = pa.array(values)
         if found.type != field.type:
             found.cast(field.type)
     except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
-        raise _misfit(field, error) from error
-    if _loses(found, field.type):
-        raise _misfit(field, f"converting from {found.type} would lose data")
+        raise _type_mismatch_error(field, error) from error
+    if _cast_loses_data(found, field.type):
+        raise _type_mismatch_error(field, f"converting from {found.type} would lose data")
     return column
 
 
-def _equal(column: Any, value: Any) -> Any:
+def _build_equality_mask(column: Any, value: Any) -> Any:
     return pc.equal(column, value) if value.is_valid else pc.is_null(column)
 
 
 def write_parquet(streams: Iterable[bytes], file: BinaryIO) -> None:
-    """Write packed rows of one schema as one Parquet file."""
+    """Write packed Arrow streams that share a schema to one Parquet file."""
     writer: Any = None
     gathered: list[Any] = []
     rows = 0

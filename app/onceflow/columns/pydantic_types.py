@@ -1,8 +1,8 @@
-"""Validation and serialization by pydantic, without its losses of digits and of NaN.
+"""Validation and serialization with pydantic that preserves decimal digits and NaN.
 
-pydantic's JSON parser reads every fraction as a float, also for a ``Decimal``. Numbers at the
-places where the type has a ``Decimal`` are therefore quoted before pydantic sees them. Its
-serializer writes None for NaN and infinity in untyped places, where they are put back.
+pydantic's JSON parser reads every fraction as a float, also for a ``Decimal``. Numbers in
+``Decimal`` fields are therefore quoted before pydantic sees them. Its serializer writes None for
+NaN and infinity in untyped fields, so these values are restored afterwards.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from typing import Any, Final, cast
 import msgspec
 
 from onceflow.columns.json_parsing import (
-    ExactFloat,
-    exact_text,
+    FloatWithSourceDigits,
+    encode_json_keeping_digits,
     map_exact_floats,
     read_json,
-    read_json_exactly,
+    read_json_keeping_digits,
 )
 
 Schema = Mapping[str, Any]
@@ -29,26 +29,34 @@ Schema = Mapping[str, Any]
 _MAY_LOSE_DIGITS: Final = re.compile(
     rb"(?:^|[:,\[\s])-?\d+(?:\.\d*0(?!\d)|(?:\.\d+)?[eE])|\d[\d.]{15}"
 ).search
-"""Finds numbers with a trailing zero, an exponent, or more digits than a float is sure to keep."""
+"""Searches JSON for numbers with a trailing zero, an exponent, or too many digits for a float."""
 
-_HOLD_NUMBERS: Final = (float, ExactFloat, dict, list)
+_MAY_CONTAIN_FLOATS: Final = (float, FloatWithSourceDigits, dict, list)
 
-_SEE_INPUT: Final = frozenset({"function-before", "function-wrap", "function-plain"})
-"""Validators that receive the input, and would receive a string in place of a quoted number."""
+_RAW_INPUT_VALIDATORS: Final = frozenset({"function-before", "function-wrap", "function-plain"})
+"""The pydantic schema types whose validators receive the raw input.
 
-_TAKE_QUOTED: Final = frozenset({"decimal", "int", "none", "bool", "list", "dict", "model-fields"})
-"""Alternatives in a union that leave a quoted fraction to the ``Decimal`` among them."""
+Numbers in that input must not be turned into strings.
+"""
+
+_QUOTE_SAFE_TYPES: Final = frozenset(
+    {"decimal", "int", "none", "bool", "list", "dict", "model-fields"}
+)
+"""The pydantic schema types that do not accept a quoted fraction such as ``"1.5"``.
+
+In a union of these types, a quoted fraction is therefore always read as a ``Decimal``.
+"""
 
 _UNTYPED: Final = frozenset({"any", "function-plain", "function-wrap", "is-instance"})
-"""Schemas whose values the serializer writes by their class."""
+"""Schema types whose values pydantic serializes according to their runtime class."""
 
 
-def adapter_of(kind: Any) -> Any:
+def create_type_adapter(kind: Any) -> Any:
     """Return pydantic's ``TypeAdapter`` of a type.
 
     Raises:
         TypeError: pydantic does not support the type.
-        NameError: an annotation names something that is not defined.
+        NameError: an annotation refers to an undefined name.
     """
     import pydantic  # noqa: PLC0415 - commands that read no records start without it
 
@@ -60,10 +68,10 @@ def adapter_of(kind: Any) -> Any:
     return adapter
 
 
-def _nodes_in(schema: Any) -> Iterator[Schema]:
+def _walk_schema(schema: Any) -> Iterator[Schema]:
     if isinstance(schema, list | tuple):
         for each in cast("list[Any]", schema):
-            yield from _nodes_in(each)
+            yield from _walk_schema(each)
     elif isinstance(schema, dict):
         node = cast("Schema", schema)
         is_node = isinstance(node.get("type"), str)
@@ -71,11 +79,14 @@ def _nodes_in(schema: Any) -> Iterator[Schema]:
             yield node
         for name, each in node.items():
             if not is_node or name not in ("default", "metadata"):
-                yield from _nodes_in(each)
+                yield from _walk_schema(each)
 
 
-class _Digits(float):
-    """A float with the digits of the document as its text, from which pydantic makes decimals."""
+class _FloatWithDigits(float):
+    """A float whose ``str`` returns the digits that it had in JSON.
+
+    pydantic builds a ``Decimal`` from that string, so no digit is lost.
+    """
 
     digits: str
 
@@ -83,57 +94,61 @@ class _Digits(float):
         return self.digits
 
 
-def _is_rounded(number: ExactFloat) -> bool:
+def _loses_digits(number: FloatWithSourceDigits) -> bool:
     return Decimal(number.digits) != Decimal(repr(number))
 
 
-def _with_digits(number: ExactFloat) -> float:
-    if not _is_rounded(number):
+def _to_digit_preserving_float(number: FloatWithSourceDigits) -> float:
+    if not _loses_digits(number):
         return float(number)
-    exact = _Digits(number)
+    exact = _FloatWithDigits(number)
     exact.digits = number.digits
     return exact
 
 
 class PydanticReader:
-    """Makes values of a type with pydantic's rules for JSON; raises as `adapter_of`."""
+    """Decodes values of a type by pydantic's JSON rules; raises like `create_type_adapter`."""
 
     def __init__(self, kind: Any) -> None:
-        self._adapter = adapter_of(kind)
-        nodes = [*_nodes_in(self._adapter.core_schema)]
+        self._adapter = create_type_adapter(kind)
+        nodes = [*_walk_schema(self._adapter.core_schema)]
         self._definitions = {node["ref"]: node for node in nodes if "ref" in node}
         self._has_decimals = any(node["type"] == "decimal" for node in nodes)
 
     def read(self, text: bytes) -> Any:
-        """Return the value of a JSON document; raises ValueError if it does not fit."""
+        """Parse and validate a JSON document; raise ValueError if it does not fit the type."""
         if self._has_decimals and _MAY_LOSE_DIGITS(text):
-            return self.made(read_json_exactly(text))
+            return self.build(read_json_keeping_digits(text))
         try:
             return self._adapter.validate_json(text)
         except ValueError as error:
             if "json_invalid" not in str(error):
                 raise
-        return self.made(read_json_exactly(text))  # perhaps in UTF-16, or with a byte order mark
+        return self.build(
+            read_json_keeping_digits(text)
+        )  # perhaps in UTF-16, or with a byte order mark
 
-    def made(self, members: Any) -> Any:
-        """Return the value of a decoded document; raises as `read`."""
-        rounded: list[ExactFloat] = []
+    def build(self, members: Any) -> Any:
+        """Validate an already decoded document; raises like `read`."""
+        rounded: list[FloatWithSourceDigits] = []
         root = [self._adapter.core_schema]
-        quoted = self._quoted(members, root, rounded) if self._has_decimals else members
-        text = exact_text(quoted)
+        quoted = self._quote_decimals(members, root, rounded) if self._has_decimals else members
+        text = encode_json_keeping_digits(quoted)
         if text is not None and not rounded:
             return self._adapter.validate_json(text)
-        objects = map_exact_floats(quoted, _with_digits)
+        objects = map_exact_floats(quoted, _to_digit_preserving_float)
         try:
             return self._adapter.validate_python(objects)
         except ValueError as error:
-            if not _is_about_classes(error):
+            if not _is_strict_type_error(error):
                 raise
         # A strict model takes a list for a tuple, or a string for a time, only in JSON.
         self._adapter.validate_json(text or msgspec.json.encode(objects, enc_hook=float))
         return self._adapter.validate_python(objects, strict=False)
 
-    def _quoted(self, value: Any, schemas: list[Schema], rounded: list[ExactFloat]) -> Any:
+    def _quote_decimals(
+        self, value: Any, schemas: list[Schema], rounded: list[FloatWithSourceDigits]
+    ) -> Any:
         """Return a value with strings in place of the numbers that become decimals.
 
         Args:
@@ -141,35 +156,35 @@ class PydanticReader:
             schemas: all schemas that may apply to it.
             rounded: receives the numbers that cannot be quoted, although a float would round them.
         """
-        if value.__class__ not in _HOLD_NUMBERS or not schemas:
+        if value.__class__ not in _MAY_CONTAIN_FLOATS or not schemas:
             return value
-        nodes = [node for each in schemas for node in self._alternatives(each, value)]
-        if any(node["type"] in _SEE_INPUT for node in nodes):
-            map_exact_floats(value, lambda each: _is_rounded(each) and rounded.append(each))
+        nodes = [node for each in schemas for node in self._resolve_leaf_schemas(each, value)]
+        if any(node["type"] in _RAW_INPUT_VALIDATORS for node in nodes):
+            map_exact_floats(value, lambda each: _loses_digits(each) and rounded.append(each))
             return value
         if isinstance(value, float):
-            is_exact = isinstance(value, ExactFloat)
+            is_exact = isinstance(value, FloatWithSourceDigits)
             kinds = {node["type"] for node in nodes}
-            if "decimal" in kinds and kinds <= _TAKE_QUOTED:
+            if "decimal" in kinds and kinds <= _QUOTE_SAFE_TYPES:
                 return value.digits if is_exact else repr(value)
-            if "decimal" in kinds and is_exact and _is_rounded(value):
+            if "decimal" in kinds and is_exact and _loses_digits(value):
                 rounded.append(value)
             return value
         is_list = isinstance(value, list)
         parts = enumerate(cast("list[Any]", value)) if is_list else cast("Schema", value).items()
         found = {
-            step: self._quoted(each, [*_schemas_at(nodes, step)], rounded)
-            if each.__class__ in _HOLD_NUMBERS
+            step: self._quote_decimals(each, [*_iter_child_schemas(nodes, step)], rounded)
+            if each.__class__ in _MAY_CONTAIN_FLOATS
             else each
             for step, each in parts
         }
         return [*found.values()] if is_list else found
 
-    def _alternatives(self, node: Schema, value: Any) -> Iterator[Schema]:
-        """Yield the schemas that take a value itself, behind all that only wrap others."""
+    def _resolve_leaf_schemas(self, node: Schema, value: Any) -> Iterator[Schema]:
+        """Yield the schemas that validate a value directly, skipping wrapper schemas."""
         inner: list[Any]
         match node["type"]:
-            case kind if kind in _SEE_INPUT:
+            case kind if kind in _RAW_INPUT_VALIDATORS:
                 inner = []
             case "model" if node.get("custom_init"):
                 yield {"type": "function-before"}
@@ -179,7 +194,7 @@ class PydanticReader:
             case "union":
                 inner = [each[0] if isinstance(each, tuple) else each for each in node["choices"]]
             case "tagged-union":
-                inner = _tagged(node, value)
+                inner = _select_tagged_union_choices(node, value)
             case "chain":
                 inner = node["steps"][:1]
             case _:
@@ -188,23 +203,23 @@ class PydanticReader:
         if not inner:
             yield node
         for each in inner:
-            yield from self._alternatives(each, value)
+            yield from self._resolve_leaf_schemas(each, value)
 
 
-def _is_about_classes(error: Any) -> bool:
-    """Return whether a validation error may be due to a strict model's demand for exact classes."""
+def _is_strict_type_error(error: Any) -> bool:
+    """Return whether a validation error may come from strict mode's exact type checks."""
     kinds = [each["type"] for each in error.errors()] if hasattr(error, "errors") else []
     return any(kind.endswith("_type") or kind == "is_instance_of" for kind in kinds)
 
 
-def _tagged(node: Schema, value: Any) -> list[Any]:
+def _select_tagged_union_choices(node: Schema, value: Any) -> list[Any]:
     name, choices = node["discriminator"], node["choices"]
     has_tag = isinstance(name, str) and isinstance(value, dict)
     tag = cast("Schema", value).get(name) if has_tag else None
     return [choices[tag]] if isinstance(tag, str) and tag in choices else [*choices.values()]
 
 
-def _schemas_at(nodes: list[Schema], step: str | int) -> Iterator[Schema]:
+def _iter_child_schemas(nodes: list[Schema], step: str | int) -> Iterator[Schema]:
     """Yield the schemas of one member of an object, or of one item of an array."""
     for node in nodes:
         items = node.get("items_schema")
@@ -218,14 +233,14 @@ def _schemas_at(nodes: list[Schema], step: str | int) -> Iterator[Schema]:
         else:
             found = [
                 {"type": "path", "path": path[1:], "to": schema} if path[1:] else schema
-                for path, schema in _paths_of(node)
+                for path, schema in _iter_field_paths(node)
                 if path[0] == step
             ]
             yield from found or filter(None, [node.get("extras_schema")])
 
 
-def _paths_of(node: Schema) -> Iterator[tuple[list[Any], Schema]]:
-    """Yield the places in a document from which the fields of a class are read."""
+def _iter_field_paths(node: Schema) -> Iterator[tuple[list[Any], Schema]]:
+    """Yield (path in the document, schema) for each location that a field may be read from."""
     if node["type"] == "path":
         yield node["path"], node["to"]
     fields: Any = node.get("fields") or node.get("arguments_schema") or ()
@@ -238,12 +253,12 @@ def _paths_of(node: Schema) -> Iterator[tuple[list[Any], Schema]]:
             yield path, field["schema"]
 
 
-def made_by_v1(model: Any, members: Any) -> Any:
-    """Return the object of a pydantic 1 model for a decoded document."""
-    return model.parse_obj(map_exact_floats(members, _with_digits))
+def build_v1_model(model: Any, members: Any) -> Any:
+    """Build a pydantic 1 model from a decoded document."""
+    return model.parse_obj(map_exact_floats(members, _to_digit_preserving_float))
 
 
-def v1_json_form(model: Any) -> Any:
+def dump_v1_model(model: Any) -> Any:
     """Return the JSON form of a pydantic 1 model, with strings for decimals instead of floats."""
 
     def encode(value: Any) -> Any:
@@ -254,53 +269,67 @@ def v1_json_form(model: Any) -> Any:
 
 
 class PydanticWriter:
-    """Serializes the objects of one class; ``fallback`` converts what pydantic does not know."""
+    """Serializes the objects of one class; ``fallback`` converts types unknown to pydantic."""
 
     def __init__(self, cls: Any, fallback: Callable[[Any], Any]) -> None:
-        adapter = adapter_of(cls)
-        nodes = [*_nodes_in(adapter.core_schema)]
+        adapter = create_type_adapter(cls)
+        nodes = [*_walk_schema(adapter.core_schema)]
         self._adapter = adapter
         self._fallback = fallback
         self._has_untyped = any(
             node["type"] in _UNTYPED
             or "serialization" in node
-            or "allow" in (node.get("extra_behavior"), _extra_of(node))
+            or "allow" in (node.get("extra_behavior"), _get_extra_behavior(node))
             for node in nodes
         )
 
-    def json_form(self, value: Any) -> Any:
-        """Return the members that JSON has for an object."""
+    def dump_json_form(self, value: Any) -> Any:
+        """Convert an object to JSON-compatible values."""
         dump = self._adapter.serializer.to_python
         found = dump(value, mode="json", by_alias=True, fallback=self._fallback)
         if self._has_untyped and "None" in repr(found):
-            return _with_floats(found, self.native_form(value))
+            return _restore_non_finite_floats(found, self.dump_native_form(value))
         return found
 
-    def native_form(self, value: Any) -> Any:
-        """Return the same members with times, decimals and bytes as Python's objects."""
+    def dump_native_form(self, value: Any) -> Any:
+        """Convert an object like `dump_json_form`, but keep times, decimals and bytes unchanged."""
         return self._adapter.dump_python(value, by_alias=True)
 
-    def columns(self, value: Any) -> Any:
-        """Return what ``model_dump()`` returns, whose names are by default those of the fields."""
+    def dump_columns(self, value: Any) -> Any:
+        """Dump an object like ``model_dump()``, which by default uses field names, not aliases."""
         return self._adapter.dump_python(value)
 
 
-def _extra_of(node: Schema) -> Any:
+def _get_extra_behavior(node: Schema) -> Any:
     return node.get("config", {}).get("extra_fields_behavior")
 
 
-def _with_floats(dumped: Any, native: Any) -> Any:
-    """Return a JSON form with the NaN and infinities that the native form has in place of None."""
+def _restore_non_finite_floats(dumped: Any, native: Any) -> Any:
+    """Put back the NaN and infinity values that pydantic's JSON mode replaced with None.
+
+    The values are taken from ``native``, the same object dumped in Python mode.
+    """
     if dumped is None:
         return native if isinstance(native, float) and not math.isfinite(native) else None
     if isinstance(dumped, dict) and isinstance(native, dict):
         members, others = cast("Schema", dumped), cast("Schema", native)
         if len(members) == len(others):  # Keys of other types have become strings.
             return dict(
-                zip(members, map(_with_floats, members.values(), others.values()), strict=True)
+                zip(
+                    members,
+                    map(_restore_non_finite_floats, members.values(), others.values()),
+                    strict=True,
+                )
             )
-        return {name: _with_floats(each, others.get(name)) for name, each in members.items()}
+        return {
+            name: _restore_non_finite_floats(each, others.get(name))
+            for name, each in members.items()
+        }
     if isinstance(dumped, list) and isinstance(native, list | tuple | set | frozenset):
         items, natives = cast("list[Any]", dumped), cast("list[Any]", native)
-        return [*map(_with_floats, items, natives)] if len(items) == len(natives) else items
+        return (
+            [*map(_restore_non_finite_floats, items, natives)]
+            if len(items) == len(natives)
+            else items
+        )
     return cast("object", dumped)

@@ -1,17 +1,17 @@
-"""Columnar sessions: batches in, changed and ended sessions out once per epoch.
+"""Columnar session windows: consumes batches, emits changed and ended sessions once per epoch.
 
-`decisions.event_time.session_windows` says which records belong together. A fold first makes
-sessions of the epoch's records alone, key by key, in whole columns. Only these sessions are merged
-with the stored ones in Python, one by one, so that the cost depends on the number of keys, not of
-records.
+`decisions.event_time.session_windows` defines which records belong together. A fold first groups
+the epoch's own records into sessions, per key, with columnar operations. Only these sessions are
+merged with the stored ones in Python, one by one, so that the cost depends on the number of keys,
+not of records.
 
-Whether a record is late may depend on the records before it. So for a record behind the clock this
-is decided when its batch arrives, after all records before it.
+Whether a record is late may depend on the records before it. So for a record behind the watermark
+this is decided when its batch arrives, after all records before it.
 
-Store keys: each key has one row, under ``fe`` and then the key's bytes. It has the time of the
-key's alarm, and the open sessions. The alarm is a row of its own, whose store key begins with that
-time, as those of windows do. It may ring too early, never too late, so that a session that grows
-moves no alarm (`decisions.event_time.firing_order`).
+Store keys: each key has one row, under ``fe`` and then the key's bytes. It holds the due time of
+the key's timer index entry, and the open sessions. The index entry is a separate row whose store
+key begins with that time, like the key of a window. It may be due too early, but never too late, so
+a growing session does not have to move it (`decisions.event_time.firing_order`).
 """
 
 from __future__ import annotations
@@ -27,140 +27,149 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from onceflow.columns.aggregate_rows import (
     START_BYTES,
     WORD_BYTES,
-    Kind,
-    arrow_of_kind,
-    bytes_of,
-    numbers_of,
-    window_prefix,
+    NumberKind,
+    arrow_type_for_kind,
+    column_to_bytes,
+    column_to_numbers,
+    encode_window_key_prefix,
 )
 from onceflow.columns.aggregate_spec import AggregateSpec, ChangedWindows
 from onceflow.columns.arrow import pa, pc
 from onceflow.columns.batch import RecordBatch
-from onceflow.columns.column_extraction import Chunk, RecordReader, joined
-from onceflow.columns.grouping import earlier, sum_without_loss
-from onceflow.columns.window_merge import MERGE_NUMBERS, overflow
-from onceflow.decisions.event_time.timer_index import Span
+from onceflow.columns.column_extraction import AggregateInputExtractor, ColumnChunk, concat_columns
+from onceflow.columns.grouping import find_records_before, overflow_safe_sum_type
+from onceflow.columns.window_merge import MERGE_NUMBERS, sum_overflow_error
+from onceflow.decisions.event_time.timer_index import TimerOrSession
 from onceflow.errors import TaskCorrupted
 from onceflow.limits import FEW_RECORDS_MAX, UNFOLDED_RECORDS_MAX
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.session_windows import SessionWindows
 
-ROWS_FROM: Final = b"\xfe"
-"""The beginning of the store keys of all rows; those of all alarms come before."""
+SESSION_KEY_PREFIX: Final = b"\xfe"
+"""The prefix of the store keys of session rows; all timer index entries sort before it."""
 
-ALARM: Final = b"session"
-"""The beginning of an alarm's value (`alarm_of`). No row of a window begins so: it would count more
-records than there are."""
+INDEX_VALUE_PREFIX: Final = b"session"
+"""The prefix that marks a stored value as a timer index entry.
+
+See `encode_timer_index_value`. A window row cannot start with these bytes, because they would
+decode to an impossibly large record count.
+"""
 
 CACHED_KEYS_MAX: Final = 50_000
-"""Keys whose sessions a partition remembers, to save reading them again: some 400 bytes each."""
+"""The number of keys per partition whose sessions are cached, at about 400 bytes each."""
 
 _EXACT_BELOW: Final = 1 << 62
-"""Below this bound on a sum's magnitude int64 cannot overflow while records are summed, nor while
-the places of keys and times are computed."""
+"""The magnitude below which int64 arithmetic is safe from overflow.
+
+The limit applies to sums, and to the sort keys that combine a record's key and time.
+"""
 
 
-class Session(NamedTuple):
-    """A session, or what an epoch's records have of one."""
+class SessionAggregate(NamedTuple):
+    """The time range and the aggregates of one session window.
+
+    It may also describe a partial session that holds only the records of the current epoch.
+    """
 
     first_ms: int
     last_ms: int
-    kind: Kind
+    kind: NumberKind
     records: int
     numbers: tuple[int | float, ...]
 
 
-class SessionRows:
-    """Packs and unpacks rows: words of 8 bytes, little-endian, as those of windows."""
+class SessionRowCodec:
+    """Packs and unpacks session rows, as little-endian 8-byte words like window rows."""
 
     def __init__(self, numbers: tuple[str, ...]) -> None:
         self._structs = {
-            Kind.INTEGER: struct.Struct("<qqq" + "q" * len(numbers)),
-            Kind.FLOAT: struct.Struct("<qqq" + "d" * len(numbers)),
+            NumberKind.INTEGER: struct.Struct("<qqq" + "q" * len(numbers)),
+            NumberKind.FLOAT: struct.Struct("<qqq" + "d" * len(numbers)),
         }
-        self._rows_of_one = {
+        self._single_session_structs = {
             kind: struct.Struct("<q" + each.format[1:]) for kind, each in self._structs.items()
         }
         self._has_sum = "sum" in numbers
 
-    def pack(self, alarm_ms: int, sessions: Sequence[Session]) -> bytes:
+    def pack(self, index_due_ms: int, sessions: Sequence[SessionAggregate]) -> bytes:
         try:
             if len(sessions) == 1:
                 first_ms, last_ms, kind, count, numbers = sessions[0]
-                row = self._rows_of_one[kind].pack(
-                    alarm_ms, first_ms, last_ms, count * 2 + kind, *numbers
+                row = self._single_session_structs[kind].pack(
+                    index_due_ms, first_ms, last_ms, count * 2 + kind, *numbers
                 )
             else:
-                row = alarm_ms.to_bytes(WORD_BYTES, "little", signed=True) + b"".join(
+                row = index_due_ms.to_bytes(WORD_BYTES, "little", signed=True) + b"".join(
                     [
                         self._structs[kind].pack(first_ms, last_ms, count * 2 + kind, *numbers)
                         for first_ms, last_ms, kind, count, numbers in sessions
                     ]
                 )
         except struct.error as reason:
-            raise overflow() from reason
+            raise sum_overflow_error() from reason
         if self._has_sum and not all(math.isfinite(each.numbers[0]) for each in sessions):
-            raise overflow()
+            raise sum_overflow_error()
         return row
 
-    def unpack(self, row: bytes) -> tuple[int, list[Session]]:
-        """Return when the alarm of a key rings, and its sessions."""
-        size = self._structs[Kind.INTEGER].size
+    def unpack(self, row: bytes) -> tuple[int, list[SessionAggregate]]:
+        """Return the due time of a key's timer index entry, and its sessions."""
+        size = self._structs[NumberKind.INTEGER].size
         if len(row) % size != WORD_BYTES % size:
             raise TaskCorrupted(
                 "the stored session windows of a key do not have the size that these aggregates "
                 "require: the table was written with different aggregates. Give the table a new "
                 "name, or reset the application"
             )
-        sessions: list[Session] = []
+        sessions: list[SessionAggregate] = []
         for start in range(WORD_BYTES, len(row), size):
             # The head is the third word; its lowest bit says how to read the numbers.
-            kind = Kind(row[start + 2 * WORD_BYTES] & 1)
+            kind = NumberKind(row[start + 2 * WORD_BYTES] & 1)
             first_ms, last_ms, head, *numbers = self._structs[kind].unpack_from(row, start)
-            sessions.append(Session(first_ms, last_ms, kind, head >> 1, tuple(numbers)))
+            sessions.append(SessionAggregate(first_ms, last_ms, kind, head >> 1, tuple(numbers)))
         return int.from_bytes(row[:WORD_BYTES], "little", signed=True), sessions
 
 
 @dataclass(slots=True)
-class _Key:
-    """What is known of a key.
+class _KeySessions:
+    """The sessions of one key.
 
     Attributes:
-        alarm_ms: when its stored alarm rings; None if it has none.
+        due_ms: the due time of its stored timer index entry; None if it has none.
         committed: its sessions as of the last epoch.
-        over: those of them that no record can extend any more, until their turn to end.
-        open: the others, with the records of this epoch.
-        is_changed: whether the epoch has anything for it.
+        closed: the committed sessions that no record can extend any more, until they are emitted.
+        open: the other sessions, including the records of this epoch.
+        is_changed: whether this epoch has touched the key.
     """
 
-    alarm_ms: int | None = None
-    committed: list[Session] = field(default_factory=list[Session])
-    over: Sequence[Session] = ()
-    open: list[Session] = field(default_factory=list[Session])
+    due_ms: int | None = None
+    committed: list[SessionAggregate] = field(default_factory=list[SessionAggregate])
+    closed: Sequence[SessionAggregate] = ()
+    open: list[SessionAggregate] = field(default_factory=list[SessionAggregate])
     is_changed: bool = False
 
 
-class Changes(NamedTuple):
-    """What an epoch does to the sessions of a partition.
+class SessionChanges(NamedTuple):
+    """The changes that an epoch makes to the sessions of a partition.
 
     Fields:
-        rows: of keys and alarms, by store key; None to delete them.
-        changed: keys and sessions that are new, or longer than before.
-        gone: those that are part of others now, or begin earlier.
-        ended: those that are over.
+        rows: session rows and timer index entries by store key; None deletes one.
+        changed: (key, session) for each session that is new or was extended.
+        removed: sessions that were merged into others or now start earlier.
+        ended: sessions that have closed.
     """
 
     rows: dict[bytes, bytes | None]
-    changed: list[tuple[bytes, Session]]
-    gone: list[tuple[bytes, Session]]
-    ended: list[tuple[bytes, Session]]
+    changed: list[tuple[bytes, SessionAggregate]]
+    removed: list[tuple[bytes, SessionAggregate]]
+    ended: list[tuple[bytes, SessionAggregate]]
 
 
-class SessionFold:
+class ColumnarSessionAggregator:
     """The sessions of one partition.
 
-    An epoch is any number of `update`, then `changes`, then `committed`, or `abort` at any point.
+    An epoch is any number of `update` calls, then `collect_changes`, then `on_commit`; or `abort`
+    at any point.
     """
 
     def __init__(
@@ -169,60 +178,68 @@ class SessionFold:
         windows: SessionWindows,
         fetch: Callable[[list[bytes]], Sequence[bytes | None]],
     ) -> None:
-        self.rows = SessionRows(spec.numbers)
+        self.rows = SessionRowCodec(spec.numbers)
         self._numbers = spec.numbers
-        self._alarm = alarm_of(spec.numbers)
+        self._index_value = encode_timer_index_value(spec.numbers)
         self._merges = [MERGE_NUMBERS[name] for name in spec.numbers]
         self._windows = windows
         self._fetch = fetch
-        self._reader = RecordReader(spec)
-        self._key_reader = RecordReader(replace(spec, value=None, aggregates=("count",)))
-        self._over_ms = windows.over_ms(None)
-        self._chunks: dict[Kind, list[Chunk]] = {}
+        self._extractor = AggregateInputExtractor(spec)
+        self._key_extractor = AggregateInputExtractor(
+            replace(spec, value=None, aggregates=("count",))
+        )
+        self._closed_until_ms = windows.closed_until_ms(None)
+        self._chunks: dict[NumberKind, list[ColumnChunk]] = {}
         self._chunk_records = 0
-        self._keys: dict[bytes, _Key] = {}
-        """Keys of the epoch, and those that earlier epochs left."""
+        self._keys: dict[bytes, _KeySessions] = {}
+        """The sessions of this epoch's keys, and of keys cached from earlier epochs."""
         self._changed: list[bytes] = []
-        self._sealed: list[tuple[_Key, int | None, list[Session]]] = []
+        self._sealed: list[tuple[_KeySessions, int | None, list[SessionAggregate]]] = []
 
-    def judge_by(self, over_ms: int) -> None:
-        """Extend no session whose last record is at this time or before, from the next epoch on."""
-        self._over_ms = over_ms
+    def set_close_time(self, closed_until_ms: int) -> None:
+        """Set the event time up to which sessions are closed, from the next epoch on.
+
+        A session is closed if it has no record after ``closed_until_ms``.
+        """
+        self._closed_until_ms = closed_until_ms
 
     # -- records --
 
     def update(self, batch: RecordBatch) -> list[int]:
-        """Take a batch into the epoch, wholly or, if it raises, not at all.
+        """Add a batch to the epoch. If this raises, no record of the batch was added.
 
         Returns:
             the indexes of the records that are late, and were left out.
 
         Raises:
-            ColumnDecodeError: names the record at fault. Reaction: let it out of the agent.
+            ColumnDecodeError: identifies the invalid record. Let it propagate out of the agent.
         """
-        reading = self._reader.read(batch)
-        behind = earlier(batch.timestamps, self._over_ms + 1)
-        late = self._late_among(batch, behind) if behind else []
+        extracted = self._extractor.extract(batch)
+        behind = find_records_before(batch.timestamps, self._closed_until_ms + 1)
+        late = self._find_late_records(batch, behind) if behind else []
         if late:
-            batch = _without(batch, late)
+            batch = _drop_records(batch, late)
             if not len(batch):
                 return late
-            reading = self._reader.read(batch)
-        for kind, chunk in reading.chunks.items():
+            extracted = self._extractor.extract(batch)
+        for kind, chunk in extracted.chunks.items():
             self._chunks.setdefault(kind, []).append(chunk)
         self._chunk_records += len(batch)
         if self._chunk_records >= UNFOLDED_RECORDS_MAX:
-            self._fold()
+            self._aggregate_buffered_records()
         return late
 
-    def _late_among(self, batch: RecordBatch, behind: list[int]) -> list[int]:
-        """Return the records behind the clock that touch no open session when it is their turn."""
-        self._fold()
-        [chunk] = self._key_reader.read(batch).chunks.values()
-        keys: list[bytes] = _listed(chunk.keys)
-        present = self._present({keys[index] for index in behind})
+    def _find_late_records(self, batch: RecordBatch, behind: list[int]) -> list[int]:
+        """Return the indexes in ``behind`` of records that join no open session.
+
+        The batch is checked in order, because an earlier record may open or extend a session.
+        """
+        self._aggregate_buffered_records()
+        [chunk] = self._key_extractor.extract(batch).chunks.values()
+        keys: list[bytes] = _column_to_list(chunk.keys)
+        present = self._load_sessions_for_update({keys[index] for index in behind})
         spans = {
-            key: sorted([Span(each.first_ms, each.last_ms, None) for each in known.open])
+            key: sorted([TimerOrSession(each.first_ms, each.last_ms, None) for each in known.open])
             for key, known in present.items()
         }
         late: list[int] = []
@@ -230,56 +247,61 @@ class SessionFold:
             if key not in spans:
                 continue
             at_ms = batch.timestamps[index]
-            begin, end = self._windows.met(spans[key], at_ms, self._over_ms)
-            if begin == end and at_ms <= self._over_ms:
+            begin, end = self._windows.find_touched_sessions(
+                spans[key], at_ms, self._closed_until_ms
+            )
+            if begin == end and at_ms <= self._closed_until_ms:
                 late.append(index)
                 continue
             first_ms = min([at_ms, *(each.first_ms for each in spans[key][begin:end])])
             last_ms = max([at_ms, *(each.last_ms for each in spans[key][begin:end])])
-            spans[key][begin:end] = [Span(first_ms, last_ms, None)]
+            spans[key][begin:end] = [TimerOrSession(first_ms, last_ms, None)]
         return late
 
-    def _present(self, keys: Iterable[bytes]) -> dict[bytes, _Key]:
-        """Return what is known of these keys; read unknown ones from the store."""
+    def _load_sessions_for_update(self, keys: Iterable[bytes]) -> dict[bytes, _KeySessions]:
+        """Return the sessions of these keys, and mark the keys as changed.
+
+        Sessions that are not cached are read from the store.
+        """
         known = self._keys
         unknown = [key for key in keys if key not in known]
         if unknown:
-            rows = self._fetch([ROWS_FROM + key for key in unknown])
+            rows = self._fetch([SESSION_KEY_PREFIX + key for key in unknown])
             for key, row in zip(unknown, rows, strict=True):
-                known[key] = _Key() if row is None else _Key(*self.rows.unpack(row))
+                known[key] = _KeySessions() if row is None else _KeySessions(*self.rows.unpack(row))
         found = {key: known[key] for key in keys}
         for key, each in found.items():
             if not each.is_changed:
-                self._begin(key, each)
+                self._mark_key_changed(key, each)
         return found
 
-    def _begin(self, key: bytes, known: _Key) -> None:
-        """Let an epoch change a key."""
-        over_ms = self._over_ms
-        known.open = [each for each in known.committed if each.last_ms > over_ms]
+    def _mark_key_changed(self, key: bytes, known: _KeySessions) -> None:
+        """Mark a key as changed in this epoch, and split its sessions into open and closed ones."""
+        closed_until_ms = self._closed_until_ms
+        known.open = [each for each in known.committed if each.last_ms > closed_until_ms]
         if len(known.open) < len(known.committed):
-            known.over = [each for each in known.committed if each.last_ms <= over_ms]
+            known.closed = [each for each in known.committed if each.last_ms <= closed_until_ms]
         known.is_changed = True
         self._changed.append(key)
 
-    def _fold(self) -> None:
+    def _aggregate_buffered_records(self) -> None:
         """Merge the collected records with the sessions of their keys."""
-        are_apart = len(self._chunks) == 1  # integers and floats may be of one session
-        found: defaultdict[bytes, list[Session]] = defaultdict(list)
+        are_apart = len(self._chunks) == 1  # integers and floats may share a session
+        found: defaultdict[bytes, list[SessionAggregate]] = defaultdict(list)
         for kind, chunks in self._chunks.items():
-            made = sessions_of(kind, chunks, self._windows.gap_ms, self._numbers)
+            made = group_into_sessions(kind, chunks, self._windows.gap_ms, self._numbers)
             for key, session in made:
                 found[key].append(session)
         self._chunks.clear()
         self._chunk_records = 0
-        for key, known in self._present(found.keys()).items():
+        for key, known in self._load_sessions_for_update(found.keys()).items():
             if are_apart and not known.open:
                 known.open = found[key]
                 continue
-            known.open = self._merged([*known.open, *found[key]])
+            known.open = self._merge_sessions([*known.open, *found[key]])
 
-    def _merged(self, sessions: list[Session]) -> list[Session]:
-        """Connect sessions of a key that are neighbours."""
+    def _merge_sessions(self, sessions: list[SessionAggregate]) -> list[SessionAggregate]:
+        """Merge those sessions of a key that are at most one gap apart."""
         sessions.sort(key=itemgetter(0))
         merged = sessions[:1]
         for each in sessions[1:]:
@@ -291,7 +313,7 @@ class SessionFold:
                 merge(one, other)
                 for merge, one, other in zip(self._merges, last.numbers, each.numbers, strict=True)
             ]
-            merged[-1] = Session(
+            merged[-1] = SessionAggregate(
                 last.first_ms,
                 max(last.last_ms, each.last_ms),
                 max(last.kind, each.kind),
@@ -302,81 +324,89 @@ class SessionFold:
 
     # -- end of the epoch --
 
-    def changes(self, clock_ms: int | None, ringing: Iterable[bytes]) -> Changes:
-        """Return what the epoch changes, and which sessions end by its clock.
+    def collect_changes(
+        self, watermark_ms: int | None, due_keys: Iterable[bytes]
+    ) -> SessionChanges:
+        """Return the epoch's changes, including the sessions that its watermark closes.
 
         Args:
-            clock_ms: the clock that the epoch commits; None if it is unknown.
-            ringing: keys whose stored alarms ring by then, as far as the epoch goes.
+            watermark_ms: the watermark that the epoch commits; None if it is unknown.
+            due_keys: the keys with due timer index entries that this epoch handles.
 
         Raises:
-            ProcessingError: a sum does not fit 64 bits; no single record is to blame.
-            TaskCorrupted: a stored row is not one of this aggregate.
+            ProcessingError: a sum overflows 64 bits; no single record is at fault.
+            TaskCorrupted: a stored row was not written by this aggregate.
         """
-        self._fold()
-        done = Changes({}, [], [], [])
+        self._aggregate_buffered_records()
+        changes = SessionChanges({}, [], [], [])
         for key in self._changed:
             known = self._keys[key]
             before = known.committed
-            now = [*known.over, *known.open] if known.over else known.open
+            now = [*known.closed, *known.open] if known.closed else known.open
             if len(before) == len(now) == 1 and before[0].first_ms == now[0].first_ms:
                 if now[0] is not before[0]:
-                    done.changed.append((key, now[0]))
+                    changes.changed.append((key, now[0]))
             elif before:
                 firsts, known_before = {each.first_ms for each in now}, set(before)
-                done.gone.extend([(key, each) for each in before if each.first_ms not in firsts])
-                done.changed.extend([(key, each) for each in now if each not in known_before])
+                changes.removed.extend(
+                    [(key, each) for each in before if each.first_ms not in firsts]
+                )
+                changes.changed.extend([(key, each) for each in now if each not in known_before])
             else:
-                done.changed.extend([(key, each) for each in now])
-        self._present(dict.fromkeys(ringing))
+                changes.changed.extend([(key, each) for each in now])
+        self._load_sessions_for_update(dict.fromkeys(due_keys))
         for key in self._changed:
-            self._seal(key, clock_ms, done)
-        done.ended.sort(key=lambda ended: (ended[1].last_ms, ended[0]))
-        return done
+            self._close_and_store_sessions(key, watermark_ms, changes)
+        changes.ended.sort(key=lambda ended: (ended[1].last_ms, ended[0]))
+        return changes
 
-    def _seal(self, key: bytes, clock_ms: int | None, done: Changes) -> None:
-        """End the sessions of a key that are over, and store the others."""
-        known, over_ms = self._keys[key], self._windows.over_ms(clock_ms)
-        left = [*known.over, *known.open] if known.over else known.open
-        due_ms = _first_over_ms(left)
-        if due_ms <= over_ms:
-            done.ended.extend([(key, each) for each in left if each.last_ms <= over_ms])
-            self.rows.pack(due_ms, left)  # refuses a sum that no row may have
-            left = [each for each in left if each.last_ms > over_ms]
-            due_ms = _first_over_ms(left)
-        due_ms += self._windows.rest_ms
-        stored_ms = alarm_ms = known.alarm_ms
+    def _close_and_store_sessions(
+        self, key: bytes, watermark_ms: int | None, changes: SessionChanges
+    ) -> None:
+        """Add a key's closed sessions to ``changes`` as ended, and its open sessions as a row."""
+        known, closed_until_ms = self._keys[key], self._windows.closed_until_ms(watermark_ms)
+        left = [*known.closed, *known.open] if known.closed else known.open
+        due_ms = _find_earliest_session_end_ms(left)
+        if due_ms <= closed_until_ms:
+            changes.ended.extend([(key, each) for each in left if each.last_ms <= closed_until_ms])
+            self.rows.pack(due_ms, left)  # raises if a sum overflows
+            left = [each for each in left if each.last_ms > closed_until_ms]
+            due_ms = _find_earliest_session_end_ms(left)
+        due_ms += self._windows.close_delay_ms
+        stored_ms = index_due_ms = known.due_ms
         if not left:
-            alarm_ms = None
+            index_due_ms = None
         elif stored_ms is None or stored_ms > due_ms:
-            alarm_ms = due_ms
-        elif clock_ms is not None and stored_ms <= clock_ms:
-            alarm_ms = due_ms  # it has rung
-        rows = done.rows
-        if alarm_ms != stored_ms:
+            index_due_ms = due_ms
+        elif watermark_ms is not None and stored_ms <= watermark_ms:
+            index_due_ms = due_ms  # the stored entry is due
+        rows = changes.rows
+        if index_due_ms != stored_ms:
             if stored_ms is not None:
-                rows[window_prefix(stored_ms) + key] = None
-            if alarm_ms is not None:
-                rows[window_prefix(alarm_ms) + key] = self._alarm
+                rows[encode_window_key_prefix(stored_ms) + key] = None
+            if index_due_ms is not None:
+                rows[encode_window_key_prefix(index_due_ms) + key] = self._index_value
         elif left == known.committed:
             return
-        rows[ROWS_FROM + key] = None if alarm_ms is None else self.rows.pack(alarm_ms, left)
-        self._sealed.append((known, alarm_ms, left))
+        rows[SESSION_KEY_PREFIX + key] = (
+            None if index_due_ms is None else self.rows.pack(index_due_ms, left)
+        )
+        self._sealed.append((known, index_due_ms, left))
 
-    def committed(self) -> None:
-        """Adopt the epoch's sessions: Kafka has committed them, and the store has written them."""
-        for known, alarm_ms, sessions in self._sealed:
-            known.alarm_ms, known.committed = alarm_ms, sessions
+    def on_commit(self) -> None:
+        """Apply the epoch's sessions, now that they are committed in Kafka and in the store."""
+        for known, index_due_ms, sessions in self._sealed:
+            known.due_ms, known.committed = index_due_ms, sessions
         for key in self._changed:
             known = self._keys[key]
-            known.over, known.is_changed = (), False
+            known.closed, known.is_changed = (), False
         self._sealed.clear()
         self._changed.clear()
         if len(self._keys) > CACHED_KEYS_MAX:
             self._keys.clear()
 
     def abort(self) -> None:
-        """Drop everything that is not committed, and whatever is remembered of the store."""
+        """Discard all uncommitted data and clear the cache."""
         self._chunks.clear()
         self._chunk_records = 0
         self._keys.clear()
@@ -384,74 +414,80 @@ class SessionFold:
         self._sealed.clear()
 
 
-def _first_over_ms(sessions: Sequence[Session]) -> int:
-    """Return the last record of the session that is over first; far away if there is none."""
+def _find_earliest_session_end_ms(sessions: Sequence[SessionAggregate]) -> int:
+    """Return the smallest ``last_ms`` of the sessions, or a very large value if there are none."""
     if len(sessions) == 1:
         return sessions[0].last_ms
     return min([each.last_ms for each in sessions], default=_EXACT_BELOW)
 
 
-def _without(batch: RecordBatch, left_out: list[int]) -> RecordBatch:
-    kept = sorted(set(range(len(batch))).difference(left_out))
+def _drop_records(batch: RecordBatch, left_out: list[int]) -> RecordBatch:
+    remaining = sorted(set(range(len(batch))).difference(left_out))
     part = RecordBatch(
         batch.topic,
         batch.partition,
-        [batch.keys[at] for at in kept],
-        [batch.values[at] for at in kept],
-        [batch.offsets[at] for at in kept],
-        [batch.timestamps[at] for at in kept],
+        [batch.keys[at] for at in remaining],
+        [batch.values[at] for at in remaining],
+        [batch.offsets[at] for at in remaining],
+        [batch.timestamps[at] for at in remaining],
     )
     part.read = batch.read
     return part
 
 
-def alarm_of(numbers: tuple[str, ...]) -> bytes:
-    """Return the value of an alarm. It names the rows' numbers: their length does not show them."""
-    return b"%b of %b" % (ALARM, ",".join(("count", *numbers)).encode())
+def encode_timer_index_value(numbers: tuple[str, ...]) -> bytes:
+    """Return the value of a timer index entry.
+
+    It lists the stored numbers, because the length of a row does not identify them.
+    """
+    return b"%b of %b" % (INDEX_VALUE_PREFIX, ",".join(("count", *numbers)).encode())
 
 
-def split_alarm(store_key: bytes) -> bytes:
+def extract_key_from_timer_index(store_key: bytes) -> bytes:
     return store_key[START_BYTES:]
 
 
-# -- sessions of records alone --
+# -- grouping new records into sessions --
 
 
-def sessions_of(
-    kind: Kind, chunks: Sequence[Chunk], gap_ms: int, numbers: tuple[str, ...]
-) -> Iterable[tuple[bytes, Session]]:
-    """Give the sessions that these records make by themselves, with their keys."""
+def group_into_sessions(
+    kind: NumberKind, chunks: Sequence[ColumnChunk], gap_ms: int, numbers: tuple[str, ...]
+) -> Iterable[tuple[bytes, SessionAggregate]]:
+    """Group new records into sessions, and return (key, session) pairs.
+
+    Stored sessions are not taken into account.
+    """
     if sum(map(len, chunks)) <= FEW_RECORDS_MAX:
-        return _sessions_of_few(kind, chunks, gap_ms, numbers)
-    times = joined([chunk.timestamps_ms for chunk in chunks], pa.int64())
+        return _group_without_arrow(kind, chunks, gap_ms, numbers)
+    times = concat_columns([chunk.timestamps_ms for chunk in chunks], pa.int64())
     extent = pc.min_max(times)
     first_ms = extent["min"].as_py()
-    # Keys lie so far apart that their sessions cannot meet.
+    # Space the keys so far apart on one sort axis that their sessions cannot merge.
     width: int = extent["max"].as_py() - first_ms + gap_ms + 1
-    keys = joined([chunk.keys for chunk in chunks], pa.binary()).dictionary_encode()
+    keys = concat_columns([chunk.keys for chunk in chunks], pa.binary()).dictionary_encode()
     if width * len(keys.dictionary) >= _EXACT_BELOW:
-        return _sessions_of_few(kind, chunks, gap_ms, numbers)
+        return _group_without_arrow(kind, chunks, gap_ms, numbers)
     of_keys = pc.multiply(pc.cast(keys.indices, pa.int64()), width)
-    places = pc.add(of_keys, pc.subtract(times, first_ms))
-    order = pc.sort_indices(places)
-    places = places.take(order)
-    ends = pc.greater(pc.subtract(places[1:], places[:-1]), gap_ms)
-    lasts: list[int] = [*pc.indices_nonzero(ends).to_pylist(), len(places) - 1]
+    sort_keys = pc.add(of_keys, pc.subtract(times, first_ms))
+    order = pc.sort_indices(sort_keys)
+    sort_keys = sort_keys.take(order)
+    ends = pc.greater(pc.subtract(sort_keys[1:], sort_keys[:-1]), gap_ms)
+    lasts: list[int] = [*pc.indices_nonzero(ends).to_pylist(), len(sort_keys) - 1]
     firsts = [0, *[last + 1 for last in lasts[:-1]]]
     columns: list[list[Any]] = []
     if numbers:
         is_first = pa.concat_arrays([pa.array([False]), ends])
         numbering = pc.cumulative_sum(pc.cast(is_first, pa.int64()))
-        columns = _numbers_of_groups(kind, chunks, order, numbering, numbers)
-    found_keys: list[bytes] = bytes_of(keys.dictionary)
-    begins: list[int] = numbers_of(places.take(pa.array(firsts, pa.int64())))
-    closes: list[int] = numbers_of(places.take(pa.array(lasts, pa.int64())))
+        columns = _aggregate_groups(kind, chunks, order, numbering, numbers)
+    found_keys: list[bytes] = column_to_bytes(keys.dictionary)
+    begins: list[int] = column_to_numbers(sort_keys.take(pa.array(firsts, pa.int64())))
+    closes: list[int] = column_to_numbers(sort_keys.take(pa.array(lasts, pa.int64())))
     no_numbers: list[tuple[Any, ...]] = [()] * len(firsts)
     rows = list(zip(*columns, strict=True)) if columns else no_numbers
     return [
         (
             found_keys[begin // width],
-            Session(
+            SessionAggregate(
                 begin % width + first_ms,
                 close % width + first_ms,
                 kind,
@@ -463,26 +499,36 @@ def sessions_of(
     ]
 
 
-def _numbers_of_groups(
-    kind: Kind, chunks: Sequence[Chunk], order: Any, numbering: Any, numbers: tuple[str, ...]
+def _aggregate_groups(
+    kind: NumberKind,
+    chunks: Sequence[ColumnChunk],
+    order: Any,
+    numbering: Any,
+    numbers: tuple[str, ...],
 ) -> list[list[Any]]:
-    """Give a column per number, of groups that are numbered from 0 on in the order of records."""
-    values = joined([chunk.values or [] for chunk in chunks], arrow_of_kind(kind))
+    """Compute the sum, minimum or maximum of each session, as ``numbers`` requests.
+
+    The result has one column per requested number. Sessions are numbered from 0 in record order.
+    """
+    values = concat_columns([chunk.values or [] for chunk in chunks], arrow_type_for_kind(kind))
     if sum([chunk.magnitude * len(chunk) for chunk in chunks]) >= _EXACT_BELOW:
-        values = pc.cast(values, sum_without_loss())
+        values = pc.cast(values, overflow_safe_sum_type())
     table = pa.table({"group": numbering, "value": values.take(order)})
     found = table.group_by("group", use_threads=False).aggregate([("value", n) for n in numbers])
-    to_number = int if kind is Kind.INTEGER else float
+    to_number = int if kind is NumberKind.INTEGER else float
     return [list(map(to_number, found[f"value_{name}"].to_pylist())) for name in numbers]
 
 
-def _sessions_of_few(
-    kind: Kind, chunks: Sequence[Chunk], gap_ms: int, numbers: tuple[str, ...]
-) -> Iterable[tuple[bytes, Session]]:
-    """Give the same sessions without Arrow, whose calls cost more than few records."""
+def _group_without_arrow(
+    kind: NumberKind, chunks: Sequence[ColumnChunk], gap_ms: int, numbers: tuple[str, ...]
+) -> Iterable[tuple[bytes, SessionAggregate]]:
+    """Group records into sessions in plain Python.
+
+    For a few records this is faster than Arrow, whose calls have a fixed overhead.
+    """
     by_key: defaultdict[bytes, list[tuple[int, Any]]] = defaultdict(list)
     for chunk in chunks:
-        times, keys, values = map(_listed, (chunk.timestamps_ms, chunk.keys, chunk.values))
+        times, keys, values = map(_column_to_list, (chunk.timestamps_ms, chunk.keys, chunk.values))
         for key, at_ms, value in zip(keys, times, values or times, strict=True):
             by_key[key].append((at_ms, value))
     reducing = [_REDUCE[name] for name in numbers]
@@ -494,33 +540,36 @@ def _sessions_of_few(
                 continue
             values = [value for _, value in records[start:end]]
             reduced = tuple([reduce(values) for reduce in reducing])
-            yield key, Session(records[start][0], at_ms, kind, end - start, reduced)
+            yield key, SessionAggregate(records[start][0], at_ms, kind, end - start, reduced)
             start = end
 
 
 _REDUCE: dict[str, Callable[[list[Any]], Any]] = {"sum": sum, "min": min, "max": max}
 
 
-def _listed(column: Any) -> Any:
+def _column_to_list(column: Any) -> Any:
     if not isinstance(column, pa.Array):
         return column
-    return bytes_of(column) if pa.types.is_binary(column.type) else numbers_of(column)
+    return column_to_bytes(column) if pa.types.is_binary(column.type) else column_to_numbers(column)
 
 
-# -- what outputs get --
+# -- conversion for output functions --
 
 
-def columns_of(
-    sessions: Sequence[tuple[bytes, Session]], spec: AggregateSpec
+def sessions_to_columns(
+    sessions: Sequence[tuple[bytes, SessionAggregate]], spec: AggregateSpec
 ) -> list[ChangedWindows]:
-    """Give sessions as an output function sees them, integers and floats apart."""
+    """Convert sessions to the columns that output functions receive.
+
+    Sessions with integer values and sessions with float values are returned separately.
+    """
     found: list[ChangedWindows] = []
-    for kind in Kind:
+    for kind in NumberKind:
         of_kind = [each for each in sessions if each[1].kind is kind]
         if not of_kind:
             continue
         counts = [session.records for _, session in of_kind]
-        to_number = int if kind is Kind.INTEGER else float
+        to_number = int if kind is NumberKind.INTEGER else float
         known: dict[str, list[Any]] = {"count": counts}
         for at, name in enumerate(spec.numbers):
             known[name] = [to_number(session.numbers[at]) for _, session in of_kind]

@@ -1,7 +1,7 @@
 """Inspection of annotations and of classes with fields.
 
-These are pydantic models and dataclasses, msgspec structs, attrs classes, dataclasses, typed
-mappings and named tuples. They are recognized by their attributes, so that neither pydantic nor
+Such classes are pydantic models and dataclasses, msgspec structs, attrs classes, dataclasses,
+TypedDicts and named tuples. They are recognized by their attributes, so that neither pydantic nor
 attrs is imported for a program that does not use them.
 """
 
@@ -30,13 +30,13 @@ from typing import (
 import msgspec
 
 CLASSES_CACHED_MAX: Final = 1024
-"""Classes whose description is kept. It bounds memory if a program creates classes as it runs."""
+"""The size of the per-class caches; limits memory if classes are created at runtime."""
 
 _PYDANTIC_MODULES: Final = ("pydantic", "annotated_types")
 
 
-class Field(NamedTuple):
-    """A field of a class that pydantic does not own.
+class FieldSpec(NamedTuple):
+    """Describes a field of a non-pydantic class.
 
     Fields:
         attribute: its name in objects.
@@ -55,7 +55,7 @@ class Field(NamedTuple):
     has_converter: bool = False
 
 
-def class_of(kind: Any) -> Any:
+def get_origin_class(kind: Any) -> Any:
     """Return the class of an annotation without its arguments: ``list`` for ``list[int]``."""
     return get_origin(kind) or kind
 
@@ -103,8 +103,9 @@ def is_faust_model(cls: Any) -> bool:
 def is_pydantic_class(cls: Any) -> bool:
     """Return whether pydantic reads and writes the objects of a class.
 
-    A standard dataclass belongs to pydantic if it has a configuration, or pydantic's ``Field`` as
-    a default or with an alias, which no other library would apply.
+    This includes a standard dataclass that has a pydantic configuration. It also includes a
+    dataclass that uses pydantic's ``Field`` as a default or to set an alias. No other library would
+    apply these settings.
     """
     marks = ("__get_pydantic_core_schema__", "__pydantic_validator__", "__pydantic_config__")
     if any(hasattr(cls, mark) for mark in marks):
@@ -116,18 +117,18 @@ def is_pydantic_class(cls: Any) -> bool:
     except (NameError, TypeError):
         hints = {}  # Objects of a class are written even if its annotations cannot be resolved.
     return any(
-        _is_field_info(field.default) or _has_alias(hints.get(field.name))
+        _is_pydantic_field_info(field.default) or _has_pydantic_alias(hints.get(field.name))
         for field in dataclasses.fields(cls)
     )
 
 
-def _is_field_info(value: Any) -> bool:
+def _is_pydantic_field_info(value: Any) -> bool:
     return hasattr(value, "validation_alias") and hasattr(value, "serialization_alias")
 
 
-def _has_alias(kind: Any) -> bool:
-    notes = get_args(kind)[1:] if get_origin(kind) is Annotated else ()
-    infos = filter(_is_field_info, notes)
+def _has_pydantic_alias(kind: Any) -> bool:
+    metadata = get_args(kind)[1:] if get_origin(kind) is Annotated else ()
+    infos = filter(_is_pydantic_field_info, metadata)
     return any(each.validation_alias or each.serialization_alias for each in infos)
 
 
@@ -135,11 +136,11 @@ def is_pydantic_type(kind: Any) -> bool:
     """Return whether an annotation is a class of pydantic, or has pydantic's metadata."""
     if get_origin(kind) is Annotated:
         return any(
-            type(note).__module__.startswith(_PYDANTIC_MODULES)
-            or hasattr(note, "__get_pydantic_core_schema__")
-            for note in get_args(kind)[1:]
+            type(metadata).__module__.startswith(_PYDANTIC_MODULES)
+            or hasattr(metadata, "__get_pydantic_core_schema__")
+            for metadata in get_args(kind)[1:]
         )
-    cls = class_of(kind)
+    cls = get_origin_class(kind)
     return isinstance(cls, type) and is_pydantic_class(cls)
 
 
@@ -147,122 +148,126 @@ def is_union(kind: Any) -> bool:
     return get_origin(kind) in (Union, types.UnionType)
 
 
-def unwrapped(kind: Any) -> Any:
+def unwrap_type(kind: Any) -> Any:
     """Return the type that a NewType, an alias, a type variable or a qualifier stands for."""
     if isinstance(kind, TypeVar):
-        return Any if kind.__bound__ is None else unwrapped(kind.__bound__)
+        return Any if kind.__bound__ is None else unwrap_type(kind.__bound__)
     if get_origin(kind) in (Final, Required, NotRequired):
-        return unwrapped(get_args(kind)[0])
+        return unwrap_type(get_args(kind)[0])
     if get_origin(kind) is Annotated:
         return kind
     if hasattr(kind, "__supertype__"):
-        return unwrapped(kind.__supertype__)
-    alias = class_of(kind)
+        return unwrap_type(kind.__supertype__)
+    alias = get_origin_class(kind)
     if type(alias).__name__ == "TypeAliasType":
-        given = dict(zip(alias.__type_params__, get_args(kind), strict=False))
-        return unwrapped(_filled_in(alias.__value__, given))
+        type_args = dict(zip(alias.__type_params__, get_args(kind), strict=False))
+        return unwrap_type(_substitute_type_vars(alias.__value__, type_args))
     return type(None) if kind is None else kind
 
 
-def alternatives_of(kind: Any) -> list[Any]:
+def get_union_alternatives(kind: Any) -> list[Any]:
     """Return the types that a value of an annotation can have, without their metadata."""
-    kind = unwrapped(kind)
+    kind = unwrap_type(kind)
     if get_origin(kind) is Annotated:
-        return alternatives_of(get_args(kind)[0])
+        return get_union_alternatives(get_args(kind)[0])
     if is_union(kind):
-        return [each for member in get_args(kind) for each in alternatives_of(member)]
+        return [each for member in get_args(kind) for each in get_union_alternatives(member)]
     return [kind]
 
 
-def fields_of(kind: Any) -> list[Field]:
-    """Return the fields of a dataclass, attrs class, struct, named tuple or typed mapping.
+def get_fields(kind: Any) -> list[FieldSpec]:
+    """Return the fields of a dataclass, attrs class, struct, named tuple or TypedDict.
 
     Raises:
-        NameError: an annotation names something that is not defined.
+        NameError: an annotation refers to an undefined name.
     """
-    cls = class_of(kind)
-    hints = annotations_of(kind)
+    cls = get_origin_class(kind)
+    hints = resolve_annotations(kind)
     if is_typed_dict(cls):
         needed = cls.__required_keys__
         return [
-            Field(name, name, name, hint, name in needed and get_origin(hint) is not NotRequired)
+            FieldSpec(
+                name, name, name, hint, name in needed and get_origin(hint) is not NotRequired
+            )
             for name, hint in hints.items()
         ]
     if is_named_tuple(cls):
         return [
-            Field(name, name, name, hints.get(name, Any), name not in cls._field_defaults)
+            FieldSpec(name, name, name, hints.get(name, Any), name not in cls._field_defaults)
             for name in cls._fields
         ]
     if issubclass(cls, msgspec.Struct):
         return [
-            Field(each.name, each.encode_name, each.name, hints[each.name], each.required)
+            FieldSpec(each.name, each.encode_name, each.name, hints[each.name], each.required)
             for each in msgspec.structs.fields(cls)
         ]
     if is_attrs(cls):
-        return [_attrs_field(each, hints) for each in cls.__attrs_attrs__]
-    return [_dataclass_field(each, hints) for each in dataclasses.fields(cls)]
+        return [_describe_attrs_field(each, hints) for each in cls.__attrs_attrs__]
+    return [_describe_dataclass_field(each, hints) for each in dataclasses.fields(cls)]
 
 
-def _attrs_field(field: Any, hints: Mapping[str, Any]) -> Field:
+def _describe_attrs_field(field: Any, hints: Mapping[str, Any]) -> FieldSpec:
     is_required = field.init and repr(field.default) == "NOTHING"
     annotation = hints.get(field.name, field.type or Any)
     argument = field.alias if field.init else None
     has_converter = field.converter is not None
-    return Field(field.name, field.name, argument, annotation, is_required, has_converter)
+    return FieldSpec(field.name, field.name, argument, annotation, is_required, has_converter)
 
 
-def _dataclass_field(field: dataclasses.Field[Any], hints: Mapping[str, Any]) -> Field:
+def _describe_dataclass_field(field: dataclasses.Field[Any], hints: Mapping[str, Any]) -> FieldSpec:
     is_required = field.init and field.default is field.default_factory is dataclasses.MISSING
     argument = field.name if field.init else None
-    return Field(field.name, field.name, argument, hints[field.name], is_required)
+    return FieldSpec(field.name, field.name, argument, hints[field.name], is_required)
 
 
-def annotations_of(kind: Any) -> dict[str, Any]:
+def resolve_annotations(kind: Any) -> dict[str, Any]:
     """Return the annotations of a class, with the arguments of generic classes filled in."""
-    cls = class_of(kind)
+    cls = get_origin_class(kind)
     hints = get_type_hints(cls, include_extras=True)
-    for owner, given in _type_arguments(kind, {}):
+    for owner, type_args in _iter_type_arguments(kind, {}):
         for name in get_annotations(owner):
             if owner is next(each for each in cls.__mro__ if name in get_annotations(each)):
-                hints[name] = _filled_in(hints[name], given)
+                hints[name] = _substitute_type_vars(hints[name], type_args)
     return hints
 
 
-def _type_arguments(kind: Any, outer: Mapping[Any, Any]) -> Iterator[tuple[Any, dict[Any, Any]]]:
+def _iter_type_arguments(
+    kind: Any, outer: Mapping[Any, Any]
+) -> Iterator[tuple[Any, dict[Any, Any]]]:
     """Yield a class and its generic bases, each with the values of its type variables."""
-    cls = class_of(kind)
+    cls = get_origin_class(kind)
     if not isinstance(cls, type):
         return
-    arguments = [_filled_in(each, outer) for each in get_args(kind)]
-    given = dict(zip(vars(cls).get("__parameters__", ()), arguments, strict=False))
-    if given:
-        yield cls, given
+    arguments = [_substitute_type_vars(each, outer) for each in get_args(kind)]
+    type_args = dict(zip(vars(cls).get("__parameters__", ()), arguments, strict=False))
+    if type_args:
+        yield cls, type_args
     for base in vars(cls).get("__orig_bases__", cls.__bases__):
-        yield from _type_arguments(base, given)
+        yield from _iter_type_arguments(base, type_args)
 
 
-def _filled_in(kind: Any, given: Mapping[Any, Any]) -> Any:
+def _substitute_type_vars(kind: Any, type_args: Mapping[Any, Any]) -> Any:
     if isinstance(kind, TypeVar):
-        return given.get(kind, kind)
+        return type_args.get(kind, kind)
     if get_origin(kind) is None or not hasattr(kind, "__parameters__") or not kind.__parameters__:
         return kind
-    return kind[tuple(given.get(each, each) for each in kind.__parameters__)]
+    return kind[tuple(type_args.get(each, each) for each in kind.__parameters__)]
 
 
-def types_in(kind: Any, is_opaque: Callable[[Any], bool]) -> list[Any]:
-    """Return an annotation and all annotations inside it, except inside the opaque ones."""
+def collect_nested_types(kind: Any, is_opaque: Callable[[Any], bool]) -> list[Any]:
+    """Return an annotation and its nested annotations, without entering opaque types."""
     found: list[Any] = []
     left = [kind]
     while left:
-        each = unwrapped(left.pop())
+        each = unwrap_type(left.pop())
         if each not in found:
             found.append(each)
-            left += () if is_opaque(each) else _parts_of(each)
+            left += () if is_opaque(each) else _get_child_types(each)
     return found
 
 
-def _parts_of(kind: Any) -> list[Any]:
-    cls = class_of(kind)
+def _get_child_types(kind: Any) -> list[Any]:
+    cls = get_origin_class(kind)
     if cls is Annotated:
         return [get_args(kind)[0]]
     if is_pydantic_model(cls):
@@ -273,13 +278,13 @@ def _parts_of(kind: Any) -> list[Any]:
         descriptors: dict[str, Any] = cls._options.descriptors or {}  # none if it is abstract
         return [field.type for field in descriptors.values()]
     if has_fields(cls) or is_typed_dict(cls):
-        return [field.annotation for field in fields_of(kind)]
+        return [field.annotation for field in get_fields(kind)]
     return [] if cls is Literal else [each for each in get_args(kind) if each is not ...]
 
 
-def attributes_of(value: Any) -> dict[str, Any] | None:
+def get_field_values(value: Any) -> dict[str, Any] | None:
     """Return the fields of an object by their attribute names; None if it has no fields."""
-    names = _attribute_names(value.__class__)
+    names = _get_attribute_names(value.__class__)
     if names is None:
         return dict(value) if is_pydantic_v1(value.__class__) else None
     found = {name: getattr(value, name) for name in names if hasattr(value, name)}
@@ -288,7 +293,7 @@ def attributes_of(value: Any) -> dict[str, Any] | None:
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def _attribute_names(cls: Any) -> tuple[str, ...] | None:
+def _get_attribute_names(cls: Any) -> tuple[str, ...] | None:
     if is_pydantic_model(cls):
         return tuple(cls.model_fields)
     if issubclass(cls, msgspec.Struct):

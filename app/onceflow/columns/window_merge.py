@@ -1,10 +1,10 @@
-"""Merges what an epoch adds to windows with the rows that the store holds.
+"""Merges an epoch's partial window aggregates with the stored rows.
 
-Three ways with the same result. Windows that are all of one kind, added and stored, are merged
-column by column: by ``merged_columns`` in Arrow, by ``merged_lists`` without it, because a column
-costs Arrow as much as some fifty numbers cost Python. ``merged_rows`` takes what is left, windows
-in which integers and floats meet and integers that could overflow, and loops over the windows (not
-the records).
+There are three implementations with the same result. If the new and the stored windows all have the
+same number kind, they are merged column by column: by ``merge_arrow_columns`` in Arrow, by
+``merge_list_columns`` without it, because one Arrow call costs as much as about fifty numbers in
+Python. ``merge_row_by_row`` handles the rest, namely windows in which integers and floats meet and
+integers that could overflow, and loops over the windows (not the records).
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from onceflow.columns.aggregate_rows import (
     START_BYTES,
-    Kind,
-    RowCodec,
-    arrow_of_kind,
-    bytes_of,
-    column_of,
-    numbers_of,
-    window_prefix,
-    window_start_ms,
+    NumberKind,
+    WindowRowCodec,
+    arrow_type_for_kind,
+    column_to_bytes,
+    column_to_numbers,
+    decode_window_start_ms,
+    encode_window_key_prefix,
+    words_to_column,
 )
 from onceflow.columns.arrow import ArrowArray, ArrowTable, pa, pc
 from onceflow.errors import ProcessingError
 
 if TYPE_CHECKING:
-    from onceflow.columns.aggregate_spec import Run
+    from onceflow.columns.aggregate_spec import WindowSlice
 
 Column = TypeVar("Column")
 
@@ -40,7 +40,7 @@ _MERGE_COLUMNS = {
     "min": "min_element_wise",
     "max": "max_element_wise",
 }
-"""Functions of ``pc``."""
+"""The name of the ``pyarrow.compute`` function that merges each stored number."""
 
 MERGE_NUMBERS: dict[str, Callable[[int | float, int | float], int | float]] = {
     "sum": operator.add,
@@ -51,30 +51,34 @@ MERGE_NUMBERS: dict[str, Callable[[int | float, int | float], int | float]] = {
 
 @dataclass(frozen=True, slots=True)
 class Windows(Generic[Column]):
-    """Windows of one kind as columns, in runs of equal starts.
+    """The aggregates of several windows of one number kind, stored as columns.
+
+    Rows with the same window start are adjacent.
 
     ``Windows[ArrowArray]`` has int64 and float64 columns (or decimals, where integers could
-    overflow), ``Windows[list[Any]]`` plain integers and floats.
+    overflow). ``Windows[list[Any]]`` has Python integers and floats.
 
     Attributes:
-        kind: of all of them.
-        runs: which rows belong to which window.
-        keys: the groups' keys.
-        store_keys: where their rows are stored.
-        counts: records of the epoch, or of the whole window once merged.
-        numbers: a column per number of the row: of the epoch, or of the window once merged.
+        kind: the number kind of all windows.
+        runs: the row range of each window start.
+        keys: the grouping key of each row.
+        store_keys: the store key of each row.
+        counts: the record counts of the epoch, or of the whole window once merged.
+        numbers: one column per stored number, for the epoch or, once merged, the whole window.
     """
 
-    kind: Kind
-    runs: list[Run]
+    kind: NumberKind
+    runs: list[WindowSlice]
     keys: list[bytes]
     store_keys: list[bytes]
     counts: Column
     numbers: dict[str, Column]
 
 
-def window_columns(kind: Kind, groups: ArrowTable, numbers: tuple[str, ...]) -> Windows[ArrowArray]:
-    """Give the groups as columns, sorted by window."""
+def groups_to_windows(
+    kind: NumberKind, groups: ArrowTable, numbers: tuple[str, ...]
+) -> Windows[ArrowArray]:
+    """Convert grouped records to `Windows`, sorted by window start."""
     extent = pc.min_max(groups["start"])
     if extent["min"] != extent["max"]:
         groups = groups.sort_by("start")
@@ -83,18 +87,18 @@ def window_columns(kind: Kind, groups: ArrowTable, numbers: tuple[str, ...]) -> 
     encoded = pc.run_end_encode(columns["start"])
     starts_ms, ends = encoded.values.to_pylist(), encoded.run_ends.to_pylist()
     runs = list(zip(starts_ms, [0, *ends], ends, strict=False))
-    keys = bytes_of(columns["key"])
+    keys = column_to_bytes(columns["key"])
     return Windows(
         kind=kind,
         runs=runs,
         keys=keys,
-        store_keys=store_keys_of(runs, keys),
+        store_keys=build_store_keys(runs, keys),
         counts=columns["count"],
         numbers={name: columns[name] for name in numbers},
     )
 
 
-def open_windows(windows: Windows[Any], first_open_ms: int) -> Windows[Any]:
+def filter_open_windows(windows: Windows[Any], first_open_ms: int) -> Windows[Any]:
     """Leave out the windows that start before ``first_open_ms``."""
     open_runs = [run for run in windows.runs if run[0] >= first_open_ms]
     if len(open_runs) == len(windows.runs):
@@ -110,13 +114,15 @@ def open_windows(windows: Windows[Any], first_open_ms: int) -> Windows[Any]:
     )
 
 
-def stored_windows(kind: Kind, rows: Mapping[bytes, bytes], codec: RowCodec) -> Windows[list[Any]]:
-    """Give stored windows of one kind as columns; at least one."""
+def decode_stored_windows(
+    kind: NumberKind, rows: Mapping[bytes, bytes], codec: WindowRowCodec
+) -> Windows[list[Any]]:
+    """Decode one or more stored rows of the same kind into columns."""
     store_keys = sorted(rows)
     heads, *numbers = codec.unpack_few([rows[key] for key in store_keys], kind)
     return Windows(
         kind,
-        runs_of(map(window_start_ms, store_keys)),
+        find_window_slices(map(decode_window_start_ms, store_keys)),
         [key[START_BYTES:] for key in store_keys],
         store_keys,
         [head >> 1 for head in heads],
@@ -124,17 +130,17 @@ def stored_windows(kind: Kind, rows: Mapping[bytes, bytes], codec: RowCodec) -> 
     )
 
 
-def store_keys_of(runs: Sequence[Run], keys: Sequence[bytes]) -> list[bytes]:
+def build_store_keys(runs: Sequence[WindowSlice], keys: Sequence[bytes]) -> list[bytes]:
     store_keys: list[bytes] = []
     for start_ms, first, end in runs:
-        prefix = window_prefix(start_ms)
+        prefix = encode_window_key_prefix(start_ms)
         store_keys += [prefix + key for key in keys[first:end]]
     return store_keys
 
 
-def runs_of(starts_ms: Iterable[int]) -> list[Run]:
-    """Give the runs of equal starts, which are sorted."""
-    runs: list[Run] = []
+def find_window_slices(starts_ms: Iterable[int]) -> list[WindowSlice]:
+    """Return the ranges of equal starts in a sorted sequence of window starts."""
+    runs: list[WindowSlice] = []
     first = 0
     for start_ms, count in Counter(starts_ms).items():
         runs.append((start_ms, first, first + count))
@@ -142,10 +148,10 @@ def runs_of(starts_ms: Iterable[int]) -> list[Run]:
     return runs
 
 
-def listed(windows: Windows[ArrowArray]) -> Windows[list[Any]]:
-    """Give the same windows with plain numbers, also of decimals."""
-    number_type = int if windows.kind is Kind.INTEGER else float
-    return _with_columns(
+def to_list_columns(windows: Windows[ArrowArray]) -> Windows[list[Any]]:
+    """Convert Arrow columns, including decimals, to lists of Python numbers."""
+    number_type = int if windows.kind is NumberKind.INTEGER else float
+    return _replace_aggregate_columns(
         windows,
         windows.counts.to_pylist(),
         {
@@ -155,46 +161,52 @@ def listed(windows: Windows[ArrowArray]) -> Windows[list[Any]]:
     )
 
 
-def merged_columns(
-    added: Windows[ArrowArray], stored: Sequence[bytes | None], codec: RowCodec
+def merge_arrow_columns(
+    added: Windows[ArrowArray], stored: Sequence[bytes | None], codec: WindowRowCodec
 ) -> Windows[list[Any]] | None:
     """Merge windows with their stored rows, in Arrow.
 
     Returns:
-        the windows, or None if a stored row is of another kind: then ``merged_rows`` must do it.
+        the merged windows, or None if a stored row has another number kind, which requires
+        ``merge_row_by_row``.
 
     Raises:
         ProcessingError: a sum does not fit.
         TaskCorrupted: a stored row is not one of these aggregates.
     """
     heads, words = codec.unpack(stored, added.kind)
-    head_column = column_of(heads, pa.int64())
+    head_column = words_to_column(heads, pa.int64())
     kinds = pc.bit_wise_and(head_column, 1)
     if not pc.all(pc.equal(kinds, int(added.kind))).as_py():
         return None
     numbers: dict[str, ArrowArray] = {}
     for name, column in added.numbers.items():
-        held = column_of(words[name], arrow_of_kind(added.kind))
+        held = words_to_column(words[name], arrow_type_for_kind(added.kind))
         try:
             numbers[name] = getattr(pc, _MERGE_COLUMNS[name])(held, column)
         except pa.ArrowException as reason:
-            raise overflow() from reason
+            raise sum_overflow_error() from reason
     counts = pc.add(pc.shift_right(head_column, 1), added.counts)
     if (
-        added.kind is Kind.FLOAT
+        added.kind is NumberKind.FLOAT
         and "sum" in numbers
         and not pc.all(pc.is_finite(numbers["sum"])).as_py()
     ):
-        raise overflow()
-    return _with_columns(
-        added, numbers_of(counts), {name: numbers_of(column) for name, column in numbers.items()}
+        raise sum_overflow_error()
+    return _replace_aggregate_columns(
+        added,
+        column_to_numbers(counts),
+        {name: column_to_numbers(column) for name, column in numbers.items()},
     )
 
 
-def merged_lists(
-    added: Windows[list[Any]], stored: Sequence[bytes | None], codec: RowCodec
+def merge_list_columns(
+    added: Windows[list[Any]], stored: Sequence[bytes | None], codec: WindowRowCodec
 ) -> Windows[list[Any]] | None:
-    """Merge windows with their stored rows, without Arrow; otherwise as ``merged_columns``."""
+    """Merge windows with their stored rows in plain Python.
+
+    The result and the errors are the same as those of ``merge_arrow_columns``.
+    """
     heads, *words = codec.unpack_few(stored, added.kind)
     kind = int(added.kind)
     if any(head & 1 != kind for head in heads):
@@ -204,50 +216,52 @@ def merged_lists(
         for name, held in zip(codec.numbers, words, strict=True)
     }
     counts = [(head >> 1) + count for head, count in zip(heads, added.counts, strict=True)]
-    _check_sums(added.kind, numbers)
-    return _with_columns(added, counts, numbers)
+    _check_sum_overflow(added.kind, numbers)
+    return _replace_aggregate_columns(added, counts, numbers)
 
 
-def merged_rows(
-    parts: Sequence[Windows[list[Any]]], stored: Mapping[bytes, bytes], codec: RowCodec
+def merge_row_by_row(
+    parts: Sequence[Windows[list[Any]]], stored: Mapping[bytes, bytes], codec: WindowRowCodec
 ) -> list[Windows[list[Any]]]:
-    """Merge windows of any kinds, one by one.
+    """Merge windows of any number kind with their stored rows, one by one.
 
     Raises:
         ProcessingError: a sum does not fit.
         TaskCorrupted: a stored row is not one of these aggregates.
     """
-    totals: dict[bytes, _Total] = {}
+    totals: dict[bytes, _WindowAccumulator] = {}
     for part in parts:
         columns = [part.numbers[name] for name in codec.numbers]
         starts_ms = [at for at, first, end in part.runs for _ in range(first, end)]
         for index, store_key in enumerate(part.store_keys):
             total = totals.get(store_key)
             if total is None:
-                total = _Total(starts_ms[index], part.keys[index], codec, stored.get(store_key))
+                total = _WindowAccumulator(
+                    starts_ms[index], part.keys[index], codec, stored.get(store_key)
+                )
                 totals[store_key] = total
             total.add(part.kind, part.counts[index], [column[index] for column in columns])
     ordered = sorted(totals.items(), key=lambda item: item[1].start_ms)
     return [
-        _columns_of(kind, [item for item in ordered if item[1].kind is kind], codec)
-        for kind in Kind
+        _totals_to_windows(kind, [item for item in ordered if item[1].kind is kind], codec)
+        for kind in NumberKind
         if any(total.kind is kind for total in totals.values())
     ]
 
 
-class _Total:
-    """One window while it is merged by itself."""
+class _WindowAccumulator:
+    """The running totals of one window during a row-by-row merge."""
 
     __slots__ = ("count", "key", "kind", "names", "numbers", "start_ms")
 
-    def __init__(self, start_ms: int, key: bytes, codec: RowCodec, row: bytes | None) -> None:
+    def __init__(self, start_ms: int, key: bytes, codec: WindowRowCodec, row: bytes | None) -> None:
         self.start_ms = start_ms
         self.key = key
         self.names = codec.numbers
         self.kind, self.count, self.numbers = codec.unpack_row(row)
 
-    def add(self, kind: Kind, count: int, numbers: list[int | float]) -> None:
-        """Add what one part has of this window."""
+    def add(self, kind: NumberKind, count: int, numbers: list[int | float]) -> None:
+        """Add a partial aggregate to this window."""
         if self.count == 0:
             self.kind, self.count, self.numbers = kind, count, numbers
             return
@@ -259,19 +273,19 @@ class _Total:
         ]
 
 
-def _columns_of(
-    kind: Kind, totals: list[tuple[bytes, _Total]], codec: RowCodec
+def _totals_to_windows(
+    kind: NumberKind, totals: list[tuple[bytes, _WindowAccumulator]], codec: WindowRowCodec
 ) -> Windows[list[Any]]:
-    """Give windows of one kind, sorted by start, as columns."""
-    number_type = int if kind is Kind.INTEGER else float
+    """Convert accumulators of one kind, sorted by start, to columns."""
+    number_type = int if kind is NumberKind.INTEGER else float
     numbers = {
         name: [number_type(total.numbers[position]) for _, total in totals]
         for position, name in enumerate(codec.numbers)
     }
-    _check_sums(kind, numbers)
+    _check_sum_overflow(kind, numbers)
     return Windows(
         kind=kind,
-        runs=runs_of(total.start_ms for _, total in totals),
+        runs=find_window_slices(total.start_ms for _, total in totals),
         keys=[total.key for _, total in totals],
         store_keys=[store_key for store_key, _ in totals],
         counts=[total.count for _, total in totals],
@@ -279,28 +293,28 @@ def _columns_of(
     )
 
 
-def _with_columns(
+def _replace_aggregate_columns(
     windows: Windows[Any], counts: list[int], numbers: dict[str, list[Any]]
 ) -> Windows[list[Any]]:
-    """Give the same windows with other columns."""
+    """Return the same windows with other counts and numbers."""
     return Windows(windows.kind, windows.runs, windows.keys, windows.store_keys, counts, numbers)
 
 
-def _check_sums(kind: Kind, numbers: Mapping[str, list[Any]]) -> None:
-    """Refuse sums that do not fit; minimum and maximum are numbers that were read."""
+def _check_sum_overflow(kind: NumberKind, numbers: Mapping[str, list[Any]]) -> None:
+    """Raise if a sum overflows. Minimum and maximum are input values, so they always fit."""
     sums = numbers.get("sum")
     if sums is None:
         return
-    if kind is Kind.FLOAT:
+    if kind is NumberKind.FLOAT:
         fits = all(map(math.isfinite, sums))
     else:
         fits = min(sums) >= -(1 << 63) and max(sums) < 1 << 63
     if not fits:
-        raise overflow()
+        raise sum_overflow_error()
 
 
-def overflow() -> ProcessingError:
-    """Return the error for a sum that does not fit."""
+def sum_overflow_error() -> ProcessingError:
+    """Return the error for a sum that overflows 64 bits."""
     return ProcessingError(
         "the sum of a window does not fit in 64 bits. It was not stored, because a wrapped or "
         "infinite sum would make all later results wrong. Scale the values down, or use shorter "

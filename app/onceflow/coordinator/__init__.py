@@ -1,13 +1,12 @@
-"""The replicated register of transactions, offsets and workers, and its clients.
+"""The coordinator's replicated transaction log (transactions, offsets, workers) and its clients.
 
-The group that keeps it decides nothing. Kafka decides what becomes of an epoch, and recovery does
-not need the register; see ``app/ARCHITECTURE.md``. People and tools read there which transactions
-are in doubt, since when, and which ones have heuristic outcomes. The group is part of the package:
-etcd would be another server to install, with a client whose retried write may take effect twice.
-And as ordinary keys, rules such as "a decision never changes" would be left to clients.
+The coordinator cluster decides nothing. Kafka decides the outcome of an epoch, and recovery does
+not need the log; see ``app/ARCHITECTURE.md``. Operators and tools read there which transactions are
+in doubt, since when, and which have heuristic outcomes. The cluster is part of the package because
+etcd would be another server to install, and its client may apply a retried write twice. A plain
+key-value store would also leave rules such as "a decision never changes" to the clients.
 
-``vocabulary`` has the commands and queries, ``app_record`` the state of one application,
-``machine`` the replicated state, ``group_machine`` that state beside the key-value space of the
-group, ``client`` the ways in which programs reach it, and ``records`` the reports of a worker,
-which never wait for it.
+``messages`` has the commands and queries, ``app_state`` the state of one application,
+``state_machine`` the replicated state, ``cluster_state_machine`` that state combined with the
+key-value store, ``client`` the clients, and ``reporter`` a worker's non-blocking reports.
 """

@@ -1,16 +1,15 @@
-"""What the register keeps of one application: transactions, offsets, workers, and their bounds.
+"""The transaction log's state for one application: transactions, offsets and worker leases.
 
-Several workers and tools report to it, some of them late, and it waits for none. So a step may be
-missing (a prepared epoch that was never announced), and an early one may come late.
-``STEPS`` says which changes move a transaction on; all others change nothing. A decision never
-changes: INV-META-1.
+Several workers and tools report to the log, some of them late, and it waits for none. So a step may
+be missing (a prepared epoch that was never announced), or arrive out of order. ``TRANSITIONS``
+lists the changes that advance a transaction; all others have no effect. A decision never changes:
+INV-META-1.
 
-An ``AppRecord`` changes only in ``apply``. All that it holds are immutable values in dictionaries,
-which keep the order in which things came; so the same changes give the same record, and a copy of
-the dictionaries is a copy of the record. A transaction stands in exactly one of three dictionaries,
-by its ``TxnStanding``. Open ones and heuristic ones are never dropped. Of those that ended in order
-the last ones are kept, and for each incarnation the epoch up to which others were forgotten, so
-that a late report does not open a transaction again.
+An ``AppTxnLogState`` changes only in ``apply``. It holds immutable values in insertion-ordered
+dictionaries, so the same changes give the same state, and copying the dictionaries copies the
+state. A transaction is in exactly one of three dictionaries, by its ``TxnCategory``. Open and
+heuristic transactions are never dropped. Only the most recent cleanly ended ones are retained, plus
+each incarnation's highest dropped epoch, so that a late report cannot reopen a transaction.
 
 Pure: must never import anything that does I/O.
 """
@@ -21,45 +20,45 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from onceflow import limits
+from onceflow.coordinator import limits
 from onceflow.coordinator.messages import (
     EVERY_EPOCH,
     Aborted,
-    Alarm,
     Begun,
-    Change,
     ChangeResult,
     Committed,
-    Decision,
+    DecisionAlarm,
     Ended,
     Heuristic,
-    HeuristicNote,
-    Lease,
+    HeuristicEntry,
     Leased,
     Left,
     Observed,
-    OffsetNote,
+    OffsetEntry,
     OffsetsMoved,
     Prepared,
-    Transaction,
-    TxnStanding,
+    TxnCategory,
+    TxnDecision,
+    TxnEntry,
+    TxnLogChange,
     TxnState,
+    WorkerLease,
 )
 from onceflow.errors import invariant
 
-Step = Begun | Prepared | Committed | Aborted | Ended
-"""Changes that move a transaction on."""
+TxnStep = Begun | Prepared | Committed | Aborted | Ended
+"""The changes that advance a transaction's state."""
 
 _S = TxnState
 
-STEPS: dict[type[Step], dict[TxnState | None, TxnState]] = {
+TRANSITIONS: dict[type[TxnStep], dict[TxnState | None, TxnState]] = {
     Begun: {None: _S.BEGUN},
     Prepared: {None: _S.PREPARED, _S.BEGUN: _S.PREPARED},
     Committed: {
         None: _S.COMMITTED,
         _S.BEGUN: _S.COMMITTED,
         _S.PREPARED: _S.COMMITTED,
-        # Ended without a recorded decision: what was decided is learned later, and kept.
+        # Ended without a recorded decision: store the decision if it is reported later.
         _S.ENDED: _S.ENDED,
     },
     Aborted: {
@@ -75,33 +74,38 @@ STEPS: dict[type[Step], dict[TxnState | None, TxnState]] = {
         _S.ABORTED: _S.ENDED,
     },
 }
-"""Per change: the states in which it moves a transaction on, and the state after each. None: not
-recorded yet. In any other state the change adds nothing to what the register knows."""
+"""The state transitions of each change type. The source state None means "not recorded yet". In any
+state that is not listed, the change has no effect.
+"""
 
-DECISIONS: dict[type[Change], Decision] = {
-    Committed: Decision.COMMIT,
-    Aborted: Decision.ABORT,
+DECISIONS: dict[type[TxnLogChange], TxnDecision] = {
+    Committed: TxnDecision.COMMIT,
+    Aborted: TxnDecision.ABORT,
 }
 """Changes that record a decision."""
 
 
-def judge(known: Transaction | None, step: Step) -> tuple[ChangeResult, TxnState | None]:
-    """Return what a step does to a transaction, and the state that follows if it is applied."""
+def evaluate_txn_transition(
+    known: TxnEntry | None, step: TxnStep
+) -> tuple[ChangeResult, TxnState | None]:
+    """Decide whether a reported change advances a transaction. Return the result and the next
+    state, which is None if the change has no effect.
+    """
     state = None if known is None else known.state
-    told = DECISIONS.get(type(step))
-    recorded = Decision.NONE if known is None else known.decision
-    if told is not None and recorded is not Decision.NONE:
-        return (ChangeResult.ALREADY if told is recorded else ChangeResult.CONTRADICTS), None
-    following = STEPS[type(step)].get(state)
+    reported = DECISIONS.get(type(step))
+    recorded = TxnDecision.NONE if known is None else known.decision
+    if reported is not None and recorded is not TxnDecision.NONE:
+        return (ChangeResult.ALREADY if reported is recorded else ChangeResult.CONTRADICTS), None
+    following = TRANSITIONS[type(step)].get(state)
     return (ChangeResult.ALREADY if following is None else ChangeResult.APPLIED), following
 
 
-def moved(
-    known: Transaction | None, step: Step, state: TxnState, told_unix_ms: int, index: int
-) -> Transaction:
-    """Return the transaction after a step that ``judge`` accepted."""
-    before = known or Transaction(
-        0, step.incarnation, step.commit_epoch, state, begun_unix_ms=told_unix_ms
+def apply_txn_transition(
+    known: TxnEntry | None, step: TxnStep, state: TxnState, reported_unix_ms: int, index: int
+) -> TxnEntry:
+    """Return the transaction after a change that ``evaluate_txn_transition`` accepted."""
+    before = known or TxnEntry(
+        0, step.incarnation, step.commit_epoch, state, begun_unix_ms=reported_unix_ms
     )
     after = msgspec.structs.replace(before, state=state, index=index)
     match step:
@@ -124,12 +128,12 @@ def moved(
                 decision=DECISIONS[type(step)],
                 marker=marker or before.marker,
                 decided_by=step.by,
-                decided_unix_ms=told_unix_ms,
+                decided_unix_ms=reported_unix_ms,
             )
         case Ended():
             pass
     invariant(
-        before.decision in (Decision.NONE, after.decision),
+        before.decision in (TxnDecision.NONE, after.decision),
         "INV-META-1: a decision once recorded never changes",
         recorded=before.decision,
         told=after.decision,
@@ -137,86 +141,97 @@ def moved(
     return after
 
 
-def noted(
-    known: Transaction | None, found: Heuristic, told_unix_ms: int, index: int
-) -> Transaction | None:
-    """Return the transaction with a heuristic outcome, None if it has this very one already.
+def add_heuristic_outcome(
+    known: TxnEntry | None, heuristic: Heuristic, reported_unix_ms: int, index: int
+) -> TxnEntry | None:
+    """Return the transaction with the heuristic outcome added, or None if it is a duplicate.
 
     A transaction that is not recorded counts as ended: nothing more is expected of it.
     """
-    before = known or Transaction(
-        0, found.incarnation, found.commit_epoch, TxnState.ENDED, begun_unix_ms=told_unix_ms
+    before = known or TxnEntry(
+        0,
+        heuristic.incarnation,
+        heuristic.commit_epoch,
+        TxnState.ENDED,
+        begun_unix_ms=reported_unix_ms,
     )
-    note = HeuristicNote(found.participant, found.finding, found.detail, found.by, told_unix_ms)
-    same = (found.participant, found.finding, found.detail)
+    entry = HeuristicEntry(
+        heuristic.participant, heuristic.finding, heuristic.detail, heuristic.by, reported_unix_ms
+    )
+    same = (heuristic.participant, heuristic.finding, heuristic.detail)
     if any((each.participant, each.finding, each.detail) == same for each in before.heuristics):
         return None
-    return msgspec.structs.replace(before, heuristics=[*before.heuristics, note], index=index)
+    return msgspec.structs.replace(before, heuristics=[*before.heuristics, entry], index=index)
 
 
-Key = tuple[str, int]
-"""Incarnation and commit epoch."""
+TxnKey = tuple[str, int]
+"""The key of a transaction: its incarnation and commit epoch."""
 
 _CAPACITY = {
-    TxnStanding.OPEN: limits.COORDINATOR_OPEN_MAX,
-    TxnStanding.HEURISTIC: limits.COORDINATOR_HEURISTICS_MAX,
-    TxnStanding.ENDED: limits.COORDINATOR_ENDED_KEPT,
+    TxnCategory.OPEN: limits.COORDINATOR_OPEN_MAX,
+    TxnCategory.HEURISTIC: limits.COORDINATOR_HEURISTICS_MAX,
+    TxnCategory.ENDED: limits.COORDINATOR_ENDED_KEPT,
 }
 
 
-def standing_of(transaction: Transaction) -> TxnStanding:
-    """Return whether a transaction is open, heuristic or ended in order."""
+def categorize_txn(transaction: TxnEntry) -> TxnCategory:
+    """Return whether a transaction is open, heuristic or cleanly ended."""
     if transaction.state is not TxnState.ENDED:
-        return TxnStanding.OPEN
-    return TxnStanding.HEURISTIC if transaction.heuristics else TxnStanding.ENDED
+        return TxnCategory.OPEN
+    return TxnCategory.HEURISTIC if transaction.heuristics else TxnCategory.ENDED
 
 
 @dataclass(frozen=True, slots=True)
-class When:
-    """When a command is applied: log index, log time, and the wall clock of its sender."""
+class CommandTime:
+    """The time of a command: its log index, the log time and the sender's wall clock."""
 
     index: int
     log_time_ms: int
     told_unix_ms: int
 
 
-def _empty() -> dict[TxnStanding, dict[Key, Transaction]]:
-    return {standing: {} for standing in TxnStanding}
+def _empty_categories() -> dict[TxnCategory, dict[TxnKey, TxnEntry]]:
+    return {category: {} for category in TxnCategory}
 
 
 @dataclass(slots=True)
-class AppRecord:
-    """The register's record of one application.
+class AppTxnLogState:
+    """The transaction log's state for one application.
 
-    scope: identity. name: the application's name in its last report. moves: how many transactions
-    were placed, which numbers them. transactions: by standing, in the order of their sequence.
-    forgotten: per incarnation the epoch up to which transactions were dropped.
+    Fields:
+        scope: the application's identity.
+        name: the application's name in its last report.
+        moves: how often a transaction entered a category; the source of sequence numbers.
+        transactions: by category, in sequence order.
+        forgotten: per incarnation, the epoch up to which transactions were dropped.
     """
 
     scope: str
     name: str
     moves: int = 0
-    transactions: dict[TxnStanding, dict[Key, Transaction]] = field(default_factory=_empty)
-    offsets: dict[tuple[str, int], OffsetNote] = field(
-        default_factory=dict[tuple[str, int], OffsetNote]
+    transactions: dict[TxnCategory, dict[TxnKey, TxnEntry]] = field(
+        default_factory=_empty_categories
     )
-    leases: dict[str, Lease] = field(default_factory=dict[str, Lease])
+    offsets: dict[tuple[str, int], OffsetEntry] = field(
+        default_factory=dict[tuple[str, int], OffsetEntry]
+    )
+    leases: dict[str, WorkerLease] = field(default_factory=dict[str, WorkerLease])
     forgotten: dict[str, int] = field(default_factory=dict[str, int])
 
-    def copy(self) -> AppRecord:
-        """Return an independent record with the same content."""
-        return AppRecord(
+    def copy(self) -> AppTxnLogState:
+        """Return an independent copy of this state."""
+        return AppTxnLogState(
             self.scope,
             self.name,
             self.moves,
-            {standing: dict(rows) for standing, rows in self.transactions.items()},
+            {category: dict(rows) for category, rows in self.transactions.items()},
             dict(self.offsets),
             dict(self.leases),
             dict(self.forgotten),
         )
 
-    def find(self, incarnation: str, commit_epoch: int) -> Transaction | None:
-        """Return a transaction wherever it stands, None if it is not in the register."""
+    def find_transaction(self, incarnation: str, commit_epoch: int) -> TxnEntry | None:
+        """Return a transaction of any category, or None if it is not in the log."""
         key = (incarnation, commit_epoch)
         for rows in self.transactions.values():
             if key in rows:
@@ -224,11 +239,11 @@ class AppRecord:
         return None
 
     def is_forgotten(self, incarnation: str, commit_epoch: int) -> bool:
-        """Whether a transaction may have ended and been dropped."""
+        """Return whether a transaction may have ended and been dropped from the log."""
         return commit_epoch <= self.forgotten.get(incarnation, -1)
 
-    def apply(self, change: Change, when: When) -> ChangeResult:
-        """Carry out a change that is within the bounds of ``machine.fault_of``."""
+    def apply(self, change: TxnLogChange, when: CommandTime) -> ChangeResult:
+        """Apply a change that passed ``find_command_error``."""
         match change:
             case Observed():
                 return ChangeResult.APPLIED
@@ -236,80 +251,80 @@ class AppRecord:
                 gone = self.leases.pop(change.incarnation, None)
                 return ChangeResult.ALREADY if gone is None else ChangeResult.APPLIED
             case Leased():
-                return self._lease(change, when)
+                return self._renew_lease(change, when)
             case OffsetsMoved():
-                return self._move_offsets(change, when)
+                return self._record_offsets(change, when)
             case Heuristic():
-                return self._note(change, when)
+                return self._record_heuristic(change, when)
             case _:
-                return self._step(change, when)
+                return self._record_txn_transition(change, when)
 
-    def expire(self, log_time_ms: int) -> None:
-        """Drop the leases that ran out."""
-        for incarnation in [*self.expired(log_time_ms)]:
+    def drop_expired_leases(self, log_time_ms: int) -> None:
+        """Drop the leases that have expired by the given log time."""
+        for incarnation in [*self.find_expired_leases(log_time_ms)]:
             del self.leases[incarnation]
 
-    def expired(self, log_time_ms: int) -> list[str]:
-        """Return the incarnations whose leases ran out."""
+    def find_expired_leases(self, log_time_ms: int) -> list[str]:
+        """Return the incarnations whose leases have expired by the given log time."""
         return [each for each, row in self.leases.items() if row.expires_log_ms <= log_time_ms]
 
-    def _step(self, step: Step, when: When) -> ChangeResult:
-        known = self.find(step.incarnation, step.commit_epoch)
+    def _record_txn_transition(self, step: TxnStep, when: CommandTime) -> ChangeResult:
+        known = self.find_transaction(step.incarnation, step.commit_epoch)
         if isinstance(step, Ended):
-            self._end_earlier(step, when)
+            self._end_earlier_epochs(step, when)
             if step.commit_epoch == EVERY_EPOCH:
                 # The fenced owner may still report an epoch, which nobody would ever end.
-                self._forget(step.incarnation, EVERY_EPOCH)
-        if known is None and None not in STEPS[type(step)]:
+                self._mark_epochs_pruned(step.incarnation, EVERY_EPOCH)
+        if known is None and None not in TRANSITIONS[type(step)]:
             return ChangeResult.ALREADY
         if known is None and self.is_forgotten(step.incarnation, step.commit_epoch):
             return ChangeResult.FORGOTTEN
-        outcome, state = judge(known, step)
+        outcome, state = evaluate_txn_transition(known, step)
         if outcome is not ChangeResult.APPLIED or state is None:
             return outcome
-        after = moved(known, step, state, when.told_unix_ms, when.index)
-        return self._place(known, after)
+        after = apply_txn_transition(known, step, state, when.told_unix_ms, when.index)
+        return self._store_transaction(known, after)
 
-    def _end_earlier(self, last: Ended, when: When) -> None:
+    def _end_earlier_epochs(self, last: Ended, when: CommandTime) -> None:
         earlier = [
             row
-            for row in self.transactions[TxnStanding.OPEN].values()
+            for row in self.transactions[TxnCategory.OPEN].values()
             if row.incarnation == last.incarnation and row.commit_epoch < last.commit_epoch
         ]
         for row in earlier:
-            after = moved(row, last, TxnState.ENDED, when.told_unix_ms, when.index)
-            self._place(row, after)
+            after = apply_txn_transition(row, last, TxnState.ENDED, when.told_unix_ms, when.index)
+            self._store_transaction(row, after)
 
-    def _note(self, found: Heuristic, when: When) -> ChangeResult:
-        known = self.find(found.incarnation, found.commit_epoch)
-        after = noted(known, found, when.told_unix_ms, when.index)
+    def _record_heuristic(self, heuristic: Heuristic, when: CommandTime) -> ChangeResult:
+        known = self.find_transaction(heuristic.incarnation, heuristic.commit_epoch)
+        after = add_heuristic_outcome(known, heuristic, when.told_unix_ms, when.index)
         if after is None:
             return ChangeResult.ALREADY
         if len(after.heuristics) > limits.COORDINATOR_NOTES_MAX:
             return ChangeResult.FULL
-        return self._place(known, after)
+        return self._store_transaction(known, after)
 
-    def _place(self, before: Transaction | None, after: Transaction) -> ChangeResult:
-        """Store ``after`` under its standing, in place of ``before``."""
+    def _store_transaction(self, before: TxnEntry | None, after: TxnEntry) -> ChangeResult:
+        """Store ``after`` in its category, replacing ``before``."""
         key = (after.incarnation, after.commit_epoch)
-        to = standing_of(after)
+        to = categorize_txn(after)
         rows = self.transactions[to]
-        if before is not None and standing_of(before) is to:
+        if before is not None and categorize_txn(before) is to:
             rows[key] = msgspec.structs.replace(after, sequence=before.sequence)
             return ChangeResult.APPLIED
         if len(rows) >= _CAPACITY[to]:
-            if to is not TxnStanding.ENDED:
+            if to is not TxnCategory.ENDED:
                 return ChangeResult.FULL
-            self._forget_oldest()
+            self._drop_oldest_ended_transaction()
         if before is not None:
-            del self.transactions[standing_of(before)][key]
+            del self.transactions[categorize_txn(before)][key]
         self.moves += 1
         rows[key] = msgspec.structs.replace(after, sequence=self.moves)
         return ChangeResult.APPLIED
 
-    def _forget_oldest(self) -> None:
+    def _drop_oldest_ended_transaction(self) -> None:
         """Drop the transaction that ended first."""
-        rows = self.transactions[TxnStanding.ENDED]
+        rows = self.transactions[TxnCategory.ENDED]
         incarnation, commit_epoch = next(iter(rows))
         dropped = rows.pop((incarnation, commit_epoch))
         invariant(
@@ -317,20 +332,22 @@ class AppRecord:
             "INV-META-2: in-doubt and heuristic transactions are never dropped",
             transaction=(incarnation, commit_epoch),
         )
-        self._forget(incarnation, commit_epoch)
+        self._mark_epochs_pruned(incarnation, commit_epoch)
 
-    def _forget(self, incarnation: str, commit_epoch: int) -> None:
-        """Open no transaction of an incarnation up to this epoch any more."""
+    def _mark_epochs_pruned(self, incarnation: str, commit_epoch: int) -> None:
+        """Record that an incarnation's transactions up to this epoch are over. A late report can
+        then no longer reopen them.
+        """
         last = self.forgotten.pop(incarnation, -1)
         self.forgotten[incarnation] = max(last, commit_epoch)
         if len(self.forgotten) > limits.COORDINATOR_FORGOTTEN_KEPT:
             del self.forgotten[next(iter(self.forgotten))]
 
-    def _lease(self, leased: Leased, when: When) -> ChangeResult:
+    def _renew_lease(self, leased: Leased, when: CommandTime) -> ChangeResult:
         is_full = len(self.leases) >= limits.COORDINATOR_WORKERS_MAX
         if is_full and leased.incarnation not in self.leases:
             return ChangeResult.FULL
-        self.leases[leased.incarnation] = Lease(
+        self.leases[leased.incarnation] = WorkerLease(
             leased.incarnation,
             leased.worker,
             leased.host,
@@ -340,47 +357,51 @@ class AppRecord:
         )
         return ChangeResult.APPLIED
 
-    def _move_offsets(self, told: OffsetsMoved, when: When) -> ChangeResult:
+    def _record_offsets(self, report: OffsetsMoved, when: CommandTime) -> ChangeResult:
         outcome = ChangeResult.APPLIED
-        for topic, number, offset in told.rows:
+        for topic, number, offset in report.rows:
             known = self.offsets.get((topic, number))
-            if known is not None and self._is_late(known, told, offset):
+            if known is not None and self._is_stale_offset(known, report, offset):
                 continue
             if known is None and len(self.offsets) >= limits.COORDINATOR_PARTITIONS_MAX:
                 outcome = ChangeResult.FULL
                 continue
-            self.offsets[topic, number] = OffsetNote(
+            self.offsets[topic, number] = OffsetEntry(
                 topic,
                 number,
                 offset,
-                told.marker,
-                told.incarnation,
-                told.commit_epoch,
+                report.marker,
+                report.incarnation,
+                report.commit_epoch,
                 when.told_unix_ms,
             )
         return outcome
 
-    def _is_late(self, known: OffsetNote, told: OffsetsMoved, offset: int) -> bool:
-        """Whether a report of an offset is out of date.
+    def _is_stale_offset(self, known: OffsetEntry, report: OffsetsMoved, offset: int) -> bool:
+        """Return whether a reported offset is older than the recorded offset.
 
-        Of two owners the living one with the higher offset is believed: offsets go back only when
-        somebody resets them, and that is done while no worker of the application runs.
+        If two workers reported the offsets, the higher offset wins while its worker holds a lease.
+        This is safe because only a reset decreases offsets, and no worker runs during a reset.
         """
-        if known.incarnation == told.incarnation:
-            return told.commit_epoch < known.commit_epoch
+        if known.incarnation == report.incarnation:
+            return report.commit_epoch < known.commit_epoch
         return offset < known.offset and known.incarnation in self.leases
 
 
 @dataclass(slots=True)
-class Content:
-    """All that a replica's register holds.
+class TxnLogState:
+    """The complete state of one replica's transaction log.
 
-    apps: by scope. alarms: the last ones; alarms_total counts all. log_time_ms: that of the last
-    command. next_sweep_ms: log time of the next search for leases that ran out.
+    Fields:
+        log_time_ms: the log time of the last command.
+        next_sweep_ms: the log time of the next search for expired leases.
+        alarms_total: the number of alarms ever raised.
+        apps: the state of each application, by scope.
+        alarms: the most recent alarms.
     """
 
     log_time_ms: int = 0
     next_sweep_ms: int = 0
     alarms_total: int = 0
-    apps: dict[str, AppRecord] = field(default_factory=dict[str, AppRecord])
-    alarms: list[Alarm] = field(default_factory=list["Alarm"])
+    apps: dict[str, AppTxnLogState] = field(default_factory=dict[str, AppTxnLogState])
+    alarms: list[DecisionAlarm] = field(default_factory=list["DecisionAlarm"])

@@ -1,12 +1,11 @@
-"""Clients of the register: for commands that may wait for an answer, and for the status page.
+"""Clients of the transaction log: for callers that can wait, and for the status page.
 
-A command may be repeated, because each states a fact and asks for no action. So if it is doubtful
-whether a command took effect, also after a lost session, the client sends it again, until the time
-limit of the call. ``records`` is for callers that must not wait.
+Commands are idempotent, because each states a fact and requests no action. So if a command's
+outcome is unknown, also after a lost session, the client resends it until the call times out.
+``reporter`` is for callers that must not wait.
 
-The status page asks each member separately, so that it shows a member that does not answer. Members
-that the settings do not name are found by the addresses that the others know. Nothing waits for
-these answers or is decided by them.
+The status page queries each node separately, so that it can show unreachable nodes. Nodes missing
+from the settings are discovered through the others. These responses never block or decide anything.
 """
 
 from __future__ import annotations
@@ -19,66 +18,66 @@ from typing import Self, TypeVar, cast
 
 import msgspec
 
-from onceflow.coordinator.connection_options import told
+from onceflow.coordinator.connection_options import translate_cluster_errors
 from onceflow.coordinator.messages import (
-    Alarm,
-    Alarms,
-    Answer,
+    AlarmsPage,
+    ChangeBatch,
     ChangeResult,
-    Declined,
+    CommandResults,
+    DecisionAlarm,
     ListAlarms,
     ListOffsets,
     ListTransactions,
     ListWorkers,
     Observed,
-    OffsetNote,
-    Offsets,
-    Outcomes,
-    Query,
+    OffsetEntry,
+    OffsetsPage,
+    QueryResponse,
+    RejectionResponse,
     ShowTransaction,
-    Told,
     TransactionRow,
-    Transactions,
-    TxnStanding,
-    Workers,
-    decode_answer,
+    TransactionsPage,
+    TxnCategory,
+    TxnLogQuery,
+    WorkersResponse,
+    decode_query_response,
     decode_response,
     encode_command,
     encode_query,
 )
 from onceflow.errors import OnceflowError, Unreachable
-from onceflow.limits import GROUP_LOOK_TRY_S, PAGE_ROWS_MAX
-from onceflow.observe.status_snapshot import InDoubtRow, MemberRow, shortened
+from onceflow.limits import CLUSTER_POLL_TIMEOUT_S, PAGE_ROWS_MAX
+from onceflow.observe.status_snapshot import CoordinatorNodeRow, InDoubtRow, redact_and_truncate
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import ConsensusError, SessionLost
 from onceflow_consensus.transport.addresses import Address, parse_address
-from onceflow_consensus.transport.codec import Consistency, GetStatus
+from onceflow_consensus.transport.codec import Consistency, StatusRequest
 
-AnswerKind = TypeVar("AnswerKind", bound=Answer)
+ResponseT = TypeVar("ResponseT", bound=QueryResponse)
 
 
-class RecordDeclines(OnceflowError):  # noqa: N818 - named by what happened
-    """The register does not take a command or query, or never will. Reaction: do not repeat it."""
+class CoordinatorRejected(OnceflowError):  # noqa: N818 - named by what happened
+    """The coordinator permanently rejected a command or query. Do not retry it."""
 
 
 class CoordinatorClient:
-    """A client in the running loop, to be used as an asynchronous context manager.
+    """An asyncio client of the coordinator cluster; use it as an async context manager.
 
     All of its calls raise:
-        Unreachable: no majority of the group answered in time; the command may still take effect.
-        ConfigError: the group refuses this client for good, and says why.
-        RecordDeclines: the command or query is out of bounds; nothing changed.
-        OnceflowError: the group does not keep a register, or keeps it in another version.
+        Unreachable: no majority of the nodes responded in time; the command may still take effect.
+        ConfigError: the cluster permanently rejects this client.
+        CoordinatorRejected: the command or query exceeds a limit; nothing changed.
+        OnceflowError: the cluster has no transaction log, or an incompatible version of it.
     """
 
     def __init__(self, options: ClientOptions) -> None:
-        """Make a client; ``options.timeout_s`` bounds each call."""
+        """Create a client; ``options.timeout_s`` is the timeout of each call."""
         self._options = options
         self._stack = AsyncExitStack()
         self._group: GroupClient | None = None
 
     async def __aenter__(self) -> Self:
-        with told():
+        with translate_cluster_errors():
             self._group = await self._stack.enter_async_context(GroupClient(self._options))
         return self
 
@@ -86,13 +85,13 @@ class CoordinatorClient:
         self._group = None
         await self._stack.aclose()
 
-    async def tell(self, changes: Told) -> list[ChangeResult]:
-        """Record changes; return what became of each. Recorded by a majority when it returns."""
+    async def submit_changes(self, changes: ChangeBatch) -> list[ChangeResult]:
+        """Record changes on a majority of the nodes, and return the result of each."""
         command = encode_command(changes)
-        with told():
+        with translate_cluster_errors():
             try:
                 async with asyncio.timeout(self._options.timeout_s):
-                    response = decode_response(await self._submit(command))
+                    response = decode_response(await self._submit_with_retry(command))
             except TimeoutError:
                 raise Unreachable(
                     "The coordinator cluster did not respond in time. The request may still take "
@@ -100,61 +99,61 @@ class CoordinatorClient:
                     "other."
                 ) from None
             except msgspec.DecodeError as error:
-                raise _not_a_record(error) from error
-        if not isinstance(response, Outcomes):
-            raise _declined(response)
+                raise _bad_response_error(error) from error
+        if not isinstance(response, CommandResults):
+            raise _rejection_error(response)
         return response.outcomes
 
-    async def _submit(self, command: bytes) -> bytes:
+    async def _submit_with_retry(self, command: bytes) -> bytes:
         while True:
             try:
-                return await self._opened.submit(command)
+                return await self._open_client.submit(command)
             except SessionLost:
                 # It may have taken effect; a repetition changes nothing.
                 continue
 
-    async def observe(self, scope: str, app: str) -> None:
-        """Advance the time of the log, so that leases of workers that are gone run out."""
-        await self.tell(Told(scope, app, 0, [Observed()]))
+    async def advance_log_time(self, scope: str, app: str) -> None:
+        """Advance the log time, so that the leases of dead workers expire."""
+        await self.submit_changes(ChangeBatch(scope, app, 0, [Observed()]))
 
     async def transactions(
         self,
         of: str,
-        standing: TxnStanding,
+        standing: TxnCategory,
         consistency: Consistency = Consistency.LINEARIZABLE,
         rows_max: int = 10_000,
     ) -> list[TransactionRow]:
-        """Return transactions of one standing, by application, in the order in which they came."""
+        """Return the transactions of one category, ordered by application and sequence."""
         rows: list[TransactionRow] = []
         after = ("", 0)
         while len(rows) < rows_max:
-            question = ListTransactions(of, standing, after, rows_max - len(rows))
-            page = await self._ask(question, Transactions, consistency)
+            query = ListTransactions(of, standing, after, rows_max - len(rows))
+            page = await self._run_query(query, TransactionsPage, consistency)
             rows += page.rows
             if not page.more:
                 break
             after = (rows[-1].scope, rows[-1].transaction.sequence)
         return rows
 
-    async def transaction(
+    async def fetch_transaction(
         self,
         of: str,
         incarnation: str,
         commit_epoch: int,
         consistency: Consistency = Consistency.LINEARIZABLE,
-    ) -> Transactions:
-        """Return what is recorded of one transaction, in each application called ``of``."""
-        question = ShowTransaction(of, incarnation, commit_epoch)
-        return await self._ask(question, Transactions, consistency)
+    ) -> TransactionsPage:
+        """Look up one transaction in each application whose scope or name is ``of``."""
+        query = ShowTransaction(of, incarnation, commit_epoch)
+        return await self._run_query(query, TransactionsPage, consistency)
 
-    async def offsets(
+    async def fetch_offsets(
         self, scope: str, consistency: Consistency = Consistency.LINEARIZABLE
-    ) -> list[OffsetNote]:
-        """Return the last recorded offset of each partition; for people, never to resume from."""
-        rows: list[OffsetNote] = []
+    ) -> list[OffsetEntry]:
+        """Return each partition's last reported offset. For display only; never resume from it."""
+        rows: list[OffsetEntry] = []
         after = ("", -1)
         while True:
-            page = await self._ask(ListOffsets(scope, after), Offsets, consistency)
+            page = await self._run_query(ListOffsets(scope, after), OffsetsPage, consistency)
             rows += page.rows
             if not page.more:
                 return rows
@@ -162,38 +161,38 @@ class CoordinatorClient:
 
     async def workers(
         self, of: str, consistency: Consistency = Consistency.LINEARIZABLE
-    ) -> Workers:
-        """Return the workers whose leases have not run out by the time of the log."""
-        return await self._ask(ListWorkers(of), Workers, consistency)
+    ) -> WorkersResponse:
+        """Return the workers whose leases have not expired at the current log time."""
+        return await self._run_query(ListWorkers(of), WorkersResponse, consistency)
 
-    async def alarms(
+    async def fetch_alarms(
         self, consistency: Consistency = Consistency.LINEARIZABLE
-    ) -> tuple[list[Alarm], int]:
-        """Return the contradicted decisions that are kept, and how many there ever were."""
-        rows: list[Alarm] = []
+    ) -> tuple[list[DecisionAlarm], int]:
+        """Return the retained alarms about contradicted decisions, and the all-time count."""
+        rows: list[DecisionAlarm] = []
         after = 0
         while True:
-            page = await self._ask(ListAlarms(after), Alarms, consistency)
+            page = await self._run_query(ListAlarms(after), AlarmsPage, consistency)
             rows += page.rows
             if not page.more:
                 return rows, page.total
             after = rows[-1].sequence
 
-    async def _ask(
-        self, question: Query, kind: type[AnswerKind], consistency: Consistency
-    ) -> AnswerKind:
-        with told():
-            answered = await self._opened.query(encode_query(question), consistency)
+    async def _run_query(
+        self, query: TxnLogQuery, kind: type[ResponseT], consistency: Consistency
+    ) -> ResponseT:
+        with translate_cluster_errors():
+            payload = await self._open_client.query(encode_query(query), consistency)
         try:
-            answer = decode_answer(answered)
+            response = decode_query_response(payload)
         except msgspec.DecodeError as error:
-            raise _not_a_record(error) from error
-        if isinstance(answer, kind):
-            return answer
-        raise _declined(answer)
+            raise _bad_response_error(error) from error
+        if isinstance(response, kind):
+            return response
+        raise _rejection_error(response)
 
     @property
-    def _opened(self) -> GroupClient:
+    def _open_client(self) -> GroupClient:
         if self._group is None:
             raise OnceflowError(
                 "The coordinator client is not open. Use it in an 'async with' block."
@@ -201,16 +200,20 @@ class CoordinatorClient:
         return self._group
 
 
-def _not_a_record(error: Exception) -> OnceflowError:
+def _bad_response_error(error: Exception) -> OnceflowError:
     return OnceflowError(
         f"The coordinator cluster sent an unexpected response ({error}). Its nodes may run an "
         "onceflow version that has no transaction log. Upgrade the nodes first, then the workers."
     )
 
 
-def _declined(answer: object) -> RecordDeclines:
-    reason = answer.reason if isinstance(answer, Declined) else f"unexpected response {answer}"
-    return RecordDeclines(f"The coordinator rejected the request: {reason}.")
+def _rejection_error(response: object) -> CoordinatorRejected:
+    reason = (
+        response.reason
+        if isinstance(response, RejectionResponse)
+        else f"unexpected response {response}"
+    )
+    return CoordinatorRejected(f"The coordinator rejected the request: {reason}.")
 
 
 ROLES = {
@@ -219,12 +222,12 @@ ROLES = {
     "StateCandidate": "candidate",
     "StatePreCandidate": "candidate",
 }
-"""Roles as people know them, by the engine's names."""
+"""Maps the Raft library's role names to display names."""
 
 LEARNER = "learner"
 
 
-class _Member(msgspec.Struct, frozen=True):
+class _NodeInfo(msgspec.Struct, frozen=True):
     id: int
     role: str
     is_leader: bool
@@ -232,119 +235,129 @@ class _Member(msgspec.Struct, frozen=True):
     client_address: str
 
 
-class _Status(msgspec.Struct, frozen=True):
-    """The fields of a member's status that are used here; see ``administration.status``."""
+class _NodeStatus(msgspec.Struct, frozen=True):
+    """The fields of a node's status that are used here; see ``administration.status``."""
 
     id: int
     role: str
     term: int
     applied_index: int
-    members: list[_Member]
+    members: list[_NodeInfo]
 
 
-_decode = msgspec.json.Decoder(_Status).decode
+_decode = msgspec.json.Decoder(_NodeStatus).decode
 
 
 @dataclass(frozen=True, slots=True)
-class GroupSeen:
-    """What the last look showed."""
+class ClusterView:
+    """The coordinator cluster's state as of the last poll."""
 
     term: int | None = None
-    members: tuple[MemberRow, ...] = ()
+    members: tuple[CoordinatorNodeRow, ...] = ()
     in_doubt: tuple[TransactionRow, ...] = ()
 
 
-async def look(options: ClientOptions, scope: str) -> GroupSeen:
-    """Ask every member that the options name or another member knows."""
-    asked: dict[str, _Status | str] = {}
-    unasked = {str(address): address for address in options.addresses}
-    while unasked:
-        answers = await asyncio.gather(*(_ask(options, each) for each in unasked.values()))
-        asked |= dict(zip(unasked, answers, strict=True))
-        known = _members_in(asked.values())
-        told_of = [parse_address(each.client_address) for each in known if each.client_address]
-        unasked = {str(each): each for each in told_of if str(each) not in asked}
-    seen = _seen(asked)
+async def fetch_cluster_view(options: ClientOptions, scope: str) -> ClusterView:
+    """Fetch the status of every configured or discovered node, and the open transactions."""
+    responses: dict[str, _NodeStatus | str] = {}
+    pending = {str(address): address for address in options.addresses}
+    while pending:
+        statuses = await asyncio.gather(
+            *(_fetch_node_status(options, each) for each in pending.values())
+        )
+        responses |= dict(zip(pending, statuses, strict=True))
+        known = _merge_node_lists(responses.values())
+        discovered = [parse_address(each.client_address) for each in known if each.client_address]
+        pending = {str(each): each for each in discovered if str(each) not in responses}
+    seen = _build_cluster_view(responses)
     if seen.term is None:
         return seen
-    return replace(seen, in_doubt=await _in_doubt(options, scope))
+    return replace(seen, in_doubt=await _fetch_open_transactions(options, scope))
 
 
-async def _ask(options: ClientOptions, address: Address) -> _Status | str:
-    """Return the status of the member at an address, or why there is none."""
-    one = replace(options, addresses=[address], timeout_s=GROUP_LOOK_TRY_S)
+async def _fetch_node_status(options: ClientOptions, address: Address) -> _NodeStatus | str:
+    """Return the status of the node at an address, or the error message."""
+    one = replace(options, addresses=[address], timeout_s=CLUSTER_POLL_TIMEOUT_S)
     try:
         async with GroupClient(one) as client:
-            done = await client.ask(GetStatus)
+            done = await client.ask(StatusRequest)
         return _decode(done.body)
     except (ConsensusError, msgspec.DecodeError) as error:
         return str(error)
 
 
-async def _in_doubt(options: ClientOptions, scope: str) -> tuple[TransactionRow, ...]:
+async def _fetch_open_transactions(
+    options: ClientOptions, scope: str
+) -> tuple[TransactionRow, ...]:
     try:
-        async with CoordinatorClient(replace(options, timeout_s=GROUP_LOOK_TRY_S)) as client:
+        async with CoordinatorClient(replace(options, timeout_s=CLUSTER_POLL_TIMEOUT_S)) as client:
             rows = await client.transactions(
-                scope, TxnStanding.OPEN, Consistency.STALE, rows_max=PAGE_ROWS_MAX
+                scope, TxnCategory.OPEN, Consistency.STALE, rows_max=PAGE_ROWS_MAX
             )
     except OnceflowError:
-        return ()  # members without a register are shown as they are
+        return ()  # the nodes are still displayed without a transaction log
     return tuple(rows)
 
 
-def _members_in(answers: Iterable[_Status | str]) -> list[_Member]:
-    """Return the members as the answers describe them; the answer with the highest term counts."""
-    found: dict[int, _Member] = {}
-    statuses = [each for each in answers if isinstance(each, _Status)]
+def _merge_node_lists(responses: Iterable[_NodeStatus | str]) -> list[_NodeInfo]:
+    """Return the nodes listed in the responses; the response with the highest term wins."""
+    found: dict[int, _NodeInfo] = {}
+    statuses = [each for each in responses if isinstance(each, _NodeStatus)]
     for status in sorted(statuses, key=lambda each: each.term):
         found |= {each.id: each for each in status.members}
     return list(found.values())
 
 
-def _seen(asked: dict[str, _Status | str]) -> GroupSeen:
-    statuses = {each.id: each for each in asked.values() if isinstance(each, _Status)}
+def _build_cluster_view(responses: dict[str, _NodeStatus | str]) -> ClusterView:
+    statuses = {each.id: each for each in responses.values() if isinstance(each, _NodeStatus)}
     if not statuses:
-        silent = [
-            MemberRow(0, "unknown", is_leader=False, is_reachable=False, address=at, why=str(why))
-            for at, why in asked.items()
+        unreachable = [
+            CoordinatorNodeRow(
+                0, "unknown", is_leader=False, is_reachable=False, address=at, why=str(why)
+            )
+            for at, why in responses.items()
         ]
-        return GroupSeen(None, tuple(silent))
-    rows: list[MemberRow] = []
-    for member in sorted(_members_in(asked.values()), key=lambda each: each.id):
+        return ClusterView(None, tuple(unreachable))
+    rows: list[CoordinatorNodeRow] = []
+    for member in sorted(_merge_node_lists(responses.values()), key=lambda each: each.id):
         own = statuses.get(member.id)
-        why = "" if own is not None else asked.get(member.client_address, "its address is unknown")
+        why = (
+            ""
+            if own is not None
+            else responses.get(member.client_address, "its address is unknown")
+        )
         rows.append(
-            MemberRow(
+            CoordinatorNodeRow(
                 member.id,
-                _role(member, own),
+                _format_role(member, own),
                 is_leader=own is not None and own.role == "StateLeader",
                 is_reachable=own is not None,
                 address=member.client_address,
                 term=None if own is None else own.term,
                 applied_index=None if own is None else own.applied_index,
-                why=shortened(cast("str", why)),
+                why=redact_and_truncate(cast("str", why)),
             )
         )
-    return GroupSeen(max(each.term for each in statuses.values()), tuple(rows))
+    return ClusterView(max(each.term for each in statuses.values()), tuple(rows))
 
 
-def _role(member: _Member, own: _Status | None) -> str:
+def _format_role(member: _NodeInfo, own: _NodeStatus | None) -> str:
     if member.role == LEARNER:
         return LEARNER
     return "unknown" if own is None else ROLES.get(own.role, own.role)
 
 
-def recorded_row(row: TransactionRow, now_ms: int, reach: str) -> InDoubtRow:
-    """Return what is shown of a transaction that the register holds."""
+def build_in_doubt_row(row: TransactionRow, now_ms: int, reach: str) -> InDoubtRow:
+    """Convert a transaction from the log into a row of the status page."""
     recorded = row.transaction
-    shown_id = f"{recorded.commit_epoch}@{recorded.incarnation}"
+    display_id = f"{recorded.commit_epoch}@{recorded.incarnation}"
     age_s = max(0, now_ms - recorded.begun_unix_ms) / 1000 if recorded.begun_unix_ms else None
     return InDoubtRow(
-        id=shown_id,
+        id=display_id,
         worker=recorded.incarnation,
         is_own=False,
         state=recorded.state.name.lower(),
         age_s=age_s,
         participants=tuple(recorded.participants),
-        command=f"onceflow txn show {shown_id} {reach}".strip(),
+        command=f"onceflow txn show {display_id} {reach}".strip(),
     )

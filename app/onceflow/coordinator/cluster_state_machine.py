@@ -1,9 +1,9 @@
-"""What the members of a group replicate: the key-value space and the coordinator's register.
+"""The state that coordinator nodes replicate: the key-value store and the transaction log.
 
-Neither knows of the other; the first byte of a command or query says which of the two it is for. A
-snapshot holds both, each chunk behind a byte that says whose it is. A snapshot of an older member,
-which holds the key-value space alone, can be read as well; such a member refuses our snapshots, and
-says which machine wrote them.
+The two are independent; the first byte of a command or query selects one. A snapshot holds both,
+and a prefix byte identifies the owner of each chunk. Snapshots of older nodes, which hold only the
+key-value store, can be read too. Such a node rejects the combined snapshots with an error that
+names the machine that wrote them.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from itertools import chain, groupby
 
 import msgspec
 
-from onceflow.coordinator.messages import LEAD
-from onceflow.coordinator.state_machine import CoordinatorMachine
+from onceflow.coordinator.messages import MAGIC_BYTE
+from onceflow.coordinator.state_machine import TxnLogStateMachine
 from onceflow_consensus.errors import SnapshotUnreadable
 from onceflow_consensus.kv import KeyValueMachine
 
@@ -22,10 +22,10 @@ MACHINE = "onceflow group"
 STATE_VERSION = 1
 
 
-class _Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Has the shape of the key-value machine's header, counts included.
+class _ClusterSnapshotHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A snapshot header with the same layout as the key-value machine's, counts included.
 
-    So a program that knows only the key-value machine can say whose state it was given.
+    So a program that knows only the key-value machine can report which machine wrote the snapshot.
     """
 
     machine: str
@@ -34,67 +34,67 @@ class _Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     keys: int = 0
 
 
-_HEADERS = msgspec.msgpack.Decoder(_Header)
+_HEADERS = msgspec.msgpack.Decoder(_ClusterSnapshotHeader)
 _KEYS = b"k"
-_RECORD = b"r"
+_TXN_LOG = b"r"
 
 
-class GroupMachine:
-    """Key-value space and register of one replica; see ``onceflow_consensus.state_machine``."""
+class ClusterStateMachine:
+    """A replica's key-value store and transaction log; see ``onceflow_consensus.state_machine``."""
 
     def __init__(self) -> None:
         self._keys = KeyValueMachine()
-        self._record = CoordinatorMachine()
+        self._txn_log = TxnLogStateMachine()
 
     def apply_batch(self, index: int, log_time_ms: int, commands: Sequence[bytes]) -> list[bytes]:
         """Apply commands in order; see ``StateMachine``."""
         responses: list[bytes] = []
-        for is_of_record, some in groupby(commands, key=_is_of_record):
-            machine = self._record if is_of_record else self._keys
+        for is_txn_log, some in groupby(commands, key=_is_txn_log_message):
+            machine = self._txn_log if is_txn_log else self._keys
             responses += machine.apply_batch(index, log_time_ms, [*some])
         return responses
 
     def query(self, question: bytes) -> bytes:
-        """Answer a query; see ``StateMachine``."""
-        return (self._record if _is_of_record(question) else self._keys).query(question)
+        """Execute a query; see ``StateMachine``."""
+        return (self._txn_log if _is_txn_log_message(question) else self._keys).query(question)
 
-    def numbers(self) -> dict[str, float]:
-        """Return the register's numbers that alarms need; see ``CoordinatorMachine.numbers``."""
-        return self._record.numbers()
+    def collect_metrics(self) -> dict[str, float]:
+        """Return the transaction log's metrics for alerting."""
+        return self._txn_log.collect_metrics()
 
     def take_snapshot(self) -> Iterator[bytes]:
-        """Return the present state in chunks; see ``StateMachine``."""
-        header = msgspec.msgpack.encode(_Header(MACHINE, STATE_VERSION))
+        """Return a snapshot of the current state, in chunks; see ``StateMachine``."""
+        header = msgspec.msgpack.encode(_ClusterSnapshotHeader(MACHINE, STATE_VERSION))
         return chain(
             [header],
             map(_KEYS.__add__, self._keys.take_snapshot()),
-            map(_RECORD.__add__, self._record.take_snapshot()),
+            map(_TXN_LOG.__add__, self._txn_log.take_snapshot()),
         )
 
     def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace the state by that of a snapshot; see ``StateMachine``."""
+        """Restore the state from a snapshot; see ``StateMachine``."""
         source = iter(chunks)
         first = next(source, b"")
-        keys, record = KeyValueMachine(), CoordinatorMachine()
-        if _reads_both(first):
+        keys, txn_log = KeyValueMachine(), TxnLogStateMachine()
+        if _is_combined_snapshot(first):
             parts = groupby(source, key=lambda chunk: chunk[:1])
-            keys.restore(_part_of(parts, _KEYS))
-            record.restore(_part_of(parts, _RECORD))
+            keys.restore(_read_snapshot_section(parts, _KEYS))
+            txn_log.restore(_read_snapshot_section(parts, _TXN_LOG))
             if next(parts, None) is not None:
                 raise SnapshotUnreadable(
                     "it contains data that this onceflow version does not support"
                 )
         else:
             keys.restore(chain([first], source))
-        self._keys, self._record = keys, record
+        self._keys, self._txn_log = keys, txn_log
 
 
-def _is_of_record(payload: bytes) -> bool:
-    return payload[:1] == LEAD
+def _is_txn_log_message(payload: bytes) -> bool:
+    return payload[:1] == MAGIC_BYTE
 
 
-def _reads_both(first: bytes) -> bool:
-    """Whether the first chunk begins a state of this machine; else the key-value space reads it."""
+def _is_combined_snapshot(first: bytes) -> bool:
+    """Return whether the first chunk starts a combined snapshot rather than a key-value one."""
     try:
         header = _HEADERS.decode(first)
     except msgspec.DecodeError:
@@ -109,10 +109,12 @@ def _reads_both(first: bytes) -> bool:
     return True
 
 
-def _part_of(parts: Iterator[tuple[bytes, Iterator[bytes]]], whose: bytes) -> Iterator[bytes]:
-    """Yield the chunks of the next part, which must belong to ``whose``."""
+def _read_snapshot_section(
+    parts: Iterator[tuple[bytes, Iterator[bytes]]], prefix: bytes
+) -> Iterator[bytes]:
+    """Yield the chunks of the next snapshot section, which must have ``prefix``."""
     found, chunks = next(parts, (b"", iter(())))
-    if found != whose:
+    if found != prefix:
         raise SnapshotUnreadable("a part of it is missing")
     for chunk in chunks:
-        yield chunk[len(whose) :]
+        yield chunk[len(prefix) :]

@@ -1,7 +1,6 @@
-"""How to reach a group: addresses, its name, TLS files and a token; and how its errors are mapped.
+"""Connection options for the coordinator cluster, and translation of its errors.
 
-Imports of the group's transport stand in the functions, so that a command line which only shows
-its help stays quick.
+The transport is imported inside the functions, so that ``--help`` stays fast.
 """
 
 from __future__ import annotations
@@ -28,15 +27,15 @@ if TYPE_CHECKING:
 DEFAULT_CLUSTER = "onceflow"
 
 TLS_FILES = ("tls.crt", "tls.key", "ca.crt")
-"""Names in a folder of TLS files, as Kubernetes and cert-manager give them."""
+"""The file names in a TLS directory, as Kubernetes and cert-manager create them."""
 
 
-def client_options(settings: Settings, timeout_s: float) -> ClientOptions | None:
-    """Return the options for reaching the group that the settings name; None if they name none."""
+def options_from_settings(settings: Settings, timeout_s: float) -> ClientOptions | None:
+    """Return the connection options from the settings; None if no coordinator is configured."""
     if settings.coordinator is None:
         return None
     token_file, folder = settings.coordinator_token_file, settings.coordinator_tls
-    return options_of(
+    return build_client_options(
         settings.coordinator,
         settings.coordinator_cluster,
         None if token_file is None else Path(token_file),
@@ -45,25 +44,25 @@ def client_options(settings: Settings, timeout_s: float) -> ClientOptions | None
     )
 
 
-def options_of(
+def build_client_options(
     endpoints: str, cluster: str, token_file: Path | None, tls: Path | None, timeout_s: float
 ) -> ClientOptions:
-    """Return the options for reaching a group; ``endpoints`` are addresses with commas between."""
+    """Build connection options; ``endpoints`` is a comma-separated list of addresses."""
     from onceflow_consensus.client import ClientOptions  # noqa: PLC0415 - see above
     from onceflow_consensus.transport.addresses import parse_address  # noqa: PLC0415
 
-    with told():
+    with translate_cluster_errors():
         return ClientOptions(
             cluster_id=cluster,
             addresses=[parse_address(each.strip()) for each in endpoints.split(",")],
             token=read_token(token_file),
-            tls=tls_files(tls),
+            tls=locate_tls_files(tls),
             timeout_s=timeout_s,
         )
 
 
-def tls_files(folder: Path | None) -> TlsFiles | None:
-    """Return the TLS files of a folder, None without one; they are read where they are used."""
+def locate_tls_files(folder: Path | None) -> TlsFiles | None:
+    """Return the paths of a directory's TLS files, unread; None if ``folder`` is None."""
     from onceflow_consensus.transport.addresses import TlsFiles  # noqa: PLC0415 - see above
 
     if folder is None:
@@ -73,14 +72,14 @@ def tls_files(folder: Path | None) -> TlsFiles | None:
 
 
 def read_token(file: Path | None) -> str:
-    """Return the token in a file, empty without a file."""
+    """Read the token from a file; return "" if ``file`` is None."""
     if file is None:
         return ""
-    # This package holds the replicated group, which most commands never need.
-    from onceflow_consensus.text_decoding import text_of  # noqa: PLC0415
+    # Imported lazily, because most commands never need the consensus package.
+    from onceflow_consensus.text_decoding import decode_text  # noqa: PLC0415
 
     try:
-        token = text_of(file.read_bytes()).strip()
+        token = decode_text(file.read_bytes()).strip()
     except (OSError, ValueError) as error:
         raise ConfigError(
             f"The token file {file} cannot be read ({error}). Nothing was changed. Check the "
@@ -94,8 +93,8 @@ def read_token(file: Path | None) -> str:
 
 
 @contextmanager
-def told() -> Generator[None]:
-    """Turn errors of the replicated group into ours, by the reaction that they need."""
+def translate_cluster_errors() -> Generator[None]:
+    """Translate errors of the consensus package into the matching onceflow errors."""
     from onceflow_consensus import errors  # noqa: PLC0415 - see above
 
     try:

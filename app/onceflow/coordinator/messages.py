@@ -1,11 +1,11 @@
-"""The commands, queries and answers of the coordinator's register, and their bytes.
+"""The commands, queries and responses of the transaction log, and their wire format.
 
-A command is a batch of *changes* of one application. Every command and query begins with a byte
-that those of no other state machine begin with, then the version of the format. So the register and
-the key-value space can share a group, and a member that is older than its client says so.
+A command is a batch of *changes* of one application. Every command and query starts with a magic
+byte that no other state machine uses, followed by the format version. So the transaction log and
+the key-value store can share a cluster, and a node that is older than its client reports that.
 
-Rules of this file: fields are only ever appended, with a default, and each such change raises
-``FORMAT_VERSION``; a member takes all versions up to its own. Members are therefore upgraded before
+Rules of this file: fields are only ever appended, with a default, and each such change increments
+``FORMAT_VERSION``; a node accepts all versions up to its own. Nodes are therefore upgraded before
 workers. Must never import anything that does I/O.
 """
 
@@ -17,37 +17,40 @@ from typing import TypeVar
 
 import msgspec
 
-LEAD = b"\xc1"
-"""First byte of our commands and queries: the only one that msgpack never uses. So nothing that
-begins with a msgpack value, as the key-value space's do, is taken for ours."""
+MAGIC_BYTE = b"\xc1"
+"""The first byte of every command and query of the transaction log.
+
+It is the only byte that msgpack never uses, so no msgpack message of the key-value store starts
+with it.
+"""
 
 FORMAT_VERSION = 1
-"""Version of commands and queries, their second byte."""
+"""The format version of commands and queries, stored in their second byte."""
 
 TopicPartitions = tuple[str, list[int]]
-"""A topic and numbers of its partitions."""
+"""A topic and a list of its partition numbers."""
 
 NamedBranch = tuple[str, str]
-"""A participant's name, and the name (gid) of the branch that was prepared there."""
+"""A sink's name, and the id (gid) of the transaction that was prepared in that sink."""
 
 
 class TxnState(IntEnum):
-    """How far the two-phase commit of one epoch has come, by the reports to the group."""
+    """The progress of an epoch's two-phase commit, as reported to the coordinator."""
 
     BEGUN = 1
     """The epoch is about to be prepared."""
     PREPARED = 2
-    """All participants have prepared; Kafka decides. In doubt while its owner is gone."""
+    """All participants have prepared. The epoch is in doubt if its owner disappears now."""
     COMMITTED = 3
-    """Kafka committed; branches are still to be committed."""
+    """Kafka has committed. The prepared sink transactions still have to be committed."""
     ABORTED = 4
-    """Kafka did not commit and will not; branches are still to be rolled back."""
+    """Kafka will never commit. The prepared sink transactions still have to be rolled back."""
     ENDED = 5
-    """No branch is left."""
+    """All prepared sink transactions are committed or rolled back."""
 
 
-class Decision(IntEnum):
-    """What became of an epoch. Once it is COMMIT or ABORT it never changes (INV-META-1)."""
+class TxnDecision(IntEnum):
+    """The outcome of an epoch. Once it is COMMIT or ABORT it never changes (INV-META-1)."""
 
     NONE = 0
     COMMIT = 1
@@ -55,23 +58,25 @@ class Decision(IntEnum):
 
 
 class Finding(IntEnum):
-    """Kinds of heuristic outcomes: a participant differs, or may differ, from Kafka's decision."""
+    """The ways in which a participant's outcome differs, or may differ, from Kafka's."""
 
     BRANCH_MISSING = 1
-    """A committed branch is neither prepared nor shown as committed: its rows may be lost."""
+    """Kafka committed, but the sink transaction is neither prepared nor committed. Rows may be
+    lost.
+    """
     ROW_BEHIND = 2
-    """The marker row is behind what Kafka committed: the participant was set back."""
+    """The sink has lost commits: the last commit that it recorded is older than Kafka's."""
     ROW_AHEAD = 3
-    """The marker row is ahead of what Kafka committed: Kafka lost commits."""
+    """Kafka has lost commits: the last commit that the sink recorded is newer than Kafka's."""
     FORCED_COMMIT = 4
-    """Somebody committed a branch by hand against the evidence."""
+    """An operator committed a prepared sink transaction against the evidence."""
     FORCED_ABORT = 5
-    """Somebody rolled a branch back by hand against the evidence."""
+    """An operator rolled back a prepared sink transaction against the evidence."""
     OTHER = 6
 
 
 class Begun(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
-    """Change: an epoch with participants is about to be prepared."""
+    """Reports that a worker is about to prepare an epoch's sink transactions."""
 
     incarnation: str
     commit_epoch: int
@@ -80,7 +85,9 @@ class Begun(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
 
 
 class Prepared(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Change: every participant has prepared. ``marker`` is what Kafka's commit will carry."""
+    """Reports that every sink has prepared its transaction. ``marker`` is the epoch's commit
+    marker.
+    """
 
     incarnation: str
     commit_epoch: int
@@ -90,7 +97,9 @@ class Prepared(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
 
 
 class Committed(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
-    """Change: Kafka committed the epoch. ``by``: who reports it, its owner or its successor."""
+    """Reports that Kafka committed an epoch. ``by`` is the reporting worker: either the epoch's
+    owner or its successor.
+    """
 
     incarnation: str
     commit_epoch: int
@@ -99,7 +108,7 @@ class Committed(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
 
 
 class Aborted(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
-    """Change: Kafka did not commit the epoch and cannot any more."""
+    """Reports that Kafka did not commit an epoch and never will."""
 
     incarnation: str
     commit_epoch: int
@@ -107,10 +116,10 @@ class Aborted(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
 
 
 class Ended(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
-    """Change: no branch of the epoch is left, nor of any earlier one of the same incarnation.
+    """Reports that all prepared sink transactions of an epoch are finished.
 
-    The latter holds because an epoch is prepared only when no earlier branch is left. So one lost
-    report does not leave an epoch in doubt for ever.
+    The report also covers the incarnation's earlier epochs, because an epoch is prepared only after
+    those are finished. So one lost report does not leave an epoch in doubt forever.
     """
 
     incarnation: str
@@ -118,11 +127,13 @@ class Ended(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
 
 
 EVERY_EPOCH = (1 << 63) - 1
-"""In ``Ended``, an epoch above all epochs of an incarnation: none of its branches is left."""
+"""The epoch number with which ``Ended`` covers all epochs of an incarnation."""
 
 
 class Heuristic(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
-    """Change: the epoch has a heuristic outcome at a participant. Recorded for ever."""
+    """Reports that a sink's outcome for an epoch may differ from Kafka's. The log keeps this report
+    forever.
+    """
 
     incarnation: str
     commit_epoch: int
@@ -133,7 +144,7 @@ class Heuristic(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
 
 
 class OffsetsMoved(msgspec.Struct, array_like=True, tag=7, frozen=True, gc=False):
-    """Change: an epoch committed these (topic, partition number, offset), all with ``marker``."""
+    """Reports the offsets that an epoch committed, as (topic, partition, offset) rows."""
 
     incarnation: str
     commit_epoch: int
@@ -142,7 +153,9 @@ class OffsetsMoved(msgspec.Struct, array_like=True, tag=7, frozen=True, gc=False
 
 
 class Leased(msgspec.Struct, array_like=True, tag=8, frozen=True, gc=False):
-    """Change: a worker lives, and will renew its lease within ``lease_ms`` of log time."""
+    """Reports that a worker is alive. The worker will renew its lease within ``lease_ms`` of log
+    time.
+    """
 
     incarnation: str
     worker: str
@@ -152,16 +165,16 @@ class Leased(msgspec.Struct, array_like=True, tag=8, frozen=True, gc=False):
 
 
 class Left(msgspec.Struct, array_like=True, tag=9, frozen=True, gc=False):
-    """Change: a worker ended in order."""
+    """Reports that a worker shut down cleanly."""
 
     incarnation: str
 
 
 class Observed(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=False):
-    """Change: none; it advances the time of the log, so that leases of dead workers run out."""
+    """An empty change that advances the log time, so that dead workers' leases expire."""
 
 
-Change = (
+TxnLogChange = (
     Begun
     | Prepared
     | Committed
@@ -175,48 +188,53 @@ Change = (
 )
 
 
-class Told(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A command: changes of one application, carried out in order.
+class ChangeBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A command: changes of one application, applied in order.
 
-    scope: which application on which Kafka cluster (``Scope`` of the sinks); app: its name, for
-    people; told_unix_ms: the sender's wall clock, only to show people times and ages.
+    Fields:
+        scope: identifies the application and its Kafka cluster (``Scope`` of the sinks).
+        app: the application's display name.
+        told_unix_ms: the sender's wall clock, used only to display times and ages.
     """
 
     scope: str
     app: str
     told_unix_ms: int
-    changes: list[Change]
+    changes: list[TxnLogChange]
 
 
 class ChangeResult(IntEnum):
-    """What became of one change."""
+    """The result of applying one change."""
 
     APPLIED = 0
     ALREADY = 1
-    """Nothing to change: the register has this change or a later one. A repetition is fine."""
+    """No effect: the log already has this change or a later one. Retries are harmless."""
     CONTRADICTS = 2
-    """The opposite decision stands recorded. Only an alarm was added; the sender of the change must
-    stop and let a person look (INV-META-1)."""
+    """The opposite decision is already recorded. Only an alarm was added; the sender must stop so
+    that an operator can investigate (INV-META-1).
+    """
     FORGOTTEN = 3
-    """The transaction ended and was dropped from the register, so its outcome is not known here."""
+    """The transaction ended and was dropped from the log, so its outcome is unknown here."""
     FULL = 4
-    """A bound is reached; nothing was recorded. Only what can be reported again may be lost."""
+    """Nothing was recorded, because the log has reached a size limit. Only reports that can be
+    repeated may be lost.
+    """
 
 
-class Outcomes(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
+class CommandResults(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
     """Response to a command: one outcome for each change, in order."""
 
     outcomes: list[ChangeResult]
 
 
-class Declined(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Response and answer: not understood, or out of bounds; nothing changed. Do not repeat it."""
+class RejectionResponse(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
+    """Response to an invalid or oversized command or query; nothing changed. Do not retry."""
 
     reason: str
 
 
-class HeuristicNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A heuristic outcome as it is kept; see ``Heuristic``."""
+class HeuristicEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A heuristic outcome as stored in the log; see ``Heuristic``."""
 
     participant: str
     finding: Finding
@@ -225,32 +243,33 @@ class HeuristicNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
     told_unix_ms: int
 
 
-class Transaction(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Everything that is known of one epoch with participants.
+class TxnEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The recorded state of one epoch that has participants.
 
-    sequence: orders the transactions of one standing of an application; never used twice.
-    begun_unix_ms, decided_unix_ms: the senders' wall clocks, 0 without a report. index: log index
-    of the last change.
+    Fields:
+        sequence: orders an application's transactions within a category; never reused.
+        begun_unix_ms, decided_unix_ms: the senders' wall clocks; 0 if not reported.
+        index: the log index of the last change.
     """
 
     sequence: int
     incarnation: str
     commit_epoch: int
     state: TxnState
-    decision: Decision = Decision.NONE
+    decision: TxnDecision = TxnDecision.NONE
     partitions: list[TopicPartitions] = []
     participants: list[str] = []
     branches: list[NamedBranch] = []
     marker: str = ""
     decided_by: str = ""
-    heuristics: list[HeuristicNote] = []
+    heuristics: list[HeuristicEntry] = []
     begun_unix_ms: int = 0
     decided_unix_ms: int = 0
     index: int = 0
 
 
-class OffsetNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The last committed offset of a partition in the reports. Never resume from it."""
+class OffsetEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The last committed offset reported for a partition. Never resume from it."""
 
     topic: str
     number: int
@@ -261,8 +280,8 @@ class OffsetNote(msgspec.Struct, array_like=True, frozen=True, gc=False):
     told_unix_ms: int
 
 
-class Lease(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A worker that lives, as far as the group knows, until ``expires_log_ms`` of log time."""
+class WorkerLease(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A worker that the coordinator considers alive until ``expires_log_ms`` of log time."""
 
     incarnation: str
     worker: str
@@ -272,8 +291,8 @@ class Lease(msgspec.Struct, array_like=True, frozen=True, gc=False):
     told_unix_ms: int
 
 
-class Alarm(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A report contradicted a recorded decision. The recorded one stands."""
+class DecisionAlarm(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """An alarm raised by a report that contradicts a recorded decision, which is kept."""
 
     sequence: int
     index: int
@@ -281,37 +300,37 @@ class Alarm(msgspec.Struct, array_like=True, frozen=True, gc=False):
     app: str
     incarnation: str
     commit_epoch: int
-    recorded: Decision
-    refused: Decision
+    recorded: TxnDecision
+    refused: TxnDecision
     by: str
     told_unix_ms: int
 
 
-class TxnStanding(IntEnum):
-    """The three groups in which transactions are kept and listed."""
+class TxnCategory(IntEnum):
+    """The three categories in which transactions are stored and listed."""
 
     OPEN = 1
     """Not ended: in doubt, or still being finished."""
     HEURISTIC = 2
     """Ended, with heuristic outcomes; kept for ever."""
     ENDED = 3
-    """Ended in order; only the last ones are kept."""
+    """Ended cleanly; only the most recent are retained."""
 
 
 class ListTransactions(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
-    """Query: a page of the transactions of one standing, by scope and sequence, above ``after``.
+    """Requests a page of the transactions in one category, starting after ``after``.
 
-    of: scope or name of an application, empty for all.
+    Rows are ordered by scope and sequence. ``of`` is an application's scope or name; empty for all.
     """
 
     of: str
-    standing: TxnStanding
+    standing: TxnCategory
     after: tuple[str, int] = ("", 0)
     limit: int = 100
 
 
 class ShowTransaction(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Query: one transaction; of each application with that name, if there are several."""
+    """Requests one transaction from each application whose scope or name is ``of``."""
 
     of: str
     incarnation: str
@@ -319,7 +338,7 @@ class ShowTransaction(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=Fa
 
 
 class ListOffsets(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
-    """Query: a page of an application's offsets, by topic and number, above ``after``."""
+    """Requests a page of an application's offsets, starting after the partition ``after``."""
 
     scope: str
     after: tuple[str, int] = ("", -1)
@@ -327,39 +346,41 @@ class ListOffsets(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False)
 
 
 class ListWorkers(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
-    """Query: workers whose lease has not run out. ``of`` as above."""
+    """Query: the workers with a valid lease. ``of`` is a scope or name; empty for all."""
 
     of: str
 
 
 class ListAlarms(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
-    """Query: a page of the alarms above ``after``."""
+    """Query: the page of alarms that follows the sequence number ``after``."""
 
     after: int = 0
     limit: int = 100
 
 
 class ListApps(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
-    """Query: the applications, and how much is kept of each."""
+    """Query: the applications, with their entry counts."""
 
 
-Query = ListTransactions | ShowTransaction | ListOffsets | ListWorkers | ListAlarms | ListApps
+TxnLogQuery = ListTransactions | ShowTransaction | ListOffsets | ListWorkers | ListAlarms | ListApps
 
 
 class TransactionRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A transaction, its application and its standing."""
+    """A transaction with its application and category."""
 
     scope: str
     app: str
-    standing: TxnStanding
-    transaction: Transaction
+    standing: TxnCategory
+    transaction: TxnEntry
 
 
-class Transactions(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
-    """Answer to ``ListTransactions`` and ``ShowTransaction``.
+class TransactionsPage(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
+    """The response to ``ListTransactions`` and ``ShowTransaction``.
 
-    more: whether others lie beyond the last row. is_forgotten: with ``ShowTransaction``, whether
-    transactions of that incarnation up to this epoch ended and are gone from the register.
+    Fields:
+        more: whether more rows follow.
+        is_forgotten: for ``ShowTransaction``, whether the incarnation's transactions up to this
+            epoch have ended and were dropped from the log.
     """
 
     rows: list[TransactionRow]
@@ -367,38 +388,38 @@ class Transactions(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False
     is_forgotten: bool = False
 
 
-class Offsets(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
-    """Answer to ``ListOffsets``."""
+class OffsetsPage(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
+    """The response to ``ListOffsets``."""
 
-    rows: list[OffsetNote]
+    rows: list[OffsetEntry]
     more: bool
 
 
 class WorkerRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A worker, and its application."""
+    """A worker's lease and the application that it belongs to."""
 
     scope: str
     app: str
-    lease: Lease
+    lease: WorkerLease
 
 
-class Workers(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
-    """Answer to ``ListWorkers``; leases are compared with ``log_time_ms``."""
+class WorkersResponse(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
+    """The response to ``ListWorkers``; leases expire relative to ``log_time_ms``."""
 
     rows: list[WorkerRow]
     log_time_ms: int
 
 
-class Alarms(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
-    """Answer to ``ListAlarms``; only the last ones are kept, ``total`` counts all."""
+class AlarmsPage(msgspec.Struct, array_like=True, tag=6, frozen=True, gc=False):
+    """The response to ``ListAlarms``; ``total`` includes alarms that were dropped."""
 
-    rows: list[Alarm]
+    rows: list[DecisionAlarm]
     more: bool
     total: int
 
 
 class AppSummary(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """How much is kept of an application."""
+    """The entry counts of one application."""
 
     scope: str
     app: str
@@ -409,71 +430,73 @@ class AppSummary(msgspec.Struct, array_like=True, frozen=True, gc=False):
     workers: int
 
 
-class Apps(msgspec.Struct, array_like=True, tag=7, frozen=True, gc=False):
-    """Answer to ``ListApps``."""
+class AppsResponse(msgspec.Struct, array_like=True, tag=7, frozen=True, gc=False):
+    """The response to ``ListApps``."""
 
     rows: list[AppSummary]
 
 
-Response = Outcomes | Declined
-Answer = Transactions | Offsets | Workers | Alarms | Apps | Declined
+CommandResponse = CommandResults | RejectionResponse
+QueryResponse = (
+    TransactionsPage | OffsetsPage | WorkersResponse | AlarmsPage | AppsResponse | RejectionResponse
+)
 
 T = TypeVar("T")
 
-_PREFIX = LEAD + bytes([FORMAT_VERSION])
+_PREFIX = MAGIC_BYTE + bytes([FORMAT_VERSION])
 _ENCODER = msgspec.msgpack.Encoder()
-_COMMANDS = msgspec.msgpack.Decoder(Told)
-_QUERIES = msgspec.msgpack.Decoder(Query)
-_RESPONSES = msgspec.msgpack.Decoder(Response)
-_ANSWERS = msgspec.msgpack.Decoder(Answer)
+_COMMANDS = msgspec.msgpack.Decoder(ChangeBatch)
+_QUERIES = msgspec.msgpack.Decoder(TxnLogQuery)
+_RESPONSES = msgspec.msgpack.Decoder(CommandResponse)
+_QUERY_RESPONSES = msgspec.msgpack.Decoder(QueryResponse)
 
 
-encode_answer: Callable[[Response | Answer], bytes] = _ENCODER.encode
-"""Return a response or an answer as bytes."""
+encode_response: Callable[[CommandResponse | QueryResponse], bytes] = _ENCODER.encode
+"""Encode the response to a command or query."""
 
-decode_response: Callable[[bytes], Response] = _RESPONSES.decode
-"""Decode the response to a command; ``msgspec.DecodeError`` if it is not the register's."""
+decode_response: Callable[[bytes], CommandResponse] = _RESPONSES.decode
+"""Decode the response to a command; raises ``msgspec.DecodeError`` if it is invalid."""
 
-decode_answer: Callable[[bytes], Answer] = _ANSWERS.decode
-"""Decode the answer to a query; ``msgspec.DecodeError`` if it is not the register's."""
-
-
-class NotUnderstood(Exception):  # noqa: N818 - control flow of this room
-    """Bytes that are no command or query of a version we know. Answered by ``Declined``."""
+decode_query_response: Callable[[bytes], QueryResponse] = _QUERY_RESPONSES.decode
+"""Decode the response to a query; raises ``msgspec.DecodeError`` if it is invalid."""
 
 
-def encode_command(told: Told) -> bytes:
-    return _PREFIX + _ENCODER.encode(told)
+class InvalidMessage(Exception):  # noqa: N818 - control flow within this package
+    """The bytes are not a command or query of a known version; see ``RejectionResponse``."""
 
 
-def encode_query(query: Query) -> bytes:
+def encode_command(batch: ChangeBatch) -> bytes:
+    return _PREFIX + _ENCODER.encode(batch)
+
+
+def encode_query(query: TxnLogQuery) -> bytes:
     return _PREFIX + _ENCODER.encode(query)
 
 
-def decode_command(payload: bytes) -> Told:
-    """Read a command.
+def decode_command(payload: bytes) -> ChangeBatch:
+    """Decode a command.
 
     Raises:
-        NotUnderstood: the bytes are no command, or one of a later version.
+        InvalidMessage: the payload is not a command, or has a newer format version.
     """
-    return _decoded(payload, _COMMANDS, "command")
+    return _decode_message(payload, _COMMANDS, "command")
 
 
-def decode_query(question: bytes) -> Query:
-    """Read a query; raises as ``decode_command``."""
-    return _decoded(question, _QUERIES, "query")
+def decode_query(payload: bytes) -> TxnLogQuery:
+    """Decode a query; raises the same errors as ``decode_command``."""
+    return _decode_message(payload, _QUERIES, "query")
 
 
-def _decoded(payload: bytes, decoder: msgspec.msgpack.Decoder[T], what: str) -> T:
-    if payload[:1] != LEAD or len(payload) < len(_PREFIX):
-        raise NotUnderstood("not a coordinator message")
+def _decode_message(payload: bytes, decoder: msgspec.msgpack.Decoder[T], what: str) -> T:
+    if payload[:1] != MAGIC_BYTE or len(payload) < len(_PREFIX):
+        raise InvalidMessage("not a coordinator message")
     version = payload[1]
     if not 1 <= version <= FORMAT_VERSION:
-        raise NotUnderstood(
+        raise InvalidMessage(
             f"format {version} is not supported by this node, which reads formats up to "
             f"{FORMAT_VERSION}; upgrade all coordinator nodes before the workers"
         )
     try:
         return decoder.decode(payload[len(_PREFIX) :])
     except msgspec.DecodeError as error:
-        raise NotUnderstood(f"not a valid coordinator {what}: {error}") from error
+        raise InvalidMessage(f"not a valid coordinator {what}: {error}") from error

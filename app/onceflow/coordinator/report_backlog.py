@@ -1,8 +1,8 @@
-"""What a worker has yet to report to the group: bounded, in order, by importance.
+"""A worker's bounded, ordered queue of changes that await reporting to the coordinator.
 
-When the group is away for long, not everything can be kept. The least important changes are dropped
-first, and of these the oldest; a heuristic outcome is kept longest. Offsets and the lease are not
-queued at all, since only the last ones matter.
+If the coordinator is unavailable for long, the queue overflows. The oldest of the least important
+changes is dropped first; heuristic outcomes are dropped last. Offsets and the lease are not queued,
+since only their latest values matter.
 """
 
 from __future__ import annotations
@@ -11,21 +11,21 @@ from collections import defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from onceflow.coordinator.app_state import Step
+from onceflow.coordinator.app_state import TxnStep
 from onceflow.coordinator.messages import (
     Aborted,
     Begun,
-    Change,
     Committed,
     Ended,
     Heuristic,
     OffsetsMoved,
     Prepared,
+    TxnLogChange,
 )
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
-from onceflow.limits import COORDINATOR_BACKLOG_MAX, COORDINATOR_TOLD_MAX
+from onceflow.limits import COORDINATOR_BACKLOG_MAX, COORDINATOR_REPORT_CHANGES_MAX
 
-IMPORTANCE: dict[type[Step | Heuristic], int] = {
+IMPORTANCE: dict[type[TxnStep | Heuristic], int] = {
     Begun: 0,
     Prepared: 1,
     Ended: 2,
@@ -33,12 +33,13 @@ IMPORTANCE: dict[type[Step | Heuristic], int] = {
     Committed: 3,
     Heuristic: 4,
 }
-"""Higher is kept longer. That an epoch ended matters more than that it was prepared: without a
-report of its end, the epoch stays in doubt in the register."""
+"""The priority of each change type; the lowest is dropped first. ``Ended`` outranks ``Prepared``,
+because without it the epoch stays in doubt in the transaction log.
+"""
 
 
 @dataclass(frozen=True, slots=True)
-class _Moved:
+class _PendingOffset:
     offset: int
     incarnation: str
     commit_epoch: int
@@ -46,20 +47,24 @@ class _Moved:
 
 
 @dataclass(slots=True)
-class Backlog:
+class ReportBacklog:
     """Changes that wait to be reported.
 
-    dropped: how many changes will never be reported, because there was no room.
+    dropped: how many changes will never be reported, because the backlog was full.
     """
 
     room: int = COORDINATOR_BACKLOG_MAX
     dropped: int = 0
-    _waiting: dict[int, Step | Heuristic] = field(default_factory=dict[int, Step | Heuristic])
+    _waiting: dict[int, TxnStep | Heuristic] = field(default_factory=dict[int, TxnStep | Heuristic])
     _by_importance: defaultdict[int, deque[int]] = field(
         default_factory=lambda: defaultdict[int, deque[int]](deque)
     )
-    _moved: dict[Partition, _Moved] = field(default_factory=dict["Partition", _Moved])
-    _telling: dict[Partition, _Moved] = field(default_factory=dict["Partition", _Moved])
+    _pending_offsets: dict[Partition, _PendingOffset] = field(
+        default_factory=dict["Partition", _PendingOffset]
+    )
+    _offsets_in_flight: dict[Partition, _PendingOffset] = field(
+        default_factory=dict["Partition", _PendingOffset]
+    )
     _next: int = 1
 
     def __len__(self) -> int:
@@ -67,24 +72,28 @@ class Backlog:
 
     @property
     def has_offsets(self) -> bool:
-        return bool(self._moved or self._telling)
+        return bool(self._pending_offsets or self._offsets_in_flight)
 
-    def add(self, change: Step | Heuristic) -> tuple[int, int | None]:
-        """Add a change; return its number, and that of the change that was dropped for it."""
+    def add(self, change: TxnStep | Heuristic) -> tuple[int, int | None]:
+        """Queue a change for reporting.
+
+        Returns its sequence number, and the number of the change that was dropped to make space, if
+        any.
+        """
         number = self._next
         self._next += 1
         self._waiting[number] = change
         self._by_importance[IMPORTANCE[type(change)]].append(number)
-        return number, (self._drop() if len(self._waiting) > self.room else None)
+        return number, (self._drop_least_important() if len(self._waiting) > self.room else None)
 
-    def _drop(self) -> int:
+    def _drop_least_important(self) -> int:
         least = min(each for each, numbers in self._by_importance.items() if numbers)
         number = self._by_importance[least].popleft()
         del self._waiting[number]
         self.dropped += 1
         return number
 
-    def move(
+    def add_offsets(
         self,
         incarnation: Incarnation,
         commit_epoch: CommitEpoch,
@@ -93,32 +102,39 @@ class Backlog:
     ) -> None:
         """Add committed offsets; only the last one of each partition is reported."""
         for partition, offset in offsets.items():
-            self._moved[partition] = _Moved(offset, incarnation, commit_epoch, marker)
+            self._pending_offsets[partition] = _PendingOffset(
+                offset, incarnation, commit_epoch, marker
+            )
 
-    def take(self) -> dict[int, Step | Heuristic]:
-        """Return the next changes to report, by number, in order; ``done`` removes them."""
-        taken: dict[int, Step | Heuristic] = {}
+    def peek_batch(self) -> dict[int, TxnStep | Heuristic]:
+        """Return the next changes to report, keyed by sequence number. They stay queued until
+        ``acknowledge`` is called.
+        """
+        taken: dict[int, TxnStep | Heuristic] = {}
         for number, change in self._waiting.items():
-            if len(taken) == COORDINATOR_TOLD_MAX:
+            if len(taken) == COORDINATOR_REPORT_CHANGES_MAX:
                 break
             taken[number] = change
         return taken
 
-    def done(self, number: int) -> None:
+    def acknowledge(self, number: int) -> None:
         """Remove a change that was reported; it may have been dropped meanwhile."""
         change = self._waiting.pop(number, None)
         if change is not None:
             self._by_importance[IMPORTANCE[type(change)]].remove(number)
 
-    def take_offsets(self) -> list[Change]:
-        """Return the offsets that wait, those of one epoch in one change; see ``offsets_told``."""
-        self._telling, self._moved = self._telling | self._moved, {}
+    def take_offsets(self) -> list[TxnLogChange]:
+        """Return the pending offsets, one change per epoch; see ``acknowledge_offsets``."""
+        self._offsets_in_flight, self._pending_offsets = (
+            self._offsets_in_flight | self._pending_offsets,
+            {},
+        )
         epochs: defaultdict[tuple[str, int, str], list[tuple[str, int, int]]] = defaultdict(list)
-        for (topic, number), moved in self._telling.items():
+        for (topic, number), moved in self._offsets_in_flight.items():
             key = (moved.incarnation, moved.commit_epoch, moved.marker)
             epochs[key].append((topic, number, moved.offset))
         return [OffsetsMoved(*key, rows) for key, rows in epochs.items()]
 
-    def offsets_told(self) -> None:
-        """Remove the offsets that ``take_offsets`` returned; else it returns them again."""
-        self._telling = {}
+    def acknowledge_offsets(self) -> None:
+        """Remove the offsets that ``take_offsets`` returned, so they are not resent."""
+        self._offsets_in_flight = {}

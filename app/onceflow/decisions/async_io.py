@@ -1,12 +1,12 @@
-"""Which calls ahead of an agent begin next, and which records may go to it: ``ahead=rate``.
+"""Scheduling of async I/O calls (``ahead=``), and of the delivery of their records to the agent.
 
-Calls begin in the order of their partition, and partitions take turns. With an order by key, the
-call of a record begins when those of all earlier records with its key have ended. Agents get the
-records of a partition in order, so one whose call has ended may wait for an earlier one.
+Calls start in offset order, round-robin across partitions. With ordering by key, a record's call
+starts after the calls of all earlier records with that key have completed. Agents receive the
+records of a partition in order, so a completed record may wait for an earlier one.
 
-Results take memory until their records are committed. A partition whose results take more than what
-is left for all begins no further calls, unless its agent has nothing else to read. So one that
-waits for long leaves room for the others, and every partition gets on.
+Results use memory until their records are committed. A partition whose results exceed the remaining
+shared budget starts no further calls, unless its agent has nothing else to read. A partition that
+waits for long therefore cannot starve the others.
 """
 
 from __future__ import annotations
@@ -20,201 +20,214 @@ from typing import NamedTuple
 from onceflow.ids import Partition
 
 
-class Turn(NamedTuple):
-    """The records of one call: offsets of a partition, in order."""
+class AsyncCallRecords(NamedTuple):
+    """The records of one async call, as ascending offsets of one partition."""
 
     partition: Partition
     offsets: list[int]
 
 
 @dataclass(slots=True)
-class Room:
-    """What is left for the results of all agents of a worker."""
+class ResultMemoryBudget:
+    """The memory that is left for the async call results of all agents of a worker."""
 
     free_bytes: float
 
 
 @dataclass(slots=True)
-class _Line:
-    """The calls of one partition.
+class _PartitionCallQueue:
+    """The async calls of one partition.
 
     Fields:
-        known: all records since the committed offset, in order.
-        ended: those of them whose calls have ended for good, with the size of their results.
-        size_bytes: that of all these results.
-        ready: a heap of records whose calls may begin.
-        keys: the keys of records whose calls have not ended, if these go by key.
-        behind: per such key the records that wait for its present one.
-        together: how many records the call of a record may have, if fewer than usual.
-        running: calls that run.
-        urged: the record whose call may begin without room, because the agent waits for it.
+        uncommitted: the offsets of all records since the committed offset, in order.
+        completed: the result size of each record that needs no further call.
+        size_bytes: the total size of these results.
+        ready: a heap of the records whose calls may start.
+        keys: the keys of incomplete records, if calls are ordered by key.
+        waiting_by_key: per key, the records that wait for its current call.
+        batch_limits: per record, a batch size limit that is lower than the default.
+        running: the number of calls in flight.
+        urgent_offset: the record whose call may exceed the budget, because the agent waits for it.
     """
 
-    known: deque[int] = field(default_factory=deque[int])
-    ended: dict[int, int] = field(default_factory=dict[int, int])
+    uncommitted: deque[int] = field(default_factory=deque[int])
+    completed: dict[int, int] = field(default_factory=dict[int, int])
     size_bytes: int = 0
     ready: list[int] = field(default_factory=list[int])
     keys: dict[int, bytes] = field(default_factory=dict[int, bytes])
-    behind: dict[bytes, deque[int]] = field(default_factory=dict[bytes, deque[int]])
-    together: dict[int, int] = field(default_factory=dict[int, int])
+    waiting_by_key: dict[bytes, deque[int]] = field(default_factory=dict[bytes, deque[int]])
+    batch_limits: dict[int, int] = field(default_factory=dict[int, int])
     running: int = 0
-    urged: int | None = None
+    urgent_offset: int | None = None
 
 
-class CallTurns:
-    """The turns of the records of one agent.
+class AsyncCallScheduler:
+    """Decides the order in which the async calls of one agent start.
 
     Args:
-        at_once: how many calls run at most.
-        together: how many records a call has at most.
-        room: for the results, shared with other agents.
+        concurrency: the concurrency limit.
+        batch_size: the maximum number of records per call.
+        budget: the memory for results, shared with other agents.
     """
 
-    def __init__(self, at_once: int, together: int, room: Room) -> None:
-        self._at_once = at_once
-        self._together = together
-        self._room = room
-        self._usual_bytes = 0.0
-        """What a call has returned on average, of late: those that run may return as much."""
-        self._lines: dict[Partition, _Line] = {}
-        self._turns: dict[Partition, None] = {}
-        """Partitions with a record that is ready, the next one first."""
+    def __init__(self, concurrency: int, batch_size: int, budget: ResultMemoryBudget) -> None:
+        self._concurrency = concurrency
+        self._batch_size = batch_size
+        self._budget = budget
+        self._average_bytes = 0.0
+        """Moving average of the result size, used as an estimate for calls in flight."""
+        self._partitions: dict[Partition, _PartitionCallQueue] = {}
+        self._ready_partitions: dict[Partition, None] = {}
+        """The partitions that have a ready record, in round-robin order."""
 
     @property
     def running(self) -> int:
-        """How many calls run."""
-        return sum([line.running for line in self._lines.values()])
+        """The number of calls in flight."""
+        return sum([line.running for line in self._partitions.values()])
 
-    def arrived(self, partition: Partition, offset: int, key: bytes | None = None) -> bool:
-        """Add the next record of a partition; return False if it is known from before an abort.
+    def add_record(self, partition: Partition, offset: int, key: bytes | None = None) -> bool:
+        """Add a partition's next record. Return False if the record is already known, which happens
+        when records are read again after an abort.
 
-        ``key`` is None for records that wait for no other.
+        ``key`` is None if the record's call need not wait for other records.
         """
-        line = self._lines.setdefault(partition, _Line())
-        if line.known and offset <= line.known[-1]:
+        calls = self._partitions.setdefault(partition, _PartitionCallQueue())
+        if calls.uncommitted and offset <= calls.uncommitted[-1]:
             return False
-        line.known.append(offset)
-        self._enter(partition, offset, key)
+        calls.uncommitted.append(offset)
+        self._enqueue(partition, offset, key)
         return True
 
-    def _enter(self, partition: Partition, offset: int, key: bytes | None) -> None:
-        line = self._lines[partition]
+    def _enqueue(self, partition: Partition, offset: int, key: bytes | None) -> None:
+        calls = self._partitions[partition]
         if key is not None:
-            line.keys[offset] = key
-            if key in line.behind:
-                line.behind[key].append(offset)
+            calls.keys[offset] = key
+            if key in calls.waiting_by_key:
+                calls.waiting_by_key[key].append(offset)
                 return
-            line.behind[key] = deque()
-        self._may_begin(partition, offset)
+            calls.waiting_by_key[key] = deque()
+        self._mark_ready(partition, offset)
 
-    def _may_begin(self, partition: Partition, offset: int) -> None:
-        heappush(self._lines[partition].ready, offset)
-        self._turns.setdefault(partition)
+    def _mark_ready(self, partition: Partition, offset: int) -> None:
+        heappush(self._partitions[partition].ready, offset)
+        self._ready_partitions.setdefault(partition)
 
-    def begin(self) -> Turn | None:
-        """Return the records of the call that begins now; None if none may."""
+    def start_next_call(self) -> AsyncCallRecords | None:
+        """Start the next call and return its records, or None if no call may start now."""
         running = self.running
-        if running >= self._at_once:
+        if running >= self._concurrency:
             return None
-        left_bytes = self._room.free_bytes - running * self._usual_bytes
-        for partition in self._turns:
-            line = self._lines[partition]
-            has_room = line.size_bytes + line.running * self._usual_bytes < left_bytes
-            if has_room or line.ready[0] == line.urged:
+        left_bytes = self._budget.free_bytes - running * self._average_bytes
+        for partition in self._ready_partitions:
+            calls = self._partitions[partition]
+            has_room = calls.size_bytes + calls.running * self._average_bytes < left_bytes
+            if has_room or calls.ready[0] == calls.urgent_offset:
                 break
         else:
             return None
-        del self._turns[partition]
-        offsets, most = list[int](), self._together if has_room else 1
-        while line.ready:
-            most = min(most, line.together.get(line.ready[0], most))
-            if len(offsets) >= most:
+        del self._ready_partitions[partition]
+        offsets, limit = list[int](), self._batch_size if has_room else 1
+        while calls.ready:
+            limit = min(limit, calls.batch_limits.get(calls.ready[0], limit))
+            if len(offsets) >= limit:
                 break
-            offsets.append(heappop(line.ready))
-        if line.ready:
-            self._turns[partition] = None
-        line.running += 1
-        return Turn(partition, offsets)
+            offsets.append(heappop(calls.ready))
+        if calls.ready:
+            self._ready_partitions[partition] = None
+        calls.running += 1
+        return AsyncCallRecords(partition, offsets)
 
-    def returned(self, partition: Partition, size_bytes: int = 0) -> None:
-        """Let another call begin in the place of one that has returned so much, or failed."""
-        self._lines[partition].running -= 1
-        self._usual_bytes += (size_bytes - self._usual_bytes) / 8
+    def on_call_returned(self, partition: Partition, size_bytes: int = 0) -> None:
+        """Free the concurrency slot of a call that returned ``size_bytes`` or failed."""
+        self._partitions[partition].running -= 1
+        self._average_bytes += (size_bytes - self._average_bytes) / 8
 
-    def ended(self, partition: Partition, offset: int, size_bytes: int = 0) -> None:
-        """Record that a record needs no further call, and what its result takes."""
-        line = self._lines[partition]
-        line.ended[offset] = size_bytes
-        self._take(line, size_bytes)
-        line.together.pop(offset, None)
-        key = line.keys.pop(offset, None)
+    def mark_completed(self, partition: Partition, offset: int, size_bytes: int = 0) -> None:
+        """Mark a record as needing no further call.
+
+        The size of the record's result is deducted from the memory budget.
+        """
+        calls = self._partitions[partition]
+        calls.completed[offset] = size_bytes
+        self._charge_budget(calls, size_bytes)
+        calls.batch_limits.pop(offset, None)
+        key = calls.keys.pop(offset, None)
         if key is None:
             return
-        if line.behind[key]:
-            self._may_begin(partition, line.behind[key].popleft())
+        if calls.waiting_by_key[key]:
+            self._mark_ready(partition, calls.waiting_by_key[key].popleft())
         else:
-            del line.behind[key]
+            del calls.waiting_by_key[key]
 
-    def _take(self, line: _Line, size_bytes: int) -> None:
-        line.size_bytes += size_bytes
-        self._room.free_bytes -= size_bytes
+    def _charge_budget(self, calls: _PartitionCallQueue, size_bytes: int) -> None:
+        calls.size_bytes += size_bytes
+        self._budget.free_bytes -= size_bytes
 
-    def repeat(self, partition: Partition, offset: int, key: bytes | None = None) -> None:
-        """Let a record whose call has ended have another one, as if it came now."""
-        line = self._lines[partition]
-        self._take(line, -line.ended.pop(offset))
-        self._enter(partition, offset, key)
+    def requeue_completed(
+        self, partition: Partition, offset: int, key: bytes | None = None
+    ) -> None:
+        """Queue a completed record for another call, as if it had just arrived."""
+        calls = self._partitions[partition]
+        self._charge_budget(calls, -calls.completed.pop(offset))
+        self._enqueue(partition, offset, key)
 
     @property
-    def lacking(self) -> list[Partition]:
-        """The partitions that lack room for a call. Valid after `begin` has returned None."""
-        return [*self._turns] if self.running < self._at_once else []
+    def blocked_partitions(self) -> list[Partition]:
+        """The partitions that cannot start a call because the memory budget is used up.
 
-    def urge(self, partition: Partition, offset: int) -> None:
-        """Let the call of a record begin although there is no room: its agent waits for it."""
-        line = self._lines.get(partition)
-        if line is not None:
-            line.urged = offset
+        The value is valid only after `start_next_call` has returned None.
+        """
+        return [*self._ready_partitions] if self.running < self._concurrency else []
 
-    def again(self, partition: Partition, offset: int, together: int) -> None:
-        """Let a record whose call failed have another one, with at most so many records."""
-        self._lines[partition].together[offset] = together
-        self._may_begin(partition, offset)
+    def mark_urgent(self, partition: Partition, offset: int) -> None:
+        """Allow a record's call to exceed the memory budget, because its agent waits for it."""
+        calls = self._partitions.get(partition)
+        if calls is not None:
+            calls.urgent_offset = offset
 
-    def going(self, partition: Partition, offsets: Sequence[int]) -> int:
-        """Return how many of these records, from the first one on, may go to the agent."""
-        line = self._lines.get(partition)
-        if line is None:
+    def schedule_retry(self, partition: Partition, offset: int, together: int) -> None:
+        """Queue a retry of a failed call's record, in a batch of at most ``together`` records."""
+        self._partitions[partition].batch_limits[offset] = together
+        self._mark_ready(partition, offset)
+
+    def count_deliverable(self, partition: Partition, offsets: Sequence[int]) -> int:
+        """Return the number of leading ``offsets`` whose calls have completed."""
+        calls = self._partitions.get(partition)
+        if calls is None:
             return 0
-        return next((n for n, each in enumerate(offsets) if each not in line.ended), len(offsets))
+        return next(
+            (n for n, each in enumerate(offsets) if each not in calls.completed), len(offsets)
+        )
 
-    def first(self, partition: Partition) -> int | None:
-        """Return the first record that is not committed, None if there is none."""
-        line = self._lines.get(partition)
-        return line.known[0] if line is not None and line.known else None
+    def first_uncommitted(self, partition: Partition) -> int | None:
+        """Return the partition's first uncommitted offset, or None if there is none."""
+        calls = self._partitions.get(partition)
+        return calls.uncommitted[0] if calls is not None and calls.uncommitted else None
 
-    def committed(self, partition: Partition, offset: int) -> list[int]:
-        """Forget the records below a committed offset, and return them."""
-        line, gone = self._lines.get(partition), list[int]()
-        while line is not None and line.known and line.known[0] < offset:
-            if line.known[0] not in line.ended:
+    def pop_committed(self, partition: Partition, offset: int) -> list[int]:
+        """Remove the completed records below a committed offset, and return their offsets."""
+        calls, gone = self._partitions.get(partition), list[int]()
+        while calls is not None and calls.uncommitted and calls.uncommitted[0] < offset:
+            if calls.uncommitted[0] not in calls.completed:
                 break
-            gone.append(line.known.popleft())
-            self._take(line, -line.ended.pop(gone[-1]))
+            gone.append(calls.uncommitted.popleft())
+            self._charge_budget(calls, -calls.completed.pop(gone[-1]))
         return gone
 
-    def cancel(self, partitions: Iterable[Partition]) -> None:
-        """Let no further call begin; agents may still get the records whose calls have ended."""
+    def cancel_queued_calls(self, partitions: Iterable[Partition]) -> None:
+        """Cancel the queued calls of these partitions. Completed records stay deliverable."""
         for partition in partitions:
-            self._turns.pop(partition, None)
-            line = self._lines.get(partition)
-            if line is not None:
-                self._lines[partition] = _Line(line.known, line.ended, line.size_bytes)
+            self._ready_partitions.pop(partition, None)
+            calls = self._partitions.get(partition)
+            if calls is not None:
+                self._partitions[partition] = _PartitionCallQueue(
+                    calls.uncommitted, calls.completed, calls.size_bytes
+                )
 
-    def forget(self, partitions: Iterable[Partition]) -> None:
+    def drop_partitions(self, partitions: Iterable[Partition]) -> None:
         """Forget partitions that this worker lost."""
         for partition in partitions:
-            self._turns.pop(partition, None)
-            line = self._lines.pop(partition, None)
-            if line is not None:
-                self._take(line, -line.size_bytes)
+            self._ready_partitions.pop(partition, None)
+            calls = self._partitions.pop(partition, None)
+            if calls is not None:
+                self._charge_budget(calls, -calls.size_bytes)

@@ -1,24 +1,24 @@
-"""Decides what follows a failure of an agent, for its epoch and for the record to blame.
+"""The error policy: decides the outcome for the epoch and the record when an agent fails.
 
-A failed attempt is aborted and replayed if the failing record has left a part of its effects in the
-epoch. A failing batch is halved on each replay until one record is left; ``plan`` then cuts the
-epochs so that this record is the first and only one of its epoch. Once its attempts are used up,
-the replay asks ``ending``, and the record is dead-lettered or skipped, or stops the worker, instead
-of going to the agent. These attempts are counted in memory, per agent.
+If the failing record left partial effects in the epoch, the attempt is aborted and reprocessed. A
+failing batch is halved each time until one record is left; ``plan_isolation`` then cuts the epochs
+so that this record is the only one in its epoch. Once its retries are exhausted,
+``get_failure_action`` says whether the record is dead-lettered, is skipped or stops the worker,
+instead of going to the agent. These attempts are counted in memory, per agent.
 
-Per agent the records in a row are counted that used up all of their attempts for the same cause.
-After ``EQUAL_FAILURES`` of them further ones are given up at their first failure. Now and then one
-still gets all of its attempts, and a retry that succeeds resets the count.
+Each agent also counts consecutive records that exhausted their retries for the same cause. After
+``PERMANENT_AFTER_FAILURES`` of them, further records are not retried. A small sample still gets all
+retries, and a successful retry resets the count.
 
-A process that dies without a failed record leaves no blame, and the record may be thousands behind
-the committed offset. After ``PROBATION_ATTEMPTS`` owners were lost at one offset, the record there
-is tried alone, and the next ones are read carefully: in epochs of 1, 4, 16 ... records of one
-partition at a time. If the process dies again, its commits have come closer to the record. Only for
-such a record does the marker count each attempt *before* it begins (``epoch_events.NoteAttempt``),
-because that count is held against all agents of the topic. An ordinary kill costs no attempt, even
-during a retry.
+A crash does not identify its record, which may be thousands of records past the committed offset.
+After ``PROBATION_ATTEMPTS`` owners were lost at one offset, the record there is tried alone, and
+the following records are read in a slow start: in epochs of 1, 4, 16 ... records of one partition
+at a time. If the process dies again, its commits have come closer to the poison pill. Only for such
+a record does the marker count each attempt *before* it begins (``IsolatedAttemptDue``), because
+that count applies to all agents of the topic. An ordinary kill costs no attempt, even during a
+retry.
 
-Must never import anything that acts; waiting is the engine's.
+Must never import anything with side effects; the engine does the waiting.
 """
 
 from __future__ import annotations
@@ -30,98 +30,109 @@ from typing import TYPE_CHECKING, Final
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from onceflow.decisions.commit.marker import PROBATION_ATTEMPTS, noted_attempts
+from onceflow.decisions.commit.marker import PROBATION_ATTEMPTS, count_isolated_attempts
 from onceflow.errors import invariant
 from onceflow.ids import Offset, Partition
 from onceflow.limits import CAREFUL_GROWTH, CAREFUL_RECORDS_MAX
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.events import Start
+    from onceflow.decisions.commit.events import StartPosition
 
 
-EQUAL_FAILURES = 16
-"""Records in a row that prove a cause to last: over 11 s of waits with the default settings, in
-which a service would have recovered, or a table got its first rows."""
+PERMANENT_AFTER_FAILURES = 16
+"""How many records in a row must fail for one cause before retries are skipped.
 
-EQUAL_FAILURES_PROBED = 128
-"""One in so many records that fail for a lasting cause gets all of its attempts: this takes less
-than a hundredth of the time that it would take for all."""
+With the default settings, the retries of that many records take over 11 s. That is long enough for
+a service to recover, or for a table to receive its first entries.
+"""
 
-_SPREAD: Final = 2_654_435_761
+PROBE_ONE_IN = 128
+"""While retries are skipped for a repeated cause, one record in this many is still retried.
+
+These retries take less than 1 % of the time that retrying every record would.
+"""
+
+_HASH_MULTIPLIER: Final = 2_654_435_761
 """Knuth's multiplier, which spreads offsets evenly over 32 bits, whatever their distances."""
 
 
-class LastingCauses:
-    """The last cause of each agent's failures, and how many records in a row had it."""
+class RepeatedFailureTracker:
+    """Counts, per agent, the consecutive records that failed with the same cause."""
 
     def __init__(self) -> None:
         self._counts: Final[dict[str, tuple[str, int]]] = {}
-        """Cause and count per agent. Invariant: the count only grows until `healed`, or another
-        cause."""
+        """The last cause and its count, per agent. The count grows until `reset_count` is called or
+        the cause changes.
+        """
 
-    def given_up(self, agent: str, cause: str) -> None:
-        """Count a record that was given up; the cause is "" if it may pass by itself."""
+    def count_exhausted_record(self, agent: str, cause: str) -> None:
+        """Count a record whose retries are exhausted. ``cause`` is "" if it may be transient."""
         known, count = self._counts.get(agent, ("", 0))
         self._counts[agent] = cause, count + 1 if cause == known else 1
 
-    def healed(self, agent: str) -> None:
-        """Reset the count, because a record that had failed succeeded when it was tried again."""
+    def reset_count(self, agent: str) -> None:
+        """Reset the agent's count, because a retry succeeded."""
         self._counts.pop(agent, None)
 
-    def is_lasting(self, agent: str, cause: str, offset: int) -> bool:
-        """Whether a record that an agent fails on for this cause is given up without a retry."""
+    def is_permanent(self, agent: str, cause: str, offset: int) -> bool:
+        """Return whether this cause has repeated so often that the record is not retried."""
         known, count = self._counts.get(agent, ("", 0))
-        return bool(cause) and cause == known and count >= EQUAL_FAILURES and not is_probed(offset)
+        return (
+            bool(cause)
+            and cause == known
+            and count >= PERMANENT_AFTER_FAILURES
+            and not is_sampled_for_retries(offset)
+        )
 
 
-def is_probed(offset: int) -> bool:
+def is_sampled_for_retries(offset: int) -> bool:
     """Whether the record at an offset always gets all of its attempts.
 
     This depends on the offset alone, so that an abort does not move the choice to other records.
     """
-    return offset * _SPREAD % 2**32 * EQUAL_FAILURES_PROBED < 2**32
+    return offset * _HASH_MULTIPLIER % 2**32 * PROBE_ONE_IN < 2**32
 
 
-class Ending(StrEnum):
-    """What happens to a record whose attempts are used up."""
+class FailureAction(StrEnum):
+    """The action for a record whose retries are exhausted."""
 
     DEAD_LETTER = "dead_letter"
     STOP = "stop"
     SKIP = "skip"
 
 
-WITHOUT_END: Final = 2**63
-"""``retries_max`` of an agent that waits until its service is back: ``on_error="wait"``."""
+UNLIMITED_RETRIES: Final = 2**63
+"""The ``retries_max`` of an agent with ``on_error="wait"``, which retries forever."""
 
 
 class FailureOptions(Struct, frozen=True):
-    """An agent's ``on_error``. Without retries ``retries_max`` is 0."""
+    """The error policy (``on_error``) of an agent. ``retries_max=0`` disables retries."""
 
-    ending: Ending = Ending.DEAD_LETTER
+    action: FailureAction = FailureAction.DEAD_LETTER
     retries_max: int = 3
     backoff_s: float = 0.1
-    """Wait before the first retry; doubles with each further one."""
+    """The delay before the first retry. It doubles with each further retry."""
     backoff_s_max: float = 5.0
 
 
 class FailureKind(StrEnum):
-    """How a record failed."""
+    """The ways in which a record can fail."""
 
     DECODE = "decode"
-    """Its bytes cannot be read; its processing has not begun, and no retry can help."""
+    """The record cannot be decoded, so it was not processed and a retry cannot help."""
     REFUSED = "refused"
-    """Something made from it is refused for its value, and would be refused again."""
+    """An output of the record was rejected for its value, and would be rejected again."""
     RAISED = "raised"
     TOO_SLOW = "too_slow"
 
 
-class Failure(Struct, frozen=True):
-    """One record, or the batch that an agent took as a whole, failed.
+class RecordFailure(Struct, frozen=True):
+    """The failure of one record, or of a batch that an agent processed as a whole.
 
     Fields:
         offset, end_offset: the first offset, and the one after the last.
         count: the number of records, because offsets may have gaps.
-        cause: equal for failures with the same cause; "" if the cause may well pass by itself.
+        cause: equal for failures with the same cause; "" if the cause may be transient.
     """
 
     partition: Partition
@@ -134,28 +145,28 @@ class Failure(Struct, frozen=True):
     cause: str = ""
 
 
-class EndNow(Struct, frozen=True):
-    """Apply the ending here, in this attempt: the open epoch has no effects of the record."""
+class ApplyFailureActionNow(Struct, frozen=True):
+    """Apply the failure action without an abort: the record has no effects in this epoch."""
 
-    ending: Ending
+    action: FailureAction
 
 
-class Replay(Struct, frozen=True):
-    """Abort and replay (``epoch_events.RecordFailed``); its partition waits before the next try.
+class AbortAndRetry(Struct, frozen=True):
+    """Abort the epoch and reprocess. The record's partition pauses for ``after_s``.
 
-    ``stop_message``: leave the process after the abort instead.
+    ``stop_message``: if set, exit the process after the abort instead.
     """
 
     after_s: float = 0.0
     stop_message: str | None = None
 
 
-class ReadUpTo(Struct, frozen=True):
-    """Read ``partition`` up to ``offset`` and no further, then end the epoch (``ISOLATION``).
+class ReadUntilSuspectRecord(Struct, frozen=True):
+    """Read ``partition`` up to a suspect record at ``offset``, then end the epoch.
 
-    If the next record in hand is at ``offset`` or beyond (offsets have gaps), the readers have
-    reached ``offset`` too. Other partitions are read freely, except those ``held``: their own
-    suspects would abort the epoch, and the plan would be the same again.
+    Offsets may have gaps, so a next record beyond ``offset`` also ends the read. Other partitions
+    are read freely, except those in ``held``. Those have suspect records too, which would abort the
+    epoch and lead to the same plan again.
     """
 
     partition: Partition
@@ -163,90 +174,92 @@ class ReadUpTo(Struct, frozen=True):
     held: frozenset[Partition]
 
 
-class NoteFirst(Struct, frozen=True):
-    """Send ``epoch_events.NoteAttempt`` and yield nothing before its epoch is committed."""
+class CommitAttemptCountFirst(Struct, frozen=True):
+    """Commit a marker that counts the attempt before any record is delivered."""
 
     partition: Partition
 
 
-class TryAlone(Struct, frozen=True):
+class ProcessInIsolation(Struct, frozen=True):
     """Give the next ``records`` records of ``partition`` to the agents, then end the epoch.
 
-    Nothing else is yielded until then. If the attempt ``is_noted`` in the marker, it must not be
+    Nothing else is yielded until then. If the attempt ``is_recorded`` in the marker, it must not be
     postponed: a crash meanwhile would count against its record.
     """
 
     partition: Partition
     records: int
-    is_noted: bool = False
+    is_recorded: bool = False
 
 
-class Hold(Struct, frozen=True):
-    """Read freely, except from these partitions.
+class PauseSuspectPartitions(Struct, frozen=True):
+    """Pause these partitions, and read all others normally.
 
     Fields:
-        partitions: whose records wait.
-        awaited: those of them that had no record; once one has a record, plan again. Records of
-            the others change nothing.
+        partitions: the partitions to pause.
+        awaited: the paused partitions that had no unread record. Reading is planned again when one
+            of them receives a record.
     """
 
     partitions: frozenset[Partition]
     awaited: frozenset[Partition]
 
 
-Plan = ReadUpTo | NoteFirst | TryAlone | Hold
-"""How to read while there are suspects."""
+IsolationPlan = (
+    ReadUntilSuspectRecord | CommitAttemptCountFirst | ProcessInIsolation | PauseSuspectPartitions
+)
+"""The reading plan for the next epoch while there are suspect records."""
 
 
-class _Noted(Enum):
+class _AttemptRecorded(Enum):
     """Whether the coming single-record attempt is counted in the marker."""
 
     NO = auto()
     YES = auto()
 
 
-class _Suspect(Struct):
+class _SuspectRange(Struct):
     """A record, or a range that contains one, that must be isolated."""
 
     offset: Offset
-    """First record. Advanced by commits inside the range."""
+    """The first offset of the range. Commits inside the range advance it."""
     end_offset: Offset
-    """After the last record of the range."""
+    """The offset after the last record of the range."""
     records: int
-    """How many to try together; halved by each failure, 1 once isolated."""
+    """The number of records per attempt. Each failure halves it, down to 1."""
     attempts: dict[str, int] = field(default_factory=dict[str, int])
-    """Failed single-record attempts by agent; ``_ANY_AGENT`` for those that killed the process."""
-    noted: _Noted = _Noted.NO
-    """Set when a commit shows the marker's count grown; cleared by each failure."""
+    """The failed single-record attempts per agent. Crashes count under ``_ANY_AGENT``."""
+    recorded: _AttemptRecorded = _AttemptRecorded.NO
+    """Whether a committed marker counts the next attempt. Each failure resets it."""
     seen_attempts: int = 0
-    """``Marker.attempts`` at the last commit; grows by one when an attempt is noted."""
+    """``CommitMarker.attempts`` at the last commit; grows by one when an attempt is recorded."""
     first: Offset | None = None
-    """Where its first record was found: offsets have gaps."""
+    """The actual offset of the first record, which differs from ``offset`` after a gap."""
 
-    def is_record(self, offset: Offset) -> bool:
-        """Whether it is this record, or a range that is tried record by record and begins here."""
+    def is_isolated_record(self, offset: Offset) -> bool:
+        """Return whether the record at ``offset`` is the next one to be tried alone."""
         return self.records == 1 and offset in {self.offset, self.first}
 
 
-class _Careful(Struct):
-    """A partition at which owners were lost in a row: its epochs begin small and grow."""
+class _SlowStartAfterCrashes(Struct):
+    """The slow start of a partition after repeated crashes: its epochs start small and grow."""
 
     offset: Offset
-    """Committed offset at the last look. Invariant: only grows."""
+    """Committed offset at the last check. Invariant: only grows."""
     records: int = 1
-    """How many to read in the next epoch; grows with each commit that moved the offset."""
+    """The number of records in the next epoch. Grows with each commit that makes progress."""
 
 
 _ANY_AGENT: Final = "\0any"
-"""Stands for the agent that a killed process was running, which is not known."""
+"""The placeholder for the unknown agent that was running when a process crashed."""
 
 
 class FailurePolicy:
-    """Failures of the records of one worker.
+    """Tracks the failed records of one worker, and decides how they are retried or isolated.
 
     Args:
-        options: of each agent by name.
-        default: of every other agent, and of records that killed the process.
+        options: the error policy of each agent, by name.
+        default: the policy of all other agents, and of records that killed the process.
 
     The worker sets both fields again when it starts, because settings may change until then.
     """
@@ -254,63 +267,64 @@ class FailurePolicy:
     def __init__(self, options: Mapping[str, FailureOptions], default: FailureOptions) -> None:
         self.options: Final = dict(options)
         self.default = default
-        self._suspects: Final[dict[Partition, list[_Suspect]]] = {}
-        """Suspects of each partition by offset; shrunk by commits beyond them. Invariant: ranges
-        do not overlap, no list is empty."""
-        self._careful: Final[dict[Partition, _Careful]] = {}
-        """Partitions at which owners were lost in a row, until their epochs have grown large."""
-        self._given_up: Final[dict[Partition, dict[Offset, set[str]]]] = {}
-        """Records that agents gave up in an aborted attempt; cleared by commits beyond them."""
-        self._causes: Final = LastingCauses()
+        self._suspects: Final[dict[Partition, list[_SuspectRange]]] = {}
+        """The suspect ranges of each partition, sorted by offset, until commits pass them.
+        Invariant: ranges do not overlap, and no list is empty.
+        """
+        self._slow_starts: Final[dict[Partition, _SlowStartAfterCrashes]] = {}
+        """The partitions that are in a slow start after repeated crashes."""
+        self._exhausted: Final[dict[Partition, dict[Offset, set[str]]]] = {}
+        """The uncommitted records whose retries were exhausted in an aborted attempt."""
+        self._causes: Final = RepeatedFailureTracker()
 
     @property
-    def writes_letters(self) -> bool:
-        """Whether any agent's records may end in the dead-letter topic."""
-        return any(each.ending is Ending.DEAD_LETTER for each in self.options.values())
+    def writes_dead_letters(self) -> bool:
+        """Whether any agent's error policy writes to the dead-letter topic."""
+        return any(each.action is FailureAction.DEAD_LETTER for each in self.options.values())
 
     @property
-    def quiet(self) -> bool:
+    def is_clear(self) -> bool:
         """Whether every record that failed is committed by now."""
-        return not (self._suspects or self._careful or self._given_up)
+        return not (self._suspects or self._slow_starts or self._exhausted)
 
     @property
-    def suspected(self) -> frozenset[Partition]:
-        """The partitions that have suspects, or are read carefully."""
-        return frozenset(self._suspects.keys() | self._careful.keys())
+    def suspect_partitions(self) -> frozenset[Partition]:
+        """The partitions that have suspects or are in a slow start."""
+        return frozenset(self._suspects.keys() | self._slow_starts.keys())
 
-    def claimed(self, starts: Mapping[Partition, Start]) -> None:
-        """Take on from the markers of claimed partitions how many owners were lost there."""
-        self.forget(starts)
+    def on_claimed(self, starts: Mapping[Partition, StartPosition]) -> None:
+        """Suspect the first record of each claimed partition whose owners crashed repeatedly."""
+        self.forget_partitions(starts)
         for partition, start in starts.items():
             if start.attempts < PROBATION_ATTEMPTS:
                 continue
-            self._careful[partition] = _Careful(start.offset)
-            suspect = _Suspect(start.offset, Offset(start.offset + 1), 1)
+            self._slow_starts[partition] = _SlowStartAfterCrashes(start.offset)
+            suspect = _SuspectRange(start.offset, Offset(start.offset + 1), 1)
             suspect.seen_attempts = start.attempts
-            suspect.attempts[_ANY_AGENT] = noted_attempts(start.attempts)
+            suspect.attempts[_ANY_AGENT] = count_isolated_attempts(start.attempts)
             self._suspects[partition] = [suspect]
 
-    def forget(self, partitions: Iterable[Partition]) -> None:
+    def forget_partitions(self, partitions: Iterable[Partition]) -> None:
         """Forget partitions that this worker lost."""
         for partition in partitions:
             self._suspects.pop(partition, None)
-            self._careful.pop(partition, None)
-            self._given_up.pop(partition, None)
+            self._slow_starts.pop(partition, None)
+            self._exhausted.pop(partition, None)
 
-    def committed(
+    def on_commit(
         self, offsets: Mapping[Partition, Offset], attempts: Mapping[Partition, int]
     ) -> None:
-        """Update suspects after a commit: drop those behind it, and see which attempts it noted."""
-        self._keep_only(offsets)
-        for partition, given_up in list(self._given_up.items()):
-            for offset in [each for each in given_up if each < offsets[partition]]:
-                del given_up[offset]
-            if not given_up:
-                del self._given_up[partition]
+        """Forget the suspect records that are committed, and update the attempt counts."""
+        self._forget_unclaimed(offsets)
+        for partition, exhausted in list(self._exhausted.items()):
+            for offset in [each for each in exhausted if each < offsets[partition]]:
+                del exhausted[offset]
+            if not exhausted:
+                del self._exhausted[partition]
         for partition in list(self._suspects):
-            self._note_healed(self._suspects[partition], offsets[partition])
+            self._reset_failure_counts(self._suspects[partition], offsets[partition])
             left = [
-                self._advance(suspect, offsets[partition], attempts[partition])
+                self._advance_suspect(suspect, offsets[partition], attempts[partition])
                 for suspect in self._suspects[partition]
                 if suspect.end_offset > offsets[partition]
             ]
@@ -318,247 +332,261 @@ class FailurePolicy:
                 self._suspects[partition] = left
             else:
                 del self._suspects[partition]
-        for partition, careful in list(self._careful.items()):
-            if offsets[partition] > careful.offset:
-                careful.offset = offsets[partition]
-                careful.records *= CAREFUL_GROWTH
-            if careful.records > CAREFUL_RECORDS_MAX:
-                del self._careful[partition]
+        for partition, slow_start in list(self._slow_starts.items()):
+            if offsets[partition] > slow_start.offset:
+                slow_start.offset = offsets[partition]
+                slow_start.records *= CAREFUL_GROWTH
+            if slow_start.records > CAREFUL_RECORDS_MAX:
+                del self._slow_starts[partition]
 
-    def _keep_only(self, committed: Mapping[Partition, Offset]) -> None:
-        """Forget partitions whose claim failed: the next claim brings their markers again."""
-        known = self._suspects.keys() | self._careful.keys() | self._given_up.keys()
-        self.forget(known - committed.keys())
+    def _forget_unclaimed(self, committed: Mapping[Partition, Offset]) -> None:
+        """Forget partitions whose claim failed. The next claim reads their markers again."""
+        known = self._suspects.keys() | self._slow_starts.keys() | self._exhausted.keys()
+        self.forget_partitions(known - committed.keys())
 
-    def _note_healed(self, suspects: Iterable[_Suspect], committed: Offset) -> None:
+    def _reset_failure_counts(self, suspects: Iterable[_SuspectRange], committed: Offset) -> None:
         for suspect in suspects:
             if suspect.records == 1 and suspect.offset < committed:
                 for agent, attempts in suspect.attempts.items():
-                    if attempts <= self.options_of(agent).retries_max:
-                        self._causes.healed(agent)
+                    if attempts <= self.get_options(agent).retries_max:
+                        self._causes.reset_count(agent)
 
     @staticmethod
-    def _advance(suspect: _Suspect, committed: Offset, attempts: int) -> _Suspect:
+    def _advance_suspect(suspect: _SuspectRange, committed: Offset, attempts: int) -> _SuspectRange:
         if committed > suspect.offset:
-            return _Suspect(committed, suspect.end_offset, suspect.records)
+            return _SuspectRange(committed, suspect.end_offset, suspect.records)
         if committed == suspect.offset:
             if attempts > suspect.seen_attempts:
-                suspect.noted = _Noted.YES
+                suspect.recorded = _AttemptRecorded.YES
             suspect.seen_attempts = attempts
         return suspect
 
-    def record_failed(self, failure: Failure) -> EndNow | Replay:
-        """Return what follows a failure, and remember it for the replay."""
+    def handle_failure(self, failure: RecordFailure) -> ApplyFailureActionNow | AbortAndRetry:
+        """Return the reaction to a failure, and remember the failure for reprocessing."""
         invariant(
             failure.count >= 1 and failure.end_offset > failure.offset,
             "INV-FAIL-1: a failure must identify the records that caused it",
             failure=failure,
         )
-        options = self.options_of(failure.agent)
-        if failure.kind is FailureKind.DECODE and options.ending is not Ending.STOP:
-            return EndNow(options.ending)
-        if failure.count == 1 and self.ending_at_once(failure) is not None:
-            self._give_up(failure)
-            return Replay()
+        options = self.get_options(failure.agent)
+        if failure.kind is FailureKind.DECODE and options.action is not FailureAction.STOP:
+            return ApplyFailureActionNow(options.action)
+        if failure.count == 1 and self.get_immediate_action(failure) is not None:
+            self._mark_exhausted(failure)
+            return AbortAndRetry()
         if failure.count > 1:
             # The count may include gaps between offsets, but the next try must be smaller.
             known = self._suspects.get(failure.partition, ())
             tried = [each.records for each in known if each.offset == failure.offset]
             records = max(1, min([failure.count, *tried]) // 2)
-            half = _Suspect(failure.offset, failure.end_offset, records)
-            self._put(failure.partition, half)
-            return Replay()
-        return self._single_failed(failure, options)
+            half = _SuspectRange(failure.offset, failure.end_offset, records)
+            self._add_suspect(failure.partition, half)
+            return AbortAndRetry()
+        return self._handle_single_failure(failure, options)
 
-    def doubted(self, failure: Failure) -> None:
-        """Let a record be tried alone, whose failure another one may have caused."""
-        self._single(failure)
+    def mark_suspect(self, failure: RecordFailure) -> None:
+        """Isolate a record without counting an attempt, since another record may be at fault."""
+        self._isolate_record(failure)
 
-    def untouched_failed(self, failure: Failure, tried: int) -> EndNow | Replay:
-        """Return what follows if a record failed that has had no effects.
+    def handle_effectless_failure(
+        self, failure: RecordFailure, tried: int
+    ) -> ApplyFailureActionNow | AbortAndRetry:
+        """Return the reaction to the failure of a record that has had no effects.
 
-        Its agent failed before it sent or wrote anything, or a call that ran ahead of the agent
-        (``ahead=``). So no epoch is aborted for it. `EndNow`: the record ends when its agent comes
-        to it.
+        Either the agent failed before it sent or wrote anything, or an async call (``ahead=``)
+        failed, so no epoch is aborted. With `ApplyFailureActionNow`, the action is applied when the
+        agent reaches the record.
         """
-        options = self.options_of(failure.agent)
-        if self.ending_at_once(failure) is None and tried <= options.retries_max:
-            return Replay(after_s=_backoff_s(options, tried))
-        if options.ending is Ending.STOP:
-            return Replay(stop_message=_stop_message(failure))
-        self._give_up(failure)
-        return EndNow(options.ending)
+        options = self.get_options(failure.agent)
+        if self.get_immediate_action(failure) is None and tried <= options.retries_max:
+            return AbortAndRetry(after_s=_compute_backoff_s(options, tried))
+        if options.action is FailureAction.STOP:
+            return AbortAndRetry(stop_message=_format_stop_message(failure))
+        self._mark_exhausted(failure)
+        return ApplyFailureActionNow(options.action)
 
-    def call_healed(self, agent: str) -> None:
-        """Record that a call succeeded which had failed before."""
-        self._causes.healed(agent)
+    def on_retry_succeeded(self, agent: str) -> None:
+        """Reset the agent's count of repeated failures after a successful retry."""
+        self._causes.reset_count(agent)
 
-    def _give_up(self, failure: Failure) -> None:
-        self._causes.given_up(failure.agent, failure.cause)
-        given_up = self._given_up.setdefault(failure.partition, {})
-        given_up.setdefault(failure.offset, set()).add(failure.agent)
+    def _mark_exhausted(self, failure: RecordFailure) -> None:
+        self._causes.count_exhausted_record(failure.agent, failure.cause)
+        exhausted = self._exhausted.setdefault(failure.partition, {})
+        exhausted.setdefault(failure.offset, set()).add(failure.agent)
 
-    def ending_at_once(self, failure: Failure) -> Ending | None:
-        """Return how a record ends without a retry; None if it is retried or stops the worker.
+    def get_immediate_action(self, failure: RecordFailure) -> FailureAction | None:
+        """Return the action for a record that gets no retry. Return None if the record is retried
+        or stops the worker.
 
-        It ends in the open epoch (`ended`) if that has no effects of it, else in the replay.
+        The action is applied in the open epoch (`on_action_applied`) if the record has no effects
+        there, otherwise during reprocessing.
         """
-        options = self.options_of(failure.agent)
-        is_lasting = (
+        options = self.get_options(failure.agent)
+        is_permanent = (
             failure.kind is FailureKind.REFUSED
             or options.retries_max == 0
             or (
-                options.retries_max < WITHOUT_END
-                and self._causes.is_lasting(failure.agent, failure.cause, failure.offset)
+                options.retries_max < UNLIMITED_RETRIES
+                and self._causes.is_permanent(failure.agent, failure.cause, failure.offset)
             )
         )
-        return options.ending if is_lasting and options.ending is not Ending.STOP else None
+        return options.action if is_permanent and options.action is not FailureAction.STOP else None
 
-    def ended(self, failure: Failure) -> None:
-        """Count a record that ended in the open epoch, as `ending_at_once` said."""
-        self._causes.given_up(failure.agent, failure.cause)
+    def on_action_applied(self, failure: RecordFailure) -> None:
+        """Count a record that was dead-lettered or skipped in the open epoch without a retry."""
+        self._causes.count_exhausted_record(failure.agent, failure.cause)
 
-    def given_up(self, partition: Partition) -> Mapping[Offset, set[str]]:
-        """Return the records that agents gave up in an aborted attempt, with these agents.
+    def get_exhausted_records(self, partition: Partition) -> Mapping[Offset, set[str]]:
+        """Return the records whose retries ran out in an aborted epoch, with their agents.
 
-        They end when the agents come to them, in whatever epoch that is, without a further attempt.
+        The failure action is applied when these agents next reach the record, without a further
+        attempt.
         """
-        return self._given_up.get(partition, {})
+        return self._exhausted.get(partition, {})
 
-    def _single_failed(self, failure: Failure, options: FailureOptions) -> Replay:
-        suspect = self._single(failure)
-        suspect.noted = _Noted.NO
-        # Attempts that killed the process were noted and are in the marker's count. An attempt that
-        # failed here is in that count too, and must not count twice.
+    def _handle_single_failure(
+        self, failure: RecordFailure, options: FailureOptions
+    ) -> AbortAndRetry:
+        suspect = self._isolate_record(failure)
+        suspect.recorded = _AttemptRecorded.NO
+        # Attempts that killed the process were recorded and are in the marker's count. An attempt
+        # that failed here is in that count too, and must not count twice.
         before = suspect.attempts.get(failure.agent, suspect.attempts.get(_ANY_AGENT, 0))
         suspect.attempts[failure.agent] = before + 1
         used_up = suspect.attempts[failure.agent] > options.retries_max
         decode = failure.kind is FailureKind.DECODE
-        if options.ending is Ending.STOP and (used_up or decode):
-            return Replay(stop_message=_stop_message(failure))
+        if options.action is FailureAction.STOP and (used_up or decode):
+            return AbortAndRetry(stop_message=_format_stop_message(failure))
         if used_up:
-            self._causes.given_up(failure.agent, failure.cause)
-            return Replay()
-        return Replay(after_s=_backoff_s(options, suspect.attempts[failure.agent]))
+            self._causes.count_exhausted_record(failure.agent, failure.cause)
+            return AbortAndRetry()
+        return AbortAndRetry(after_s=_compute_backoff_s(options, suspect.attempts[failure.agent]))
 
-    def ending(self, partition: Partition, offset: Offset, agent: str) -> Ending | None:
-        """Return what happens to a record that ``agent`` must not get again; None if it may get it.
+    def get_failure_action(
+        self, partition: Partition, offset: Offset, agent: str
+    ) -> FailureAction | None:
+        """Return the action for a record that ``agent`` must not receive again, or None.
 
-        Called for each record while there are suspects, before it is yielded. STOP only for records
-        that killed the process: leave with the message of ``stop_message``.
+        Called for each record while there are suspects, before it is yielded. STOP is returned only
+        for records that crashed the process.
         """
-        options = self.options_of(agent)
-        if agent in self.given_up(partition).get(offset, ()):
-            return options.ending
+        options = self.get_options(agent)
+        if agent in self.get_exhausted_records(partition).get(offset, ()):
+            return options.action
         for suspect in self._suspects.get(partition, ()):
-            if suspect.is_record(offset):
+            if suspect.is_isolated_record(offset):
                 known = suspect.attempts.get(agent, suspect.attempts.get(_ANY_AGENT, 0))
-                return options.ending if known > options.retries_max else None
+                return options.action if known > options.retries_max else None
         return None
 
-    def end_of_try(self, partition: Partition) -> Offset | None:
-        """Return the offset at which `TryAlone` ends at the latest; None if there is no limit.
+    def get_isolation_limit(self, partition: Partition) -> Offset | None:
+        """Return the offset at which `ProcessInIsolation` must end, or None for no limit.
 
-        A record behind the range may always fail, and the range would then fail each time.
+        A record after the range may always fail, and the range would then fail each time.
         """
         suspects = self._suspects.get(partition)
         return suspects[0].end_offset if suspects else None
 
-    def tried(self, partition: Partition, offset: Offset) -> int | None:
-        """Return how often a record failed alone, at most with one agent; None if not suspect."""
+    def count_failed_attempts(self, partition: Partition, offset: Offset) -> int | None:
+        """Return how often a suspect record has failed alone, or None if it is no suspect.
+
+        The result is the highest count among the agents.
+        """
         for suspect in self._suspects.get(partition, ()):
             if suspect.offset <= offset < suspect.end_offset:
                 return max(suspect.attempts.values(), default=0)
         return None
 
-    def plan(
+    def plan_isolation(
         self,
         committed: Mapping[Partition, Offset],
-        in_hand: Mapping[Partition, Offset],
+        next_offsets: Mapping[Partition, Offset],
         waiting: frozenset[Partition] = frozenset(),
-    ) -> Plan | None:
-        """Return how to read the next epoch; None to read freely.
+    ) -> IsolationPlan | None:
+        """Return how the next epoch isolates suspect records, or None to read freely.
 
-        Called when the gate opens. Suspects are tried one by one, the least tried first, so that a
-        process killed by one of them blames only that one. Careful reading follows.
+        Called when record delivery resumes. Suspects are tried one by one, so that a crash
+        identifies its record. The least tried suspect is first, and slow starts are last.
 
         Args:
-            committed: ``CommitEpochs.committed_offsets``.
-            in_hand: offset of the first unread record of each partition that has one; nothing waits
-                for a partition without one, because its next record may never come.
-            waiting: partitions whose suspect is not to be tried yet (``Replay.after_s``); the
-                others are read meanwhile.
+            committed: ``CommitStateMachine.committed_offsets``.
+            next_offsets: the offset of each partition's first unread record. Nothing waits for a
+                partition without one, because its next record may never come.
+            waiting: the partitions whose suspect is still backing off (``AbortAndRetry.after_s``).
+                The other partitions are read meanwhile.
         """
-        self._keep_only(committed)
-        held = self.suspected
-        later: ReadUpTo | None = None
-        for partition, suspect in self._by_turn():
+        self._forget_unclaimed(committed)
+        held = self.suspect_partitions
+        later: ReadUntilSuspectRecord | None = None
+        for partition, suspect in self._sort_suspects():
             if committed[partition] < suspect.offset:
-                read = ReadUpTo(partition, suspect.offset, held - {partition})
-                if partition in in_hand:
+                read = ReadUntilSuspectRecord(partition, suspect.offset, held - {partition})
+                if partition in next_offsets:
                     return read
-                # A sink that is away may hold it back for long: try others first.
+                # An unavailable sink may hold it back for long: try others first.
                 later = later or read
                 continue
             if partition in waiting:
                 continue
-            if partition in in_hand:
-                suspect.first = in_hand[partition]
+            if partition in next_offsets:
+                suspect.first = next_offsets[partition]
                 suspect.end_offset = max(suspect.end_offset, Offset(suspect.first + 1))
                 suspect.records = min(suspect.records, suspect.end_offset - suspect.first)
-                may_kill = _ANY_AGENT in suspect.attempts and not self._ended(suspect)
-                if may_kill and suspect.noted is _Noted.NO:
-                    return NoteFirst(partition)
-                return TryAlone(partition, suspect.records, may_kill)
-            if suspect.noted is _Noted.YES:
-                # Its marker counts an attempt: a death by another record would be blamed on it.
-                return Hold(held, frozenset({partition}))
-        for partition, careful in sorted(self._careful.items(), key=lambda each: each[0]):
-            if partition in in_hand and partition not in self._suspects:
-                return TryAlone(partition, careful.records)
-        return later or (Hold(held, held) if held else None)
+                may_kill = _ANY_AGENT in suspect.attempts and not self._is_exhausted(suspect)
+                if may_kill and suspect.recorded is _AttemptRecorded.NO:
+                    return CommitAttemptCountFirst(partition)
+                return ProcessInIsolation(partition, suspect.records, may_kill)
+            if suspect.recorded is _AttemptRecorded.YES:
+                # Its marker counts an attempt: a crash caused by another record would count for it.
+                return PauseSuspectPartitions(held, frozenset({partition}))
+        for partition, slow_start in sorted(self._slow_starts.items(), key=lambda each: each[0]):
+            if partition in next_offsets and partition not in self._suspects:
+                return ProcessInIsolation(partition, slow_start.records)
+        return later or (PauseSuspectPartitions(held, held) if held else None)
 
-    def _by_turn(self) -> list[tuple[Partition, _Suspect]]:
-        """Return the first suspect of each partition: a noted one first, then the least tried."""
+    def _sort_suspects(self) -> list[tuple[Partition, _SuspectRange]]:
+        """Return the first suspect of each partition. Suspects with a recorded attempt come first,
+        then those with the fewest attempts.
+        """
         firsts = [(partition, suspects[0]) for partition, suspects in self._suspects.items()]
         return sorted(
             firsts,
             key=lambda first: (
-                first[1].noted is _Noted.NO,
+                first[1].recorded is _AttemptRecorded.NO,
                 sum(first[1].attempts.values()),
                 first[0],
             ),
         )
 
-    def _ended(self, suspect: _Suspect) -> bool:
-        """Whether, as far as is known, no agent gets the record any more."""
+    def _is_exhausted(self, suspect: _SuspectRange) -> bool:
+        """Return whether any agent has exhausted its retries for the suspect."""
         return any(
-            attempts > self.options_of(agent).retries_max
+            attempts > self.get_options(agent).retries_max
             for agent, attempts in suspect.attempts.items()
         )
 
-    def options_of(self, agent: str) -> FailureOptions:
+    def get_options(self, agent: str) -> FailureOptions:
         return self.options.get(agent, self.default)
 
-    def _single(self, failure: Failure) -> _Suspect:
+    def _isolate_record(self, failure: RecordFailure) -> _SuspectRange:
         for suspect in self._suspects.get(failure.partition, ()):
-            if suspect.is_record(failure.offset):
+            if suspect.is_isolated_record(failure.offset):
                 return suspect
-        single = _Suspect(failure.offset, failure.end_offset, 1)
+        single = _SuspectRange(failure.offset, failure.end_offset, 1)
         around = [
             suspect
             for suspect in self._suspects.get(failure.partition, ())
             if suspect.offset < single.offset and single.end_offset < suspect.end_offset
         ]
-        self._put(failure.partition, single)
+        self._add_suspect(failure.partition, single)
         for suspect in around:
             # Another agent failed on the range: the records before and after stay suspect.
-            self._put(failure.partition, replace(suspect, end_offset=single.offset))
-            after = _Suspect(single.end_offset, suspect.end_offset, suspect.records)
-            self._put(failure.partition, after)
+            self._add_suspect(failure.partition, replace(suspect, end_offset=single.offset))
+            after = _SuspectRange(single.end_offset, suspect.end_offset, suspect.records)
+            self._add_suspect(failure.partition, after)
         return single
 
-    def _put(self, partition: Partition, suspect: _Suspect) -> None:
+    def _add_suspect(self, partition: Partition, suspect: _SuspectRange) -> None:
         """Add a suspect, in place of any that it overlaps."""
         others = [
             other
@@ -569,15 +597,15 @@ class FailurePolicy:
 
 
 def without_retries(options: FailureOptions) -> FailureOptions:
-    """Return the options of ``on_error`` other than "retry": the first failure ends the record."""
+    """Return a copy of the options in which the first failure triggers the action."""
     return replace(options, retries_max=0)
 
 
-def _backoff_s(options: FailureOptions, tried: int) -> float:
+def _compute_backoff_s(options: FailureOptions, tried: int) -> float:
     return min(options.backoff_s * 2 ** min(tried - 1, 32), options.backoff_s_max)
 
 
-def _stop_message(failure: Failure) -> str:
+def _format_stop_message(failure: RecordFailure) -> str:
     return (
         f"{failure.agent} failed on {failure.partition.topic}[{failure.partition.number}] offset "
         f"{failure.offset}: {failure.error}. Nothing was committed for this record, and it is "

@@ -1,7 +1,7 @@
-"""What the progress of an outbox sink means, and how refused rows are found among the others.
+"""Validates an outbox sink's progress, and isolates the rows that the sink rejects.
 
-The *progress row* in the target has the offset in the outbox topic that comes next. Only this row
-says which messages were applied: the topic may have been made again or cut off, or the target
+The *progress row* in the target holds the next outbox offset to apply. Only this row
+says which messages were applied: the topic may have been recreated or truncated, or the target
 restored, and a comparison of the row with the log shows each of these. Pure: no I/O, no clock.
 """
 
@@ -25,16 +25,18 @@ class Progress(NamedTuple):
     offset: int
 
 
-class OutboxLog(NamedTuple):
-    """One partition of an outbox topic, as the brokers have it."""
+class OutboxPartitionBounds(NamedTuple):
+    """The topic id and offset range of one outbox partition, as reported by the brokers."""
 
     topic_id: str
     low: int
     high: int
 
 
-def mismatch(progress: Progress | None, log: OutboxLog) -> str | None:
-    """Say why nothing may be applied from ``log`` after ``progress``; None if all is well."""
+def find_progress_mismatch(progress: Progress | None, log: OutboxPartitionBounds) -> str | None:
+    """Explain why a sink's stored progress does not fit its outbox partition. Return None if the
+    two are consistent.
+    """
     if progress is None:
         if log.low == 0:
             return None
@@ -62,12 +64,12 @@ def mismatch(progress: Progress | None, log: OutboxLog) -> str | None:
     return None
 
 
-def parts_of(count: int, culprit: int | None) -> list[range]:
-    """Cut a run with a refused row into runs that are to be tried in this order.
+def split_around_rejected_message(count: int, culprit: int | None) -> list[range]:
+    """Split a batch of messages that a sink rejected into index ranges to retry in order.
 
     Args:
-        count: the number of its messages, at least two.
-        culprit: index of the refused one; None if that is not known, and the run is halved.
+        count: the number of messages in the run, at least two.
+        culprit: index of the rejected message; None if unknown, which halves the run.
     """
     cuts = [0, count // 2, count] if culprit is None else sorted({0, culprit, culprit + 1, count})
     return [range(start, stop) for start, stop in pairwise(cuts)]

@@ -1,23 +1,24 @@
-"""Who answers a question about a row: this worker at once, after a proof, or another one.
+"""Routes an interactive query: answer it locally, verify ownership first, or forward it.
 
-A *strong* answer has every commit that ended before the question came, as if there were one copy of
-the row (linearizable, per key). It needs a proof, because a worker that stood still may have lost
-its partition without knowing. The proof is the marker of the partition, read from Kafka after the
-question came, and stable, that is at a moment when no transaction with that partition is open:
+A *strong* response reflects every commit that completed before the query arrived, as if there were
+one copy of the entry (linearizable per key). It needs proof of ownership, because a stalled worker
+may have lost its partition without knowing. The proof is the partition's commit marker, read from
+Kafka after the query arrived and with a stable read, that is, while no transaction with that
+partition is open:
 
-- Each commit replaces the marker, in the transaction of the commit. A commit that had ended before
-  the question is therefore seen by the reading; one whose end is still being written into Kafka
-  holds the reading back. A latest reading proves nothing: it may miss such a commit.
-- If the marker names this worker and an epoch that its store has, the store has that commit, and
-  all before it: it was restored from the earlier owners' changelogs, behind a fence.
-- What the store gets until it is read are further commits of this worker. They ended after the
-  question came, and may be seen or not.
+- Each commit replaces the marker within its transaction. The read therefore sees every commit that
+  completed before the query, and blocks on one that Kafka is still completing. A read that is not
+  stable proves nothing, because it may miss such a commit.
+- If the marker names this worker and an epoch that its store has, the store has that commit and all
+  earlier ones: it was restored from the previous owners' changelogs after fencing them.
+- Anything written to the store before the lookup comes from later commits of this worker. They
+  completed after the query arrived, so the response may or may not include them.
 
-A lease would save the reading, and be wrong on a machine whose clock stands still. An own commit
-that began after the question proves the same, but when records are rare there is none.
+A lease would save the read, but would be wrong on a machine whose clock stops. A commit of this
+worker that began after the query would also be proof, but there is none when records are rare.
 
-One reading proves this for all questions that came before it began. The present transaction of a
-worker is the only one that can be committed and not be in its store yet.
+One read covers all queries that arrived before it began. Only the worker's current transaction can
+be committed and not yet in its store.
 """
 
 from __future__ import annotations
@@ -26,43 +27,43 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 
-from onceflow.decisions.commit.marker import Handover, Marker
+from onceflow.decisions.commit.marker import CommitMarker, ReleaseState
 from onceflow.ids import CommitEpoch, Incarnation
 
 
-class Read(StrEnum):
-    """What an answer promises."""
+class ReadConsistency(StrEnum):
+    """The consistency level of an interactive query."""
 
     STRONG = "strong"
-    """It has every commit that ended before the question."""
+    """The response reflects every commit that completed before the query."""
     WEAK = "weak"
-    """It is committed, and comes from the last known owner."""
+    """The response is committed state from the last known owner."""
     EVENTUAL = "eventual"
-    """It was committed once; it may come from any copy, and has its age."""
+    """The response is committed but possibly stale state from any replica, and includes its age."""
 
 
-class Way(Enum):
-    """What a worker does with a question about a partition."""
+class QueryAction(Enum):
+    """The action that a worker takes on a query for a partition."""
 
     ANSWER = auto()
-    PROVE = auto()
-    """Answer once it is proven that the partition is still this worker's."""
-    PASS_ON = auto()
+    VERIFY_OWNERSHIP = auto()
+    """Respond after verifying that this worker still owns the partition."""
+    FORWARD = auto()
     WAIT = auto()
-    """Nobody is known to have the partition: it changes hands."""
-    REFUSE = auto()
-    """Another worker passed the question on, and this one does not have the partition."""
+    """The partition has no known owner, because it is being reassigned."""
+    REJECT = auto()
+    """Another worker forwarded the query, but this worker does not have the partition."""
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
-    """What a worker knows about a partition of a table.
+class PartitionAvailability:
+    """A worker's knowledge of where one partition of a table is available.
 
     Attributes:
         is_here: whether its store is open and restored here.
-        has_copy: whether there is another copy here, which may be behind.
-        has_owner: whether another worker is known to have it.
-        was_passed_on: whether another worker asks, in place of a client.
+        has_copy: whether this worker has a replica of it, which may be stale.
+        has_owner: whether another worker is known to own it.
+        was_passed_on: whether another worker forwarded the query.
     """
 
     is_here: bool
@@ -71,59 +72,72 @@ class Standing:
     was_passed_on: bool = False
 
 
-def way_of(read: Read, at: Standing) -> Way:
-    """Return what to do with a question. It is passed on once, and so never goes in a circle."""
-    if at.is_here:
-        return Way.PROVE if read is Read.STRONG else Way.ANSWER
-    if at.has_copy and read is Read.EVENTUAL:
-        return Way.ANSWER
-    if at.was_passed_on:
-        return Way.REFUSE
-    return Way.PASS_ON if at.has_owner else Way.WAIT
+def choose_query_action(
+    consistency: ReadConsistency, availability: PartitionAvailability
+) -> QueryAction:
+    """Return the action for a query. A query is forwarded at most once, so it cannot loop."""
+    if availability.is_here:
+        return (
+            QueryAction.VERIFY_OWNERSHIP
+            if consistency is ReadConsistency.STRONG
+            else QueryAction.ANSWER
+        )
+    if availability.has_copy and consistency is ReadConsistency.EVENTUAL:
+        return QueryAction.ANSWER
+    if availability.was_passed_on:
+        return QueryAction.REJECT
+    return QueryAction.FORWARD if availability.has_owner else QueryAction.WAIT
 
 
-class Proof(Enum):
-    """What a stable marker proves to the worker that has the partition open."""
+class OwnershipProof(Enum):
+    """The ownership of a partition, according to a stable read of its commit marker."""
 
     OURS = auto()
-    """The store has every commit up to the reading."""
+    """This worker owns the partition, and its store has every commit up to the read."""
     UNAPPLIED = auto()
-    """The last commit is this worker's, and on its way into the store."""
-    OTHERS = auto()
-    """Another worker has the partition."""
-    NOBODYS = auto()
-    """It was released, or never claimed."""
+    """This worker made the last commit, but may not have applied it to the store yet."""
+    OTHER_OWNER = auto()
+    """Another worker owns the partition."""
+    UNOWNED = auto()
+    """The partition was released or never claimed."""
 
 
-def judge(marker: Marker | None, own: Incarnation, present: CommitEpoch) -> Proof:
-    """Return what the marker of a partition proves to a worker that has its store open.
+def evaluate_partition_ownership(
+    marker: CommitMarker | None, own: Incarnation, current_epoch: CommitEpoch
+) -> OwnershipProof:
+    """Determine from a partition's commit marker whether this worker owns the partition.
 
     Args:
-        marker: the one that a stable reading returned, which began after the question came.
+        marker: the result of a stable read that began after the query arrived.
         own: the incarnation of the worker.
-        present: its latest transaction, the only one that may be committed and not in the store.
+        current_epoch: the worker's latest epoch, the only one that may be committed but not yet in
+            the store.
     """
-    if marker is None or marker.released is not Handover.HELD:
-        return Proof.NOBODYS
+    if marker is None or marker.released is not ReleaseState.HELD:
+        return OwnershipProof.UNOWNED
     if marker.incarnation != own:
-        return Proof.OTHERS
-    return Proof.UNAPPLIED if marker.is_of(own, present) else Proof.OURS
+        return OwnershipProof.OTHER_OWNER
+    return (
+        OwnershipProof.UNAPPLIED
+        if marker.is_written_by(own, current_epoch)
+        else OwnershipProof.OURS
+    )
 
 
-def left_to_ask(
-    asked: int, partitions: Iterable[int], *, has_rows: bool, is_scattered: bool
+def list_partitions_left_to_query(
+    queried: int, partitions: Iterable[int], *, has_rows: bool, is_scattered: bool
 ) -> list[int]:
-    """Return the partitions that may have further rows of a key.
+    """Return the partitions that still have to be queried for a key.
 
-    A row lies where the record lay that wrote it. Most tables have the keys of their records, so
-    that the first partition has the row, and no other one.
+    An entry is stored in the partition of the record that wrote it. Most tables use the record key
+    as their key, so only the key's own partition has the entry.
 
     Args:
-        asked: the partition that the key itself chooses; it has answered.
+        queried: the partition that the key hashes to, which has already responded.
         partitions: all partitions of the table.
-        has_rows: whether it had a row.
-        is_scattered: whether a row of the table was seen in another partition than its key's.
+        has_rows: whether that partition had an entry.
+        is_scattered: whether any entry of the table was seen outside its key's partition.
     """
     if has_rows and not is_scattered:
         return []
-    return [number for number in partitions if number != asked]
+    return [number for number in partitions if number != queried]

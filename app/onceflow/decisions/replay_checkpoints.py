@@ -1,12 +1,12 @@
-"""What leads back to a moment of an application, and how its records are processed from there on.
+"""Replay checkpoints: the positions from which a point-in-time replay starts, and its steps.
 
-With the setting ``keep_past`` each worker notes about every half a minute where it is: its offsets,
-how far the changelogs of its tables are, and its event time. A note also has the *steps* since the
-last one: which records each commit epoch had, and how far event time was. Late records and closed
-windows depend on that.
+With the setting ``keep_past``, each worker writes a checkpoint about every 30 seconds: its input
+offsets, changelog offsets and watermarks. A checkpoint also lists the *steps* since the previous
+one: the offsets and watermarks that each epoch committed. These determine which records were late
+and which windows closed.
 
-A kill, or a partition that changes its owner, leaves a gap of at most that time. `way` crosses it
-in one step, up to the first note of the next owner.
+A crash or a partition handover leaves a gap of at most one checkpoint interval. `plan_replay_steps`
+crosses it in a single step, to the next owner's first checkpoint.
 """
 
 from __future__ import annotations
@@ -21,37 +21,37 @@ import orjson
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition, TaskId
 
-Reached: TypeAlias = Mapping[TaskId, Mapping[frozenset[str], int]]
-"""Event time in ms per task and the topics that feed a table of it."""
+WatermarksByTask: TypeAlias = Mapping[TaskId, Mapping[frozenset[str], int]]
+"""Table watermarks in ms, keyed by task and then by the topics that feed the table."""
 
 _VERSION: Final = 1
 
 
-class Step(NamedTuple):
-    """A committed epoch, or several of different workers.
+class ReplayStep(NamedTuple):
+    """The progress of one committed epoch, or of several epochs of different workers.
 
     Fields:
         at_ms: when it was committed.
         offsets: the committed offsets that it moved.
-        reached: the event times that it moved.
+        reached: the watermarks that it advanced.
     """
 
     at_ms: int
     offsets: Mapping[Partition, int]
-    reached: Reached
+    reached: WatermarksByTask
 
 
-class Note(NamedTuple):
-    """Where a worker was at a moment.
+class ReplayCheckpoint(NamedTuple):
+    """A worker's offsets and watermarks at one point in time.
 
     Fields:
-        at_ms: the time of day.
-        program: the same text as in another note if the program is the same.
-        topics: id and number of partitions of each topic that the application uses.
-        offsets: committed offset of each of its partitions.
-        tables: up to which offset each changelog has the rows of that moment.
-        reached: its event time.
-        steps: all epochs since its last note.
+        at_ms: the wall-clock time.
+        program: a fingerprint of the application's code.
+        topics: the id and partition count of each topic that the application uses.
+        offsets: the committed offset of each of the worker's partitions.
+        tables: the changelog offsets that correspond to this state.
+        reached: the watermarks.
+        steps: all epochs since the worker's previous checkpoint.
     """
 
     at_ms: int
@@ -59,45 +59,45 @@ class Note(NamedTuple):
     topics: Mapping[str, tuple[str, int]]
     offsets: Mapping[Partition, int]
     tables: Mapping[Partition, int]
-    reached: Reached
-    steps: Sequence[Step] = ()
+    reached: WatermarksByTask
+    steps: Sequence[ReplayStep] = ()
 
 
-def encode(note: Note) -> bytes:
-    """Return the value of the record that keeps a note."""
-    inputs = {partition: index for index, partition in enumerate(note.offsets)}
-    clocks = [(task, feeds) for task, each in note.reached.items() for feeds in each]
-    places = {clock: index for index, clock in enumerate(clocks)}
+def encode_checkpoint(checkpoint: ReplayCheckpoint) -> bytes:
+    """Encode a checkpoint as a record value."""
+    inputs = {partition: index for index, partition in enumerate(checkpoint.offsets)}
+    watermark_keys = [(task, feeds) for task, each in checkpoint.reached.items() for feeds in each]
+    key_indexes = {key: index for index, key in enumerate(watermark_keys)}
     document = {
         "version": _VERSION,
-        "at_ms": note.at_ms,
-        "program": note.program,
-        "topics": note.topics,
-        "offsets": [[*partition, offset] for partition, offset in note.offsets.items()],
-        "tables": [[*partition, offset] for partition, offset in note.tables.items()],
+        "at_ms": checkpoint.at_ms,
+        "program": checkpoint.program,
+        "topics": checkpoint.topics,
+        "offsets": [[*partition, offset] for partition, offset in checkpoint.offsets.items()],
+        "tables": [[*partition, offset] for partition, offset in checkpoint.tables.items()],
         "reached": [
             [*task, [[sorted(feeds), at_ms] for feeds, at_ms in each.items()]]
-            for task, each in note.reached.items()
+            for task, each in checkpoint.reached.items()
         ],
         "steps": [
             [
-                step.at_ms - note.at_ms,
+                step.at_ms - checkpoint.at_ms,
                 [[inputs[p], at] for p, at in step.offsets.items() if p in inputs],
                 [
-                    [places[task, feeds], at_ms]
+                    [key_indexes[task, feeds], at_ms]
                     for task, each in step.reached.items()
                     for feeds, at_ms in each.items()
-                    if (task, feeds) in places
+                    if (task, feeds) in key_indexes
                 ],
             ]
-            for step in note.steps
+            for step in checkpoint.steps
         ],
     }
     return zlib.compress(orjson.dumps(document), 1)
 
 
-def decode(value: bytes) -> Note:
-    """Return the note that a record keeps.
+def decode_checkpoint(value: bytes) -> ReplayCheckpoint:
+    """Decode a checkpoint from a record value.
 
     Raises:
         DataAtRisk: a later version of onceflow wrote it.
@@ -108,156 +108,185 @@ def decode(value: bytes) -> Note:
             "This application's state history was written by a later version of onceflow. Nothing "
             "was changed. Upgrade onceflow to that version or a newer one."
         )
-    offsets = _offsets(document["offsets"])
+    offsets = _decode_offsets(document["offsets"])
     partitions, at_ms = [*offsets], document["at_ms"]
     now = {
-        TaskId(count, number): {frozenset(feeds): clock_ms for feeds, clock_ms in each}
+        TaskId(count, number): {frozenset(feeds): watermark_ms for feeds, watermark_ms in each}
         for count, number, each in document["reached"]
     }
-    clocks = [(task, feeds) for task, each in now.items() for feeds in each]
+    watermark_keys = [(task, feeds) for task, each in now.items() for feeds in each]
 
-    def reached(moved: Iterable[tuple[int, int]]) -> Reached:
+    def decode_watermarks(moved: Iterable[tuple[int, int]]) -> WatermarksByTask:
         found: dict[TaskId, dict[frozenset[str], int]] = {}
-        for place, clock_ms in moved:
-            task, feeds = clocks[place]
-            found.setdefault(task, {})[feeds] = clock_ms
+        for place, watermark_ms in moved:
+            task, feeds = watermark_keys[place]
+            found.setdefault(task, {})[feeds] = watermark_ms
         return found
 
-    return Note(
+    return ReplayCheckpoint(
         at_ms,
         document["program"],
         {name: (topic_id, count) for name, (topic_id, count) in document["topics"].items()},
         offsets,
-        _offsets(document["tables"]),
+        _decode_offsets(document["tables"]),
         now,
         [
-            Step(at_ms + ago_ms, {partitions[i]: at for i, at in moved}, reached(clocks_moved))
-            for ago_ms, moved, clocks_moved in document["steps"]
+            ReplayStep(
+                at_ms + ago_ms,
+                {partitions[i]: at for i, at in moved},
+                decode_watermarks(moved_watermarks),
+            )
+            for ago_ms, moved, moved_watermarks in document["steps"]
         ],
     )
 
 
-def _offsets(rows: Iterable[Any]) -> dict[Partition, int]:
+def _decode_offsets(rows: Iterable[Any]) -> dict[Partition, int]:
     return {Partition(topic, number): offset for topic, number, offset in rows}
 
 
-class Start(NamedTuple):
-    """Where a replay begins: the last note before it of each partition, put together.
+class ReplayStart(NamedTuple):
+    """The starting point of a replay. It combines each partition's last checkpoint before the
+    requested time.
 
     Fields:
-        at_ms: time of the oldest of these notes.
+        at_ms: time of the oldest of these checkpoints.
     """
 
     at_ms: int
     offsets: Mapping[Partition, int]
     tables: Mapping[Partition, int]
-    reached: Reached
+    reached: WatermarksByTask
 
 
-def start_at(notes: Iterable[Note], moment_ms: int) -> Start:
-    """Return where an application was at a moment, or up to half a minute before it."""
+def find_replay_start(checkpoints: Iterable[ReplayCheckpoint], timestamp_ms: int) -> ReplayStart:
+    """Return the application's position at ``timestamp_ms``, or up to 30 seconds earlier."""
     offsets, tables = dict[Partition, int](), dict[Partition, int]()
     reached: dict[TaskId, Mapping[frozenset[str], int]] = {}
-    noted_ms = dict[Partition, int]()
-    for note in sorted(notes, key=_when):
-        if note.at_ms <= moment_ms:
-            noted_ms.update(dict.fromkeys(note.offsets, note.at_ms))
-            offsets.update(note.offsets)
-            tables.update(note.tables)
-            reached.update(note.reached)
-    return Start(min(noted_ms.values(), default=moment_ms), offsets, tables, reached)
+    recorded_ms = dict[Partition, int]()
+    for checkpoint in sorted(checkpoints, key=_time_sort_key):
+        if checkpoint.at_ms <= timestamp_ms:
+            recorded_ms.update(dict.fromkeys(checkpoint.offsets, checkpoint.at_ms))
+            offsets.update(checkpoint.offsets)
+            tables.update(checkpoint.tables)
+            reached.update(checkpoint.reached)
+    return ReplayStart(min(recorded_ms.values(), default=timestamp_ms), offsets, tables, reached)
 
 
-def _when(timed: Note | Step) -> int:
+def _time_sort_key(timed: ReplayCheckpoint | ReplayStep) -> int:
     return timed.at_ms
 
 
-def way(notes: Iterable[Note], start: Start, until_ms: int) -> Iterator[Step]:
-    """Yield the steps that lead on from a start, in the order of time.
+def plan_replay_steps(
+    checkpoints: Iterable[ReplayCheckpoint], start: ReplayStart, until_ms: int
+) -> Iterator[ReplayStep]:
+    """Yield the replay steps from ``start`` to ``until_ms`` in time order.
 
-    A step has all event times of its tasks. Steps of different workers are put together as long as
-    no task is in two of them.
+    A step has all watermarks of its tasks. Consecutive steps of different workers are merged as
+    long as they share no task.
     """
     steps = [
         step
-        for note in notes
-        # The note itself crosses a gap before its first step.
-        for step in (*note.steps, Step(note.at_ms, note.offsets, note.reached))
+        for checkpoint in checkpoints
+        # The checkpoint itself crosses a gap before its first step.
+        for step in (
+            *checkpoint.steps,
+            ReplayStep(checkpoint.at_ms, checkpoint.offsets, checkpoint.reached),
+        )
         if step.at_ms <= until_ms
     ]
     offsets, reached = dict(start.offsets), dict(start.reached)
-    together, tasks = Step(0, {}, {}), set[int]()
-    for step in sorted(steps, key=_when):
+    merged, tasks = ReplayStep(0, {}, {}), set[int]()
+    for step in sorted(steps, key=_time_sort_key):
         moved = {p: at for p, at in step.offsets.items() if p in offsets and at > offsets[p]}
-        clocks = {
+        watermarks = {
             task: {**reached[task], **each}
             for task, each in step.reached.items()
             if task in reached and not each.items() <= reached[task].items()
         }
-        if not moved and not clocks:
+        if not moved and not watermarks:
             continue
         offsets.update(moved)
-        reached.update(clocks)
-        numbers = {partition.number for partition in moved} | {task.number for task in clocks}
+        reached.update(watermarks)
+        numbers = {partition.number for partition in moved} | {task.number for task in watermarks}
         if tasks & numbers:
-            yield together
-            together = Step(0, {}, {})
+            yield merged
+            merged = ReplayStep(0, {}, {})
             tasks.clear()
-        together = Step(step.at_ms, {**together.offsets, **moved}, {**together.reached, **clocks})
+        merged = ReplayStep(
+            step.at_ms, {**merged.offsets, **moved}, {**merged.reached, **watermarks}
+        )
         tasks |= numbers
     if tasks:
-        yield together
+        yield merged
 
 
-def reset_note(at_ms: int) -> bytes:
-    """Return the value of a note behind which nothing leads back."""
-    return encode(Note(at_ms, "", {}, {}, {}, {}))
+def encode_reset_checkpoint(at_ms: int) -> bytes:
+    """Encode a checkpoint that marks a reset. No replay can start before it."""
+    return encode_checkpoint(ReplayCheckpoint(at_ms, "", {}, {}, {}, {}))
 
 
-def alike(notes: Sequence[Note]) -> Sequence[Note]:
-    """Return the last notes in a row with the program and topics of the newest one.
+def latest_compatible_checkpoints(
+    checkpoints: Sequence[ReplayCheckpoint],
+) -> Sequence[ReplayCheckpoint]:
+    """Return the trailing checkpoints that have the same code and topics as the newest one.
 
-    A `reset_note` has no program. An offset that goes back shows an earlier reset, without one.
+    A reset ends the sequence. It shows as a checkpoint without ``program``
+    (`encode_reset_checkpoint`), or as an offset that moves backwards.
     """
-    found = sorted(notes, key=_when, reverse=True)
+    found = sorted(checkpoints, key=_time_sort_key, reverse=True)
     topics, later = dict[str, tuple[str, int]](), dict[Partition, int]()
-    for index, note in enumerate(found):
-        is_other = any(topics.setdefault(name, at) != at for name, at in note.topics.items())
-        is_reset = any(at > later.get(partition, at) for partition, at in note.offsets.items())
-        if is_other or is_reset or not note.program or note.program != found[0].program:
+    for index, checkpoint in enumerate(found):
+        is_other = any(topics.setdefault(name, at) != at for name, at in checkpoint.topics.items())
+        is_reset = any(
+            at > later.get(partition, at) for partition, at in checkpoint.offsets.items()
+        )
+        if is_other or is_reset or not checkpoint.program or checkpoint.program != found[0].program:
             return found[:index][::-1]
-        later.update(note.offsets)
+        later.update(checkpoint.offsets)
     return found[::-1]
 
 
-def first_reaching(
-    notes: Iterable[Note],
-    positions_of: Callable[[Note], Mapping[Partition, int]],
+def find_time_of_offset(
+    checkpoints: Iterable[ReplayCheckpoint],
+    positions_of: Callable[[ReplayCheckpoint], Mapping[Partition, int]],
     partition: Partition,
     offset: int,
 ) -> int | None:
-    """Return the time of the first note whose position in a partition is at least an offset."""
-    times_ms = (note.at_ms for note in notes if positions_of(note).get(partition, -1) >= offset)
+    """Return the time of the first checkpoint to reach ``offset`` in a partition, or None."""
+    times_ms = (
+        checkpoint.at_ms
+        for checkpoint in checkpoints
+        if positions_of(checkpoint).get(partition, -1) >= offset
+    )
     return min(times_ms, default=None)
 
 
-def unrecorded(notes: Iterable[Note], from_ms: int, until_ms: int) -> tuple[int, int] | None:
-    """Return the span of the gaps that overlap a period; None if all of its steps are recorded."""
-    last: dict[Partition, Note] = {}
+def find_checkpoint_gap_range(
+    checkpoints: Iterable[ReplayCheckpoint], from_ms: int, until_ms: int
+) -> tuple[int, int] | None:
+    """Return the time range in which the checkpoints of a period lack recorded epochs.
+
+    The range reaches from the start of the first gap to the end of the last gap. Return None if the
+    period has no gap.
+    """
+    last: dict[Partition, ReplayCheckpoint] = {}
     gaps: list[tuple[int, int]] = []
-    for note in sorted(notes, key=_when):
-        stepped = {partition for step in note.steps for partition in step.offsets}
-        for partition, offset in note.offsets.items():
-            before, last[partition] = last.get(partition, note), note
+    for checkpoint in sorted(checkpoints, key=_time_sort_key):
+        stepped = {partition for step in checkpoint.steps for partition in step.offsets}
+        for partition, offset in checkpoint.offsets.items():
+            before, last[partition] = last.get(partition, checkpoint), checkpoint
             has_jumped = partition not in stepped and offset > before.offsets[partition]
-            if has_jumped and before.at_ms < until_ms and from_ms <= note.at_ms:
-                gaps.append((before.at_ms, note.at_ms))
+            if has_jumped and before.at_ms < until_ms and from_ms <= checkpoint.at_ms:
+                gaps.append((before.at_ms, checkpoint.at_ms))
     return (min(gaps)[0], max(end_ms for _, end_ms in gaps)) if gaps else None
 
 
-def oldest_offsets(notes: Iterable[Note]) -> dict[Partition, int]:
-    """Return the smallest noted offset of each partition: what lies behind it is needed."""
+def oldest_checkpointed_offsets(checkpoints: Iterable[ReplayCheckpoint]) -> dict[Partition, int]:
+    """Return each partition's lowest checkpointed offset. Replays need all records from there."""
     found: dict[Partition, int] = {}
-    for partition, offset in chain.from_iterable(note.offsets.items() for note in notes):
+    for partition, offset in chain.from_iterable(
+        checkpoint.offsets.items() for checkpoint in checkpoints
+    ):
         found[partition] = min(offset, found.get(partition, offset))
     return found

@@ -1,15 +1,15 @@
-"""Decides how an application with state gets more partitions.
+"""Decides how a stateful application is rescaled to more partitions.
 
-If their number grows by a whole factor, the keys of partition 3 of 8 go to 3, 11, 19 and 27 of 32,
-and nowhere else. So the state of a partition splits, and never mixes.
+If the count grows by a whole factor, the keys of partition 3 of 8 go to 3, 11, 19 and 27 of 32, and
+nowhere else. So the state of a partition is split, and never merged with another's.
 
-Kafka moves no records, and producers learn of new partitions some minutes later. Until then a key
-lies in its old partition and in its new one. So a topic first grows, and the application goes on
-with the partitions that it had, while the new ones wait (`Stage.SETTLING`). When all that is unread
-lies where its keys belong, the rows move, and the new partitions begin at their first record. So
-all records of a key are processed in the order in which they were sent.
+Kafka does not move records, and producers learn of new partitions only after some minutes. Until
+then a key's records arrive in both its old and its new partition. So the topic is expanded first,
+and the application continues to read only the old partitions (`RescaleStage.SETTLING`). Once every
+unread record is in the right partition for its key, the table entries are moved, and the new
+partitions are read from the start. This preserves the order of each key's records.
 
-Event time stands still meanwhile: a window that closed would miss the records that wait.
+Watermarks do not advance meanwhile, because a window that closed would miss the waiting records.
 """
 
 from __future__ import annotations
@@ -23,56 +23,56 @@ from typing import Final, NamedTuple
 from onceflow.errors import ConfigError, invariant
 from onceflow.ids import Partition, is_same_topic
 
-ANEW: Final = (
+REPARTITION_ADVICE: Final = (
     "repartition the input to any partition count with app.group_by(..., partitions=...) in a new "
     "version, and deploy that version as a blue/green upgrade ('onceflow worker MODULE:APP --after "
     "ID')"
 )
-"""The way where no rescale is possible."""
+"""The alternative that error messages suggest when a rescale is impossible."""
 
 
-class Stage(StrEnum):
-    """How far an application's change of partitions is."""
+class RescaleStage(StrEnum):
+    """The stage of a rescale."""
 
     SETTLING = "settling"
-    """The input has more partitions, and workers read only those that it had."""
+    """The input topics have been expanded, but workers read only the old partitions."""
     MOVING = "moving"
-    """Rows are on their way. No worker may start."""
+    """Table entries are being moved to their new partitions. No worker may start."""
     RETURNING = "returning"
-    """Rows are on their way back. No worker may start."""
+    """Table entries are being moved back to their old partitions. No worker may start."""
     DONE = "done"
 
 
 @dataclass(frozen=True, slots=True)
-class Grown:
-    """A topic with more partitions than before."""
+class RescaledTopic:
+    """A topic whose partition count was increased."""
 
     topic_id: str
     before: int
     count: int
     first: int
 
-    def describes(self, topic_id: str, partition_count: int) -> bool:
-        """Return whether a topic is this one, with its new partitions."""
+    def matches_topic(self, topic_id: str, partition_count: int) -> bool:
+        """Return whether a topic has this id and the new partition count."""
         return is_same_topic(self.topic_id, topic_id) and self.count == partition_count
 
-    def belongs_to(self, number: int, chosen: int) -> int:
-        """Return the partition of a record that lies in ``number``, and whose key chooses another.
+    def resolve_correct_partition(self, number: int, chosen: int) -> int:
+        """Return the correct partition of a record that is in ``number`` but hashes to ``chosen``.
 
-        That is a stray one only if it lies where fewer partitions would have put it. Else whoever
-        sent it chose the partition by itself.
+        The record is misrouted only if an earlier partition count explains its position. Otherwise
+        the producer chose the partition explicitly.
         """
-        is_stray = number < self.before and chosen % self.first == number % self.first
-        return chosen if is_stray else number
+        is_misrouted = number < self.before and chosen % self.first == number % self.first
+        return chosen if is_misrouted else number
 
 
-class Copied(NamedTuple):
-    """How far the records of a partition are in their new ones.
+class CopyProgress(NamedTuple):
+    """The progress of copying one partition's records to their new partitions.
 
     Fields:
         position: the next offset to copy.
-        end: where copying ends. What comes later was written by the move itself.
-        is_cleaned: whether the rows that left are deleted in the old partition.
+        end: where copying ends. Later records were written by the move itself.
+        is_cleaned: whether the moved entries have been deleted from the old partition.
     """
 
     position: int
@@ -81,41 +81,46 @@ class Copied(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Growth:
-    """The last change of an application's partitions.
+class RescaleState:
+    """The state of an application's most recent rescale.
 
     Attributes:
-        since_ms: when the input got its new partitions: the time of day of the machine that ran
-            the command.
-        topics: those that grow together.
-        forms: by table, how to get the key of a record from that of its row: a name of
-            ``operate.rescale.row_migration.FORMS`` or ``module:function``. Empty until rows move.
-        copied: of the partitions that were begun.
-        earlier: topics that grew before, and not this time.
-        owners: the last workers before the rows moved, by their incarnations; only once they have.
+        since_ms: when the input was expanded, by the wall clock of the machine that ran the
+            command.
+        topics: the topics that are rescaled together.
+        forms: per table, how to derive the record key from an entry's key: a name in
+            ``operate.rescale.row_migration.PLAIN_KEY_FORMS`` or ``module:function``. Empty until
+            entries move.
+        copied: the progress of each partition whose copy has started.
+        earlier: topics that only an earlier rescale expanded.
+        owners: the incarnations of the last workers before the move; set only after the move.
     """
 
-    stage: Stage
+    stage: RescaleStage
     since_ms: int
-    topics: Mapping[str, Grown]
+    topics: Mapping[str, RescaledTopic]
     forms: Mapping[str, str] = field(default_factory=dict[str, str])
-    copied: Mapping[Partition, Copied] = field(default_factory=dict[Partition, Copied])
-    earlier: Mapping[str, Grown] = field(default_factory=dict[str, Grown])
+    copied: Mapping[Partition, CopyProgress] = field(default_factory=dict[Partition, CopyProgress])
+    earlier: Mapping[str, RescaledTopic] = field(default_factory=dict[str, RescaledTopic])
     owners: Sequence[str] = ()
 
     @property
-    def counts(self) -> dict[str, int]:
-        """The partition counts with which workers go on while topics settle."""
-        is_settling = self.stage is Stage.SETTLING
+    def active_counts(self) -> dict[str, int]:
+        """The old partition counts, which workers keep using in the ``SETTLING`` stage. Empty in
+        all other stages.
+        """
+        is_settling = self.stage is RescaleStage.SETTLING
         return {name: each.before for name, each in self.topics.items() if is_settling}
 
     @property
-    def settled(self) -> dict[str, Grown]:
-        """The topics that have their present count for good."""
-        return {**self.earlier, **self.topics} if self.stage is Stage.DONE else {**self.earlier}
+    def completed_topics(self) -> dict[str, RescaledTopic]:
+        """The topics whose rescale is complete."""
+        return (
+            {**self.earlier, **self.topics} if self.stage is RescaleStage.DONE else {**self.earlier}
+        )
 
-    def with_copied(self, partition: Partition, copied: Copied) -> Growth:
-        """Return the same with another progress of a partition."""
+    def with_copy_progress(self, partition: Partition, copied: CopyProgress) -> RescaleState:
+        """Return a copy with a partition's progress updated."""
         before = self.copied.get(partition)
         invariant(
             not copied.is_cleaned or (before is not None and before.position >= before.end),
@@ -126,63 +131,74 @@ class Growth:
         )
         return replace(self, copied={**self.copied, partition: copied})
 
-    def with_returned(self, partition: Partition) -> Growth:
-        """Return the same after all rows of a partition are in it again, and may be elsewhere."""
-        at = self.copied[partition]._replace(position=_NOTHING, is_cleaned=False)
+    def with_entries_moved_back(self, partition: Partition) -> RescaleState:
+        """Return a copy that records that a partition's entries have been moved back.
+
+        Copies of the entries may still remain in the new partitions.
+        """
+        at = self.copied[partition]._replace(position=_NOTHING_COPIED, is_cleaned=False)
         return replace(self, copied={**self.copied, partition: at})
 
-    def without(self, partition: Partition) -> Growth:
-        """Return the same after nothing of a partition is elsewhere any more."""
+    def without_copy_progress(self, partition: Partition) -> RescaleState:
+        """Return a copy without a partition's copy progress. Call this once the partition's entries
+        exist in no other partition.
+        """
         copied = {each: at for each, at in self.copied.items() if each != partition}
         return replace(self, copied=copied)
 
-    def has_left(self, partition: Partition) -> bool:
-        """Return whether rows of a partition may be in their new ones only."""
+    def is_fully_copied(self, partition: Partition) -> bool:
+        """Return whether a partition is fully copied, so its moved entries may be deleted."""
         at = self.copied[partition]
         return at.position >= at.end
 
 
-_NOTHING: Final = -1
-"""Below every end of a log, so that nothing counts as copied."""
+_NOTHING_COPIED: Final = -1
+"""A copy position below every end offset, so that no record counts as copied."""
 
 
-def new_partitions(number: int, before: int, count: int) -> range:
-    """Return the partitions to which the keys of a partition go, besides itself."""
+def split_target_partitions(number: int, before: int, count: int) -> range:
+    """Return the new partitions that receive keys from an old partition."""
     return range(number + before, count, before)
 
 
-def used_counts(
-    counts: Mapping[str, int], begun: Collection[Partition], read: Collection[str]
+def used_partition_counts(
+    counts: Mapping[str, int], claimed: Collection[Partition], input_topics: Collection[str]
 ) -> dict[str, int]:
-    """Return how many partitions an application uses of each of its topics.
+    """Return the number of partitions that an application uses in each of its topics.
 
-    Kafka's own tools can add some beside it. Workers leave then, so that the new ones stay unread.
+    Kafka's own tools can add partitions without a rescale. Workers then exit, so the new partitions
+    stay unread.
 
     Args:
-        counts: how many partitions the topics have.
-        begun: partitions with a committed offset: workers claim all that they read.
-        read: the topics that it reads. The others, as changelogs, have as many partitions as one of
-            these.
+        counts: the partition count of each topic in Kafka.
+        claimed: the partitions with a committed offset. Workers claim every partition that they
+            read.
+        input_topics: the input topics. Every other topic, such as a changelog, has the partition
+            count of one of them.
     """
     used = dict(counts)
-    for name in read:
-        numbers = {each.number for each in begun if each.topic == name}
+    for name in input_topics:
+        numbers = {each.number for each in claimed if each.topic == name}
         if numbers == {*range(len(numbers))} and numbers:
             used[name] = len(numbers)
-    known = {used[name] for name in read}
-    for name in counts.keys() - set(read):
+    known = {used[name] for name in input_topics}
+    for name in counts.keys() - set(input_topics):
         if counts[name] not in known:
             fewer = [count for count in known if count < counts[name]]
             used[name] = max(fewer, default=counts[name])
     return used
 
 
-def check_factor(topic: str, before: int, count: int, present: int) -> None:
-    """Refuse a number of partitions with which state would mix."""
+def check_rescale_factor(topic: str, before: int, count: int, present: int) -> None:
+    """Raise `ConfigError` if a topic cannot be rescaled to ``count`` partitions.
+
+    The new count must be a larger multiple of the old count. It must also be at least the number of
+    partitions that exist in Kafka.
+    """
     if count > before and count % before == 0 and count >= present:
         return
     least = max(2, -(-present // before))
-    ways = ", ".join(str(before * factor) for factor in range(least, least + 3))
+    suggestions = ", ".join(str(before * factor) for factor in range(least, least + 3))
     if count < present:
         problem = "Kafka cannot remove partitions"
     else:
@@ -193,61 +209,75 @@ def check_factor(topic: str, before: int, count: int, present: int) -> None:
     noun = "partition" if before == 1 else "partitions"
     added = f" in use ({present} in Kafka)" if present > before else ""
     raise ConfigError(
-        f"{topic} has {before} {noun}{added}, and {problem}. Nothing was changed. Choose {ways} or "
-        f"another multiple. Alternatively, {ANEW}. See app/docs/rescaling.md."
+        f"{topic} has {before} {noun}{added}, and {problem}. Nothing was changed. Choose "
+        f"{suggestions} or another multiple. Alternatively, {REPARTITION_ADVICE}. See "
+        "app/docs/rescaling.md."
     )
 
 
-_ODDS: Final = log(1e6)
-"""Rows count as placed by their keys if chance would place them so once in a million tables."""
+_CERTAINTY_LOG_ODDS: Final = log(1e6)
+"""The threshold for concluding that a table is partitioned by key, as log odds. The chance of a
+coincidence must be at most one in a million.
+"""
 
 
-class Placing:
-    """Whether the rows of a table lie where the keys of their records put them.
+class KeyPlacementCheck:
+    """Checks whether a table's entries are in the partitions that their record keys hash to.
 
-    A row has the record's key as JSON, or as the text that the JSON stands for. Which of these
-    ``forms`` a table has is not known at first. One that is wrong puts some row into another
-    partition than the one where it lies, and is given up then.
+    The record key is either the entry's JSON key or the string that it decodes to. Which of these
+    ``forms`` a table uses is unknown at first. A form is eliminated as soon as it maps an entry to
+    a partition other than the entry's own.
 
     Fields:
-        rows: how many were looked at, with several records of a key perhaps.
-        elsewhere: a row that lies elsewhere, as (partition, key), for each form that was given up.
+        rows: the number of records checked, possibly several per key.
+        counterexamples: for each eliminated form, a misplaced entry as (partition, key).
     """
 
     def __init__(self, forms: Sequence[str], before: int) -> None:
         self.rows = 0
-        self.elsewhere: dict[str, tuple[int, bytes]] = {}
+        self.counterexamples: dict[str, tuple[int, bytes]] = {}
         self._forms = forms
         self._before = before
         self._seen: set[bytes] = set()
 
     @property
     def forms(self) -> list[str]:
-        """The forms in which all rows so far lie where they belong."""
-        return [each for each in self._forms if each not in self.elsewhere]
+        """The key forms that are consistent with all entries checked so far."""
+        return [each for each in self._forms if each not in self.counterexamples]
 
-    def look(self, form: str, number: int, keys: Sequence[bytes], chosen: Sequence[int]) -> None:
-        """Compare the partition of rows with the ones that their keys choose."""
+    def check_key_partitions(
+        self, form: str, number: int, keys: Sequence[bytes], chosen: Sequence[int]
+    ) -> None:
+        """Check that these keys hash to partition ``number``, where they are stored. If a key does
+        not, rule out the key encoding ``form``.
+        """
         if len(self._seen) < _KEYS_COUNTED:
             self._seen.update(keys[:_KEYS_COUNTED])
         if chosen.count(number) == len(chosen):
             return
         at = next(index for index, each in enumerate(chosen) if each != number)
-        self.elsewhere[form] = number, keys[at]
+        self.counterexamples[form] = number, keys[at]
 
     @property
     def is_certain(self) -> bool:
-        """Whether there are enough keys to exclude chance."""
-        return not self._seen or len(self._seen) * log(self._before) >= _ODDS
+        """Whether enough keys were checked to rule out a coincidence."""
+        return not self._seen or len(self._seen) * log(self._before) >= _CERTAINTY_LOG_ODDS
 
 
 _KEYS_COUNTED: Final = 64
-"""Different keys that are counted: with two partitions 20 are enough."""
+"""The number of distinct keys after which `KeyPlacementCheck` stops counting. Even with two
+partitions, 20 keys rule out a coincidence.
+"""
 
 
-def steps(growth: Growth, partitions: Sequence[Partition]) -> Iterator[tuple[Partition, bool]]:
-    """Yield the partitions that are left, and whether each is copied and only has to be cleaned."""
+def iter_unfinished_partitions(
+    rescale: RescaleState, partitions: Sequence[Partition]
+) -> Iterator[tuple[Partition, bool]]:
+    """Yield ``(partition, is_copied)`` for each partition whose move is unfinished.
+
+    If ``is_copied`` is true, only the deletion of the moved entries remains.
+    """
     for partition in partitions:
-        copied = growth.copied.get(partition)
+        copied = rescale.copied.get(partition)
         if copied is None or not copied.is_cleaned:
             yield partition, copied is not None and copied.position >= copied.end

@@ -1,12 +1,11 @@
-"""Detects that a worker stands still: something waits, and no commit moves it on.
+"""Stall detection: work is waiting, but commits make no progress on it.
 
-Each look, about once a second, gets all things that wait and their positions. Whatever the cause, a
-thing that stands still shows the same position again. Sans-IO: the time comes with each look. This
-module must not know what the things are.
+Each check, about once a second, receives all waiting items and their positions. A stalled item
+shows the same position again, whatever the cause. Sans-IO: the caller passes the time, and the
+items are opaque to this module.
 
-Time does not count while an agent collects a list, because it was written to do so. And only time
-that a fresh process could save counts towards leaving, so no time spent waiting for a database or a
-broker.
+Time does not count while an agent collects a batch by design. Only time that a restart could save
+counts towards exiting, so time spent waiting for a database or a broker does not.
 """
 
 from __future__ import annotations
@@ -16,106 +15,114 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Generic, NamedTuple, TypeVar
 
-What = TypeVar("What", bound="Hashable")
+ItemT = TypeVar("ItemT", bound="Hashable")
 
-LOOK_S_MAX = 5.0
-"""Most time that counts between two looks: while a process was suspended, or starved of CPU,
-nothing waited."""
+CHECK_GAP_S_MAX = 5.0
+"""The maximum time that one check adds to an item's waiting time.
+
+The cap prevents a suspended or CPU-starved process from being reported as stalled.
+"""
 
 SLACK_S = 60.0
-"""Added to the time for failing records: an epoch ends ten times a second by default, a new leader
-or coordinator is found within half a minute, and waits between retries are 5 s at most."""
+"""The margin that the stall timeout adds to the time for retries.
+
+The margin is ample. By default, epochs last 100 ms and retry delays are at most 5 s. A new leader
+or coordinator is found within 30 s.
+"""
 
 TRIES_MAX = 10
-"""Tries of one record that count. If ``retries_max`` is higher, such a record is reported too."""
+"""The most retries that the stall timeout allows for. A record that is retried more often may be
+reported as stalled.
+"""
 
-LEAVES_AFTER = 5
-"""The worker leaves after this many times the time until the first report. So people get time to
-look at the process, and transactions of dead workers end before."""
+EXIT_FACTOR = 5
+"""The worker exits after this multiple of the stall timeout. The delay lets operators inspect the
+process, and lets the transactions of dead workers time out.
+"""
 
 
-class WaitsFor(Enum):
+class WaitCause(Enum):
     """The cause of a wait, as far as it is known."""
 
     UNKNOWN = auto()
-    """Unknown: a fresh process may do better."""
-    PATIENCE = auto()
-    """A broker or a sink does not answer, or a record is tried again as often as the settings say.
-    A fresh process would wait for it too."""
+    """The cause is unknown, so a restart may help."""
+    EXTERNAL = auto()
+    """An unresponsive broker or sink, or configured retries. A restart would not help."""
     AGENT = auto()
-    """An agent collects records, or waits for calls ahead of it, as it was written to do."""
+    """An agent collects records, or waits for its async calls, by design."""
 
 
-class Waiting(NamedTuple):
-    """One thing that waits.
+class WaitState(NamedTuple):
+    """The position of a waiting item, and the cause of the wait.
 
     Fields:
-        at: its position; another value means that it moved on.
-        waits_for: why it stays there.
+        position: an opaque value that changes when the item makes progress.
+        waits_for: the cause of the wait.
     """
 
-    at: object
-    waits_for: WaitsFor = WaitsFor.UNKNOWN
+    position: object
+    waits_for: WaitCause = WaitCause.UNKNOWN
 
 
-class Stands(NamedTuple, Generic[What]):
-    """A thing that stands still for too long."""
+class StalledItem(NamedTuple, Generic[ItemT]):
+    """An item that has made no progress for too long."""
 
-    what: What
-    stood_s: float
-    is_hopeless: bool
+    item: ItemT
+    stalled_s: float
+    should_exit: bool
 
 
 @dataclass(slots=True)
-class _Clock:
-    """How long a thing has been at its position, and how much of that a fresh process may save."""
+class _StallTimer:
+    """The time that an item has spent at its position, in total and without a known cause."""
 
-    at: object
-    stood_s: float = 0.0
-    spared_s: float = 0.0
+    position: object
+    stalled_s: float = 0.0
+    unexplained_s: float = 0.0
 
 
-def patience_s(record_bound_s: float, retries_max: int) -> float:
-    """Return how long something may wait before it counts as standing still.
+def compute_stall_timeout_s(record_bound_s: float, retries_max: int) -> float:
+    """Return how long an item may wait before it counts as stalled.
 
-    A record that takes the longest time allowed at each try is given up within this time, which
-    includes the epoch in which it was found and the one in which it ends.
+    A record that hits the processing timeout on every attempt exhausts its retries within this
+    time, including the epoch in which it first fails and the one in which its failure action is
+    applied.
     """
     return SLACK_S + record_bound_s * (min(retries_max, TRIES_MAX) + 2)
 
 
-class Standstill(Generic[What]):
-    """Remembers how long each thing has been at its position."""
+class StallDetector(Generic[ItemT]):
+    """Tracks how long each waiting item has been at its position."""
 
     def __init__(self) -> None:
-        self._clocks: dict[What, _Clock] = {}
-        self._looked_s: float | None = None
+        self._timers: dict[ItemT, _StallTimer] = {}
+        self._checked_s: float | None = None
 
-    def look(
-        self, now_s: float, waiting: Mapping[What, Waiting], patience_s: float
-    ) -> Stands[What] | None:
-        """Return what has stood still for longest; None if everything moves."""
-        passed_s = 0.0 if self._looked_s is None else min(now_s - self._looked_s, LOOK_S_MAX)
-        self._looked_s = now_s
-        clocks: dict[What, _Clock] = {}
+    def check_for_stall(
+        self, now_s: float, waiting: Mapping[ItemT, WaitState], timeout_s: float
+    ) -> StalledItem[ItemT] | None:
+        """Update the timers, and return the worst item that exceeds the timeout, or None."""
+        passed_s = 0.0 if self._checked_s is None else min(now_s - self._checked_s, CHECK_GAP_S_MAX)
+        self._checked_s = now_s
+        timers: dict[ItemT, _StallTimer] = {}
         for what, (at, waits_for) in waiting.items():
-            clock = self._clocks.get(what)
-            if clock is None or clock.at != at:
-                clock = _Clock(at)
-            elif waits_for is not WaitsFor.AGENT:
-                clock.stood_s += passed_s
-                clock.spared_s += passed_s if waits_for is WaitsFor.UNKNOWN else 0.0
-            clocks[what] = clock
-        self._clocks = clocks
-        worst = max(clocks, key=lambda what: clocks[what].stood_s, default=None)
-        if worst is None or clocks[worst].stood_s < patience_s:
+            timer = self._timers.get(what)
+            if timer is None or timer.position != at:
+                timer = _StallTimer(at)
+            elif waits_for is not WaitCause.AGENT:
+                timer.stalled_s += passed_s
+                timer.unexplained_s += passed_s if waits_for is WaitCause.UNKNOWN else 0.0
+            timers[what] = timer
+        self._timers = timers
+        worst = max(timers, key=lambda what: timers[what].stalled_s, default=None)
+        if worst is None or timers[worst].stalled_s < timeout_s:
             return None
-        hopeless = max(clocks, key=lambda what: clocks[what].spared_s)
-        if clocks[hopeless].spared_s >= patience_s * LEAVES_AFTER:
-            return Stands(hopeless, clocks[hopeless].stood_s, is_hopeless=True)
-        return Stands(worst, clocks[worst].stood_s, is_hopeless=False)
+        hopeless = max(timers, key=lambda what: timers[what].unexplained_s)
+        if timers[hopeless].unexplained_s >= timeout_s * EXIT_FACTOR:
+            return StalledItem(hopeless, timers[hopeless].stalled_s, should_exit=True)
+        return StalledItem(worst, timers[worst].stalled_s, should_exit=False)
 
-    def excuse(self) -> None:
-        """Restart the count towards leaving: the cause of the waiting turned out to be outside."""
-        for clock in self._clocks.values():
-            clock.spared_s = 0.0
+    def reset_exit_countdown(self) -> None:
+        """Restart the exit countdown, because the wait turned out to have an external cause."""
+        for timer in self._timers.values():
+            timer.unexplained_s = 0.0

@@ -1,8 +1,10 @@
-"""When records that wait for tables may go: ``@app.agent(orders, after=[prices], wait=5)``.
+"""Decides when records that wait for tables are delivered:
+``@app.agent(orders, after=[prices], wait=5)``.
 
 A table is ready for a record once it has read changes up to the record's time, or every change that
-was there when the record came. A record whose time limit is over goes without. But it always waits
-until the table has what was in its topic when the worker started: an empty table is no answer.
+existed when the record arrived. A record whose wait has timed out is delivered anyway. But it
+always waits until the table has read all records that its topic had when the worker started: a
+lookup in a still empty table would be wrong.
 """
 
 from __future__ import annotations
@@ -16,12 +18,12 @@ from typing import NamedTuple
 from onceflow.errors import ConfigError
 
 
-class Followed(NamedTuple):
-    """How far a table has read one partition that it follows.
+class TableReadProgress(NamedTuple):
+    """The progress of a materialized table in one partition of its topic.
 
     Fields:
-        has_all: whether it has everything that was there when the records came.
-        has_start: whether it has everything that was there when the worker started.
+        has_all: whether the table has read all changes that existed when the records arrived.
+        has_start: whether it has read all changes that existed when the worker started.
         latest_ms: the largest event time that it has read; None if it is not known.
     """
 
@@ -30,10 +32,12 @@ class Followed(NamedTuple):
     latest_ms: int | None
 
 
-def going(times_ms: Sequence[int], followed: Iterable[Followed], *, has_waited: bool) -> int:
-    """Return how many records may go, from the first one on."""
+def count_deliverable_records(
+    times_ms: Sequence[int], tables: Iterable[TableReadProgress], *, has_waited: bool
+) -> int:
+    """Return how many records at the head of the queue may be delivered."""
     reached_ms = float("inf")
-    for each in followed:
+    for each in tables:
         if each.has_all:
             continue
         if not each.has_start:
@@ -44,8 +48,8 @@ def going(times_ms: Sequence[int], followed: Iterable[Followed], *, has_waited: 
     return bisect_right([*accumulate(times_ms, max)], reached_ms)
 
 
-def check_waits(waits: Mapping[str, AbstractSet[str]]) -> None:
-    """Refuse topics that wait for each other."""
+def check_circular_waits(waits: Mapping[str, AbstractSet[str]]) -> None:
+    """Raise `ConfigError` if ``after=`` makes topics wait for each other."""
     for topic in sorted(waits):
         found, before = set[str](), {topic}
         while before:

@@ -1,9 +1,9 @@
-"""Decides whether an application finds its topics as it has left them.
+"""Detects topics that were recreated or repartitioned since the application last ran.
 
-Data directories remember that too (`engine.stores.topic_id_check`). What is decided here goes by
-notes in Kafka, for a worker whose directory is new: without them it would take whatever it finds.
-The notes do not replace the directories: they do not notice another cluster, and some applications
-may not write them.
+Data directories record the same facts (`engine.stores.topic_id_check`). This check uses metadata
+records in Kafka, so it also protects a worker with a new directory. It does not replace the
+directory check: it cannot detect a different cluster, and some applications may not be allowed to
+write the records.
 """
 
 from __future__ import annotations
@@ -11,34 +11,34 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from onceflow.decisions.rescale import Grown
+from onceflow.decisions.rescale import RescaledTopic
 from onceflow.errors import DataAtRisk
 from onceflow.ids import is_same_topic
 
 
 class KnownTopic(NamedTuple):
-    """A topic as it was at some time."""
+    """The recorded id and partition count of a topic."""
 
     topic_id: str
     partition_count: int
 
 
-def changed(
+def find_unsafe_topic_change(
     app_id: str,
     known: Mapping[str, KnownTopic],
     present: Mapping[str, KnownTopic],
     changelogs: Collection[str],
-    grown: Mapping[str, Grown],
+    rescaled: Mapping[str, RescaledTopic],
 ) -> DataAtRisk | None:
     """Return the error for an application whose topics have changed, or None.
 
     Args:
-        app_id: the application.
+        app_id: the application id.
         known: the topics when a worker last claimed partitions.
-        present: the topics as they are.
-        changelogs: those with rows, which lie where their keys belong. The partitions of others may
-            be more: nothing of the application is in them.
-        grown: topics whose partitions were added together with those of the state.
+        present: the current topics.
+        changelogs: the changelogs with entries, which are partitioned by key. Other topics may gain
+            partitions, because they hold no state.
+        rescaled: the topics that gained partitions in a rescale, which also moved the state.
     """
     for name, now in sorted(present.items()):
         before = known.get(name, now)
@@ -51,9 +51,9 @@ def changed(
                 "previous offsets in all other topics, use 'onceflow reset MODULE:APP "
                 "--keep-tables --to kept --execute'. See app/docs/troubleshooting.md."
             )
-        at = grown.get(name)
-        has_grown = at is not None and at.describes(*now)
-        if name in changelogs and before.partition_count != now.partition_count and not has_grown:
+        at = rescaled.get(name)
+        is_rescaled = at is not None and at.matches_topic(*now)
+        if name in changelogs and before.partition_count != now.partition_count and not is_rescaled:
             wanted = -(-now.partition_count // before.partition_count) * before.partition_count
             return DataAtRisk(
                 f"The changelog {name} had {before.partition_count} partitions when {app_id} last "

@@ -1,9 +1,10 @@
-"""The main job: a year of real flights, exactly once, while workers are being killed.
+"""The demo: processes a year of real flights exactly once, while workers are being killed.
 
-Modules: ``app`` (the Faust application, an ordinary one), ``publish`` (its input), ``truth`` (the
-right results, computed in another way), ``workers`` (processes, and ways to break a run on
-purpose), ``watch`` (progress and recoveries), ``postgres_place`` (a place for the statistics),
-``verify`` (the comparison) and ``run`` (the whole job).
+Modules: ``app`` (an ordinary Faust application), ``input_producer`` (its input),
+``expected_results`` (the correct results, computed independently), ``workers`` (processes),
+``fault_injection`` (ways to break a run on purpose), ``kill_schedule`` (kills),
+``upgrade_and_rescale``, ``progress_display`` (progress and recoveries), ``postgres_schema`` (a
+schema for the statistics), ``verify`` (the comparison) and ``run`` (the whole demo).
 
-Must never import: ``confluent_kafka``; ``faust`` only in ``app`` and what wraps it.
+Must never import: ``confluent_kafka``; ``faust`` only in ``app`` and its wrappers.
 """

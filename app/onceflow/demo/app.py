@@ -1,14 +1,14 @@
-"""A year of flights from New York: the main job's application, written as any Faust application.
+"""A year of flights from New York: the demo application, written like any Faust application.
 
 It counts departures and their delays per route and hour, the same by the weather of the hour, and
 what each aircraft flew. Nothing in it deals with failures: that outputs, tables and offsets commit
-together is onceflow's part.
+together is onceflow's job.
 
 It has two versions. The second one has windows of one hour by weather instead of three, and counts
 what an aircraft flew for each airline, because some fly for several. It rebuilds these two tables
 from the flights, and carries the other three over from the first version.
 
-Run it by hand with ``onceflow worker onceflow.demo.app:app``.
+Run it manually with ``onceflow worker onceflow.demo.app:app``.
 """
 
 # Faust's own annotations leave keys and values open, so strict checking would ask for a cast in
@@ -26,20 +26,20 @@ import faust
 
 import onceflow
 from onceflow.demo.names import (
-    HISTORY,
     HOURLY_COLUMNS,
     HOURLY_TABLE,
-    POSTGRES,
+    POSTGRES_VARIABLE,
     REPORT_FILES,
-    SCHEMA,
+    SCHEMA_VARIABLE,
     STATISTICS,
-    VERSION,
+    TOPIC_CONFIG,
+    VERSION_VARIABLE,
     WINDOWS,
-    participant_of,
+    sink_name_for_schema,
 )
 from onceflow.sinks import Files, PostgreSQL, SQLite
 
-version = int(os.environ.get(VERSION, "1"))
+version = int(os.environ.get(VERSION_VARIABLE, "1"))
 first_id = os.environ.get("ONCEFLOW_DEMO_APP", "flights")
 
 app = onceflow.App(
@@ -55,7 +55,7 @@ app = onceflow.App(
 HOUR = timedelta(hours=1)
 WEATHER_WINDOW = 3 * HOUR if version == 1 else HOUR
 GRACE = 3 * HOUR
-"""Flights come up to two hours after others that depart later."""
+"""The grace period: a flight's record may arrive up to two hours out of order."""
 
 
 class Flight(faust.Record, include_metadata=False):
@@ -63,17 +63,17 @@ class Flight(faust.Record, include_metadata=False):
 
     id: int
     hour: int
-    """Hours from 1970 UTC to the scheduled departure; with the airport the key of the weather."""
+    """The scheduled departure in hours since 1970 UTC; with the airport, the weather key."""
     origin: str
     carrier: str
     distance: int
     tail: str | None = None
     delay: int | None = None
-    """Minutes; negative if early; None if the flight never departed."""
+    """The departure delay in minutes: negative if early, None if the flight never departed."""
 
 
 class Weather(faust.Record, include_metadata=False):
-    """An airport's observations of one hour."""
+    """The weather observed at one airport during one hour."""
 
     origin: str
     hour: int
@@ -95,13 +95,13 @@ class Delays(faust.Record, include_metadata=False):
         return self.minutes / self.departures
 
     def after(self, delay: int) -> Delays:
-        """These delays and one more."""
+        """Return these statistics with one more departure added."""
         longest = delay if self.longest is None else max(self.longest, delay)
         return Delays(self.departures + 1, self.minutes + delay, longest)
 
 
 class Aircraft(faust.Record, include_metadata=False):
-    """What one aircraft flew."""
+    """The flight totals of one aircraft."""
 
     flights: int = 0
     miles: int = 0
@@ -109,7 +109,7 @@ class Aircraft(faust.Record, include_metadata=False):
 
 
 class Report(faust.Record, include_metadata=False):
-    """The report about a flight: exactly one for each."""
+    """The output record for a flight; each flight produces exactly one."""
 
     id: int
     weather: str
@@ -117,7 +117,7 @@ class Report(faust.Record, include_metadata=False):
 
 
 class Window(faust.Record, include_metadata=False):
-    """The delays of a route in one weather, from one hour to another; sent once it is over."""
+    """The delays of one route and weather condition in a window, emitted when it closes."""
 
     name: str
     start: int
@@ -127,14 +127,14 @@ class Window(faust.Record, include_metadata=False):
     longest: int | None
 
 
-flights_topic = app.topic("flights", key_type=str, value_type=Flight, config=HISTORY)
-weather_topic = app.topic("weather", key_type=str, value_type=Weather, config=HISTORY)
+flights_topic = app.topic("flights", key_type=str, value_type=Flight, config=TOPIC_CONFIG)
+weather_topic = app.topic("weather", key_type=str, value_type=Weather, config=TOPIC_CONFIG)
 reports_topic = app.topic("reports", key_type=str, value_type=Report)
 windows_topic = app.topic(WINDOWS, key_type=str, value_type=Window)
 
 
 async def window_closed(key: tuple[str, tuple[float, float]], delays: Delays) -> None:
-    """Send what a window has; it is deleted afterwards."""
+    """Emit the final state of a window, which is deleted afterwards."""
     name, (start_s, end_s) = key
     start, end = int(start_s) // 3600, int(end_s) // 3600 + 1
     window = Window(name, start, end, delays.departures, delays.minutes, delays.longest)
@@ -152,14 +152,14 @@ skies = app.GlobalTable("skies")
 
 SINKS = Path(os.environ.get("ONCEFLOW_DEMO_SINKS", "."))
 
-if SCHEMA in os.environ:
-    schema = os.environ[SCHEMA]
+if SCHEMA_VARIABLE in os.environ:
+    schema = os.environ[SCHEMA_VARIABLE]
     hourly_rows = PostgreSQL(
-        os.environ[POSTGRES],
+        os.environ[POSTGRES_VARIABLE],
         table=f"{schema}.{HOURLY_TABLE}",
         key=["route", "hour"],
         create_table=HOURLY_COLUMNS,
-        name=participant_of(schema),
+        name=sink_name_for_schema(schema),
     )
 else:
     hourly_rows = SQLite(
@@ -172,9 +172,9 @@ else:
 report_files = Files(SINKS / REPORT_FILES, roll_interval_s=5.0, name="reports")
 
 
-def describe(seen: Weather) -> str:
-    """Name the weather by its feature that delays flights most."""
-    if seen.visibility < 3:  # noqa: PLR2004 - miles: below them aircraft fly by instruments
+def classify_weather(seen: Weather) -> str:
+    """Return the weather condition that delays flights most."""
+    if seen.visibility < 3:  # noqa: PLR2004 - miles: below this, aircraft fly by instruments
         return "low visibility"
     if seen.precipitation > 0:
         return "rain or snow"
@@ -184,28 +184,28 @@ def describe(seen: Weather) -> str:
 
 
 def route_of(key: str) -> str:
-    """Return the key of the flights that a row by weather counts, for ``onceflow rescale``."""
+    """Return the input key that a ``by-weather`` key belongs to, for ``onceflow rescale``."""
     return key.partition(" ")[0]
 
 
 def aircraft_of(flight: Flight) -> str:
-    """Name the aircraft and its airline; one bucket has those whose aircraft is not known."""
+    """Return the aircraft's key: its tail number, prefixed with the airline in version 2."""
     tail = flight.tail or "no tail number"
     return tail if version == 1 else f"{flight.carrier} {tail}"
 
 
 @app.agent(weather_topic, name="remember-weather")
 async def remember_weather(observations: faust.StreamT[Weather]) -> None:
-    """Keep the weather of every airport and hour for all workers to look up."""
+    """Store the weather of every airport and hour in a global table."""
     async for seen in observations:
-        skies[f"{seen.origin}@{seen.hour}"] = describe(seen)
+        skies[f"{seen.origin}@{seen.hour}"] = classify_weather(seen)
 
 
 @app.agent(flights_topic, name="delays-per-hour", sink=[hourly_rows])
 async def delays_per_hour(flights: faust.StreamT[Flight]) -> AsyncIterator[dict[str, object]]:
-    """Count departures and delays per route, an origin and a carrier, in windows of an hour.
+    """Count departures and delays per route (origin and carrier) in one-hour windows.
 
-    The counts also go into a database, whose table has the last row of each route and hour.
+    The counts are also upserted into a database table with one row per route and hour.
     """
     async for flight in flights:
         route = f"{flight.origin}-{flight.carrier}"
@@ -225,7 +225,7 @@ async def delays_per_hour(flights: faust.StreamT[Flight]) -> AsyncIterator[dict[
 
 @app.agent(flights_topic, name="delays-by-weather", sink=[report_files])
 async def delays_by_weather(flights: faust.StreamT[Flight]) -> AsyncIterator[dict[str, object]]:
-    """Count the same by the weather of the hour; and report every flight, to Kafka and files."""
+    """Count departures and delays by weather, and report every flight to Kafka and files."""
     async for flight in flights:
         weather = skies.get(f"{flight.origin}@{flight.hour}", "no weather")
         if flight.delay is not None:

@@ -1,8 +1,8 @@
-"""The right results of the main job, computed a second time and in another way.
+"""The expected results of the demo, computed independently of the application.
 
 DuckDB reads the CSV files and groups them in SQL. This file shares no code with the application or
-with the reading of its input (``publish.py``), so that a mistake would have to be made twice to go
-unnoticed.
+with the reading of its input (``input_producer.py``), so that a mistake would have to be made twice
+to go unnoticed.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ Row = tuple[Any, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Truth:
+class ExpectedResults:
     """The results of a correct run.
 
     Fields:
         hourly: (route, hour) -> departures, minutes of delay, longest delay. A route is
             ``EWR-UA``; an hour counts from 1970 UTC.
-        by_weather: (``EWR-UA fair``, hour) -> the same.
+        by_weather: (``EWR-UA fair``, hour) -> departures, minutes of delay, longest delay.
         never_departed: route -> flights.
         aircraft: ``UA N14228`` -> flights, miles, cancelled.
-        reports: flight's number -> weather, delay or None.
+        reports: flight id -> weather, delay or None.
     """
 
     hourly: dict[tuple[str, int], Row] = field(default_factory=dict[tuple[str, int], Row])
@@ -91,7 +91,7 @@ FROM flights GROUP BY aircraft
 _REPORTS = "SELECT id, weather, delay FROM joined"
 
 
-def compute_truth(directory: Path, flights_max: int) -> Truth:
+def compute_expected_results(directory: Path, flights_max: int) -> ExpectedResults:
     """Compute the results of the first ``flights_max`` flights of the CSV files.
 
     Raises:
@@ -104,20 +104,23 @@ def compute_truth(directory: Path, flights_max: int) -> Truth:
             "DuckDB is not installed. The demo needs it to verify results, and was not started. "
             "Install it with \"pip install 'onceflow[demo]'\""
         ) from error
-    with tempfile.TemporaryDirectory(prefix="onceflow-truth-") as work, duckdb.connect() as base:
+    with (
+        tempfile.TemporaryDirectory(prefix="onceflow-truth-") as work,
+        duckdb.connect() as connection,
+    ):
         with zipfile.ZipFile(directory / "flights.csv.zip") as archive:
             flights = archive.extract("flights.csv", work)
-        base.execute(_FLIGHTS, [flights, flights_max])
-        base.execute(_SKIES, [str(directory / "weather.csv")])
-        base.execute(_JOINED)
-        return Truth(
-            hourly={(row[0], row[1]): row[2:] for row in _rows(base, _HOURLY)},
-            by_weather={(row[0], row[1]): row[2:] for row in _rows(base, _BY_WEATHER)},
-            never_departed={row[0]: row[1] for row in _rows(base, _NEVER_DEPARTED)},
-            aircraft={row[0]: row[1:] for row in _rows(base, _AIRCRAFT)},
-            reports={row[0]: row[1:] for row in _rows(base, _REPORTS)},
+        connection.execute(_FLIGHTS, [flights, flights_max])
+        connection.execute(_SKIES, [str(directory / "weather.csv")])
+        connection.execute(_JOINED)
+        return ExpectedResults(
+            hourly={(row[0], row[1]): row[2:] for row in _fetch_rows(connection, _HOURLY)},
+            by_weather={(row[0], row[1]): row[2:] for row in _fetch_rows(connection, _BY_WEATHER)},
+            never_departed={row[0]: row[1] for row in _fetch_rows(connection, _NEVER_DEPARTED)},
+            aircraft={row[0]: row[1:] for row in _fetch_rows(connection, _AIRCRAFT)},
+            reports={row[0]: row[1:] for row in _fetch_rows(connection, _REPORTS)},
         )
 
 
-def _rows(base: DuckDBPyConnection, query: str) -> list[Row]:
-    return base.execute(query).fetchall()
+def _fetch_rows(connection: DuckDBPyConnection, query: str) -> list[Row]:
+    return connection.execute(query).fetchall()

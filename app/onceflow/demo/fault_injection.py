@@ -1,10 +1,10 @@
-"""Breaks a run on purpose, because a verdict that cannot fail means nothing.
+"""Breaks a run on purpose, because a verification that cannot fail means nothing.
 
-Dropped and doubled records are the result of an application whose offsets and effects do not commit
-together: ``app`` of this module is the ordinary application with such records. A stale row is the
-trace of a worker that Kafka took for dead, and that goes on writing. A new version that takes over
-too early, or forgets what the old one has sent, sends it again. One that skips changelog
-records while it copies a carried table has wrong state.
+Dropped and duplicated records are what an application produces if its offsets and effects do not
+commit together: ``app`` in this module is the ordinary application with such records. A stale row
+is left by a zombie worker that keeps writing. A new version that emits too early, or forgets which
+windows the old version emitted, produces duplicates. A new version that skips changelog records
+while it copies a carried table has wrong state.
 """
 
 from __future__ import annotations
@@ -16,26 +16,26 @@ from enum import StrEnum
 from importlib import import_module
 from typing import Any, cast
 
-from onceflow.decisions.upgrade.cutover import Closed
-from onceflow.demo.names import PARTITIONS, REPORTS, changelog
-from onceflow.demo.verify import committed_runs
-from onceflow.engine.clients.upgrade_role import Muted
+from onceflow.decisions.upgrade.cutover import WindowClosingProgress
+from onceflow.demo.names import PARTITIONS, REPORTS, changelog_topic_name
+from onceflow.demo.verify import read_committed_runs
+from onceflow.engine.clients.upgrade_role import ShadowProducer
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.idempotent_producer import PlainProducer
 
-VARIABLE = "ONCEFLOW_DEMO_BREAK"
-"""Environment variable that says how a worker's process breaks the run."""
+FAULT_VARIABLE = "ONCEFLOW_DEMO_BREAK"
+"""The environment variable that selects the `InjectedFault` of a worker process."""
 
-_EVERY = 1_000
-"""One flight in so many is dropped or doubled: rare errors are hard to notice."""
+_FAULT_INTERVAL = 1_000
+"""One in this many flights is dropped or duplicated: rare errors are hard to notice."""
 
 _STALE_ROWS = 3
 _DAY_MS = 24 * 3_600_000
 
 
-class Breakage(StrEnum):
-    """How a run is broken."""
+class InjectedFault(StrEnum):
+    """The faults that can be injected into a demo run."""
 
     DROP = "drop"
     DOUBLE = "double"
@@ -46,36 +46,36 @@ class Breakage(StrEnum):
     MISCOPY = "miscopy"
 
 
-_COPIES = {Breakage.DROP: 0, Breakage.DOUBLE: 2}
-"""How often an affected flight reaches the application."""
+_COPIES = {InjectedFault.DROP: 0, InjectedFault.DOUBLE: 2}
+"""The number of times that an affected flight reaches the application, per fault."""
 
 
-def break_agent(agent: Any, breakage: Breakage) -> None:
-    """Drop or repeat some of the flights that an agent gets."""
-    copies = _COPIES[breakage]
+def break_agent(agent: Any, fault: InjectedFault) -> None:
+    """Wrap an agent so that some of its input flights are dropped or duplicated."""
+    copies = _COPIES[fault]
     work = cast("Callable[[Any], AsyncIterator[Any]]", agent.fun)
 
     async def broken(flights: Any) -> AsyncIterator[Any]:
-        async for row in work(_altered(flights, copies)):
+        async for row in work(_drop_or_duplicate_flights(flights, copies)):
             yield row
 
     agent.fun = broken
 
 
-async def _altered(flights: Any, copies: int) -> AsyncIterator[Any]:
+async def _drop_or_duplicate_flights(flights: Any, copies: int) -> AsyncIterator[Any]:
     async for flight in flights:
-        for _ in range(copies if flight.id % _EVERY == 0 else 1):
+        for _ in range(copies if flight.id % _FAULT_INTERVAL == 0 else 1):
             yield flight
 
 
 async def write_stale_rows(config: ClientConfig) -> int:
-    """Write old values of some aircraft again, as a worker would that was not fenced.
+    """Write outdated values to the ``aircraft`` changelog, as an unfenced zombie would.
 
     Returns:
         Number of stale rows.
     """
     loop = asyncio.get_running_loop()
-    stale = await loop.run_in_executor(None, _older_rows, config)
+    stale = await loop.run_in_executor(None, _find_outdated_rows, config)
     producer = PlainProducer(config)
     try:
         for (partition, key), value in stale.items():
@@ -85,23 +85,23 @@ async def write_stale_rows(config: ClientConfig) -> int:
     return len(stale)
 
 
-def _older_rows(config: ClientConfig) -> dict[tuple[Partition, bytes], bytes]:
+def _find_outdated_rows(config: ClientConfig) -> dict[tuple[Partition, bytes], bytes]:
     first: dict[tuple[Partition, bytes], bytes] = {}
     last: dict[tuple[Partition, bytes], bytes] = {}
-    for run in committed_runs(config, changelog("aircraft")):
+    for run in read_committed_runs(config, changelog_topic_name("aircraft")):
         for key, value in zip(run.keys, run.values, strict=True):
             if key is not None and value is not None:
                 first.setdefault((run.partition, key), value)
                 last[run.partition, key] = value
-    changed = [place for place, value in last.items() if first[place] != value]
-    return {place: first[place] for place in changed[:_STALE_ROWS]}
+    changed = [location for location, value in last.items() if first[location] != value]
+    return {location: first[location] for location in changed[:_STALE_ROWS]}
 
 
 def misplace() -> None:
-    """Let rows that leave their partition all go into one, where only some of them belong."""
+    """Make a rescale move some rows to the wrong new partition."""
     rows: Any = import_module(
         "onceflow.operate.rescale.row_migration"
-    )  # as the command will have it
+    )  # the same module object that the command uses
     right = rows.partitions_for
 
     def wrong(keys: Iterable[bytes], count: int) -> list[int]:
@@ -111,37 +111,43 @@ def misplace() -> None:
     rows.partitions_for = wrong
 
 
-def speak_early() -> None:
-    """Let a new version speak while it is silent: it sends one flight."""
-    silent: Any = Muted
-    drop, sent = Muted.produce, list[str]()
+def emit_in_shadow_mode() -> None:
+    """Make a new version emit one report while it is in shadow mode."""
+    shadow_producer: Any = ShadowProducer
+    drop, sent = ShadowProducer.produce, list[str]()
 
     def produce(self: Any, topic: str, *arguments: Any, **options: Any) -> None:
         if topic == REPORTS and not sent:
             sent.append(topic)
-            self.behind.produce(topic, *arguments, **options)
+            self.wrapped.produce(topic, *arguments, **options)
         else:
             drop(self, topic, *arguments, **options)
 
-    silent.produce = produce
+    shadow_producer.produce = produce
 
 
-def forget_windows() -> None:
-    """Let a new version forget that the old one has sent the windows of the last day."""
-    closed: Any = Closed
-    right = Closed.bound_ms
+def forget_emitted_windows() -> None:
+    """Inject a fault: the new version emits the last day's windows a second time.
+
+    The old version has already emitted these windows.
+    """
+    closed: Any = WindowClosingProgress
+    right = WindowClosingProgress.watermark_limit_ms
 
     def earlier(self: Any, *arguments: Any) -> int | None:
         bound_ms = right(self, *arguments)
         return None if bound_ms is None else bound_ms - _DAY_MS
 
-    closed.bound_ms = earlier
+    closed.watermark_limit_ms = earlier
 
 
 def skip_copied_records() -> None:
-    """Let a new version skip the first records of the carried table ``hourly``."""
+    """Inject a fault: the new version skips records while it copies the table ``hourly``.
+
+    Only the first records of the copy are skipped.
+    """
     copies: Any = import_module("onceflow.engine.tasks.upgrade_table_copies")
-    right, skipped = copies._rows, list[Any]()  # noqa: SLF001 - the fault is injected here
+    right, skipped = copies._build_sealed_rows, list[Any]()  # noqa: SLF001 - the fault is injected here
 
     def incomplete(copy: Any, runs: list[Any]) -> Any:
         if copy.table == "hourly" and not skipped:
@@ -149,26 +155,26 @@ def skip_copied_records() -> None:
             runs = []
         return right(copy, runs)
 
-    copies._rows = incomplete  # noqa: SLF001 - the fault is injected here
+    copies._build_sealed_rows = incomplete  # noqa: SLF001 - the fault is injected here
 
 
-_ENGINE: dict[Breakage, Callable[[], None]] = {
-    Breakage.EARLY: speak_early,
-    Breakage.TWICE: forget_windows,
-    Breakage.MISCOPY: skip_copied_records,
+_ENGINE_FAULTS: dict[InjectedFault, Callable[[], None]] = {
+    InjectedFault.EARLY: emit_in_shadow_mode,
+    InjectedFault.TWICE: forget_emitted_windows,
+    InjectedFault.MISCOPY: skip_copied_records,
 }
 
 
 def __getattr__(name: str) -> Any:
-    """The broken application, made when a worker asks for ``app``."""
+    """Create the faulty application when a worker first accesses ``app``."""
     if name != "app":
         raise AttributeError(name)
     ordinary: Any = import_module("onceflow.demo.app")
-    breakage = Breakage(os.environ[VARIABLE])
-    if breakage in _ENGINE:
-        _ENGINE[breakage]()
+    fault = InjectedFault(os.environ[FAULT_VARIABLE])
+    if fault in _ENGINE_FAULTS:
+        _ENGINE_FAULTS[fault]()
     else:
         for agent in (ordinary.delays_per_hour, ordinary.delays_by_weather):
-            break_agent(agent, breakage)
+            break_agent(agent, fault)
     globals()["app"] = ordinary.app
     return ordinary.app

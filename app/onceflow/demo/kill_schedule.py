@@ -1,4 +1,4 @@
-"""Follows a run by the offsets that its workers commit, and kills workers on the way."""
+"""Tracks a demo run by its committed offsets, and kills workers along the way."""
 
 from __future__ import annotations
 
@@ -10,157 +10,172 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.demo.progress_display import Display, Watch
-from onceflow.demo.workers import Cast, WorkerEnded
+from onceflow.demo.progress_display import ProgressDisplay, ProgressMonitor
+from onceflow.demo.workers import DemoProcesses, DemoProcessExited
 from onceflow.errors import Unreachable
 
 T = TypeVar("T")
 
-LOOK_S = 0.25
-"""Pause between two reads of the committed offsets; it is the resolution of recovery times."""
+POLL_INTERVAL_S = 0.25
+"""The interval between polls of committed offsets; the resolution of recovery times."""
 
-_STANDSTILL_S_MAX = 120.0
-"""Seconds without any commit after which a run is given up: ten session timeouts."""
+_STALL_TIMEOUT_S = 120.0
+"""Seconds without any commit after which a run is aborted: ten session timeouts."""
 
-_PREPARES = 5
-"""Number of the first worker's last prepare: both workers are processing by then."""
+_CRASH_AT_PREPARE = 5
+"""The number of prepared sink transactions after which the first worker crashes.
+
+By then, both workers are processing records.
+"""
 
 
-async def off_loop(work: Callable[[], T]) -> T:
-    """Do something that blocks."""
+async def run_in_thread(work: Callable[[], T]) -> T:
+    """Run a blocking function in the default executor."""
     return await asyncio.get_running_loop().run_in_executor(None, work)
 
 
-class Course:
-    """What has happened so far.
+class WorkerKillController:
+    """Polls the progress of a demo run, kills workers, and waits for them to recover.
 
-    Fields: the processes; what is seen of both versions; where it is shown.
+    It holds the processes, a monitor for each of the two versions, and the progress display.
     """
 
-    def __init__(self, cast: Cast, former: Watch, watch: Watch, display: Display) -> None:
-        self.cast = cast
-        self.former = former
-        self.watch = watch
+    def __init__(
+        self,
+        processes: DemoProcesses,
+        old_monitor: ProgressMonitor,
+        monitor: ProgressMonitor,
+        display: ProgressDisplay,
+    ) -> None:
+        self.processes = processes
+        self.old_monitor = old_monitor
+        self.monitor = monitor
         self.display = display
-        self._deaths = 0
-        """How many workers were killed, or will kill themselves."""
-        self._last_look = (-1, 0.0)
+        self._expected_deaths = 0
+        """The number of workers that were killed or are set to crash."""
+        self._last_progress = (-1, 0.0)
 
     @property
     def commits(self) -> int:
-        """Commits seen, of both versions."""
-        return self.former.commits + self.watch.commits
+        """The number of commits observed in both versions."""
+        return self.old_monitor.commits + self.monitor.commits
 
     @property
     def kills(self) -> int:
-        """How many workers were killed."""
-        return len(self.watch.kills)
+        """The number of workers killed so far."""
+        return len(self.monitor.kills)
 
-    async def until(self, reached: Callable[[], bool]) -> None:
-        """Read the offsets repeatedly until ``reached`` returns True.
+    async def wait_until(self, reached: Callable[[], bool]) -> None:
+        """Poll the committed offsets until ``reached`` returns True.
 
         Raises:
             Unreachable: nothing was committed for too long.
-            WorkerEnded: a worker ended though nobody killed it.
+            ProcessExited: a worker exited without being killed.
         """
-        await self.look()
+        await self.poll_progress()
         while not reached():
-            await asyncio.sleep(LOOK_S)
-            await self.look()
+            await asyncio.sleep(POLL_INTERVAL_S)
+            await self.poll_progress()
 
-    async def until_all_is_read(self) -> None:
-        """Wait until no flight is left, nor anything that ``group_by`` wrote. See ``until``."""
-        await self.look()
-        while await off_loop(self.watch.has_rest):
-            await asyncio.sleep(LOOK_S)
-            await self.look()
+    async def wait_until_drained(self) -> None:
+        """Wait until all flights and repartitioned records are processed. See ``wait_until``."""
+        await self.poll_progress()
+        while await run_in_thread(self.monitor.has_unprocessed_records):
+            await asyncio.sleep(POLL_INTERVAL_S)
+            await self.poll_progress()
 
-    async def start(self, kills: int, flights: int) -> None:
-        """Start the workers; the first one dies between prepare and decision of some flights.
+    async def start_workers(self, kills: int, flights: int) -> None:
+        """Start the workers; the first one crashes between a sink's prepare and the Kafka commit.
 
-        A member of the group is killed with it. Of few flights there may be nothing to prepare:
-        once so many are processed, the worker is killed as any other.
+        A coordinator node is killed too. With few flights the crash point may not be reached: once
+        ``flights`` are processed, the worker is killed like any other.
 
         Args:
-            kills: how many workers are to be killed in the run.
-            flights: how many are processed if nothing happens.
+            kills: the number of worker kills planned for the run.
+            flights: the number of processed flights at which to stop waiting for the crash.
         """
-        workers, member = self.cast.workers, self.cast.members[0]
+        workers, member = self.processes.workers, self.processes.members[0]
         if not kills:
             workers.start()
             return
-        self._deaths += 1
-        workers.start(ONCEFLOW_CRASH_POINT=f"{CrashPoint.AFTER_PREPARE.value}:{_PREPARES}")
+        self._expected_deaths += 1
+        workers.start(ONCEFLOW_CRASH_POINT=f"{CrashPoint.AFTER_PREPARE.value}:{_CRASH_AT_PREPARE}")
         incarnation, at_s = "", time.monotonic()
-        while not workers.restarts and self.watch.flights_done < flights:
-            incarnation, at_s = incarnation or workers.incarnation(0), time.monotonic()
-            await asyncio.sleep(LOOK_S)
-            await self.look()
+        while not workers.restarts and self.monitor.flights_done < flights:
+            incarnation, at_s = incarnation or workers.find_incarnation(0), time.monotonic()
+            await asyncio.sleep(POLL_INTERVAL_S)
+            await self.poll_progress()
         member.kill()
-        self.display.tell(f"killed coordinator {member.name} with SIGKILL")
+        self.display.report(f"killed coordinator {member.name} with SIGKILL")
         if workers.restarts:
-            self.watch.note_kill(at_s, incarnation)
-            await self._recovered(
+            self.monitor.record_kill(at_s, incarnation)
+            await self._wait_for_recovery(
                 "killed worker 0 with SIGKILL between the sink's prepare and the Kafka commit"
             )
         else:
-            self._deaths -= 1
-            await self.kill(0)
+            self._expected_deaths -= 1
+            await self.kill_worker(0)
         member.start()
 
-    async def kill_heir(self) -> None:
-        """Kill the worker that is to take over, start it again, and wait for its progress."""
-        [incarnation] = self.watch.owners
-        self.watch.note_kill(time.monotonic(), incarnation)
-        await off_loop(self.cast.heir.kill)
-        self.cast.heir.start()
-        await self._recovered("killed the new version's worker with SIGKILL during the cutover")
+    async def kill_new_version_worker(self) -> None:
+        """Kill the new version's worker during the cutover, restart it, and wait for progress."""
+        [incarnation] = self.monitor.owners
+        self.monitor.record_kill(time.monotonic(), incarnation)
+        await run_in_thread(self.processes.heir.kill)
+        self.processes.heir.start()
+        await self._wait_for_recovery(
+            "killed the new version's worker with SIGKILL during the cutover"
+        )
 
-    async def kill(self, number: int) -> None:
+    async def kill_worker(self, number: int) -> None:
         """Kill a worker, and wait until all partitions make progress.
 
-        While partitions are added, some workers may have none. Then another one is killed.
+        During a rescale the chosen worker may own no partitions; another worker is then killed.
         """
-        workers = self.cast.workers
+        workers = self.processes.workers
 
-        def owners() -> list[int]:
-            return [n for n in workers.numbers if workers.incarnation(n) in self.watch.owners]
+        def find_partition_owners() -> list[int]:
+            return [
+                n for n in workers.numbers if workers.find_incarnation(n) in self.monitor.owners
+            ]
 
-        await self.until(lambda: bool(owners()))
-        found = owners()
+        await self.wait_until(lambda: bool(find_partition_owners()))
+        found = find_partition_owners()
         number = number if number in found else found[0]
-        self._deaths += 1
-        self.watch.note_kill(time.monotonic(), workers.incarnation(number))
-        os.kill(workers.pid(number), signal.SIGKILL)
-        await self._recovered(f"killed worker {number} with SIGKILL")
+        self._expected_deaths += 1
+        self.monitor.record_kill(time.monotonic(), workers.find_incarnation(number))
+        os.kill(workers.find_pid(number), signal.SIGKILL)
+        await self._wait_for_recovery(f"killed worker {number} with SIGKILL")
 
-    async def _recovered(self, how: str) -> None:
-        self.display.tell(how)
-        await self.until(lambda: not self.watch.is_recovering())
-        recovery_s = self.watch.kills[-1].recovery_s or 0.0
-        self.display.tell(f"all partitions resumed after {recovery_s:.1f} s")
+    async def _wait_for_recovery(self, message: str) -> None:
+        self.display.report(message)
+        await self.wait_until(lambda: not self.monitor.is_recovering())
+        recovery_s = self.monitor.kills[-1].recovery_s or 0.0
+        self.display.report(f"all partitions resumed after {recovery_s:.1f} s")
 
-    async def look(self) -> None:
-        """Read the offsets once. See ``until``."""
-        cast, watch = self.cast, self.watch
-        every = cast.former, cast.heir, cast.workers
-        await self.former.look()
-        await watch.look()
-        for process in (*every, *cast.members):
-            process.require_alive()
-        if sum(each.restarts for each in every) > self._deaths:
-            tails = "\n".join(f"{each.log_path}:\n{each.log_tail()}" for each in every)
-            raise WorkerEnded(
+    async def poll_progress(self) -> None:
+        """Read the offsets once and check the processes. Raises like ``wait_until``."""
+        processes, monitor = self.processes, self.monitor
+        supervisors = processes.former, processes.heir, processes.workers
+        await self.old_monitor.poll_offsets()
+        await monitor.poll_offsets()
+        for process in (*supervisors, *processes.members):
+            process.check_alive()
+        if sum(each.restarts for each in supervisors) > self._expected_deaths:
+            tails = "\n".join(f"{each.log_path}:\n{each.read_log_tail()}" for each in supervisors)
+            raise DemoProcessExited(
                 "A worker exited unexpectedly and was restarted, so the demo was aborted. Last "
                 f"lines of the worker logs:\n{tails}"
             )
-        self.display.show(watch.flights_done, f"commits: {self.commits:,}, kills: {self.kills}")
+        self.display.update_progress(
+            monitor.flights_done, f"commits: {self.commits:,}, kills: {self.kills}"
+        )
         now_s = time.monotonic()
-        if self.commits != self._last_look[0]:
-            self._last_look = (self.commits, now_s)
-        elif now_s - self._last_look[1] > _STANDSTILL_S_MAX:
-            tails = "\n".join(each.log_tail() for each in every)
+        if self.commits != self._last_progress[0]:
+            self._last_progress = (self.commits, now_s)
+        elif now_s - self._last_progress[1] > _STALL_TIMEOUT_S:
+            tails = "\n".join(each.read_log_tail() for each in supervisors)
             raise Unreachable(
-                f"No transaction was committed for {_STANDSTILL_S_MAX:.0f} s, so the demo was "
+                f"No transaction was committed for {_STALL_TIMEOUT_S:.0f} s, so the demo was "
                 f"aborted. Last lines of the worker logs:\n{tails}"
             )

@@ -1,34 +1,34 @@
-"""Names of the application's topics and tables, for programs that look at it from outside."""
+"""The demo application's topic and table names, for the code that drives and verifies it."""
 
 from __future__ import annotations
 
 from onceflow.ids import Partition
 
-FORMER_ID = "flights"
-"""The application's id, which is its consumer group's as well, before the version changes."""
+OLD_APP_ID = "flights"
+"""The application id, and consumer group id, before the upgrade."""
 
 APP_ID = "flights-v2"
-"""The same of the version that takes over."""
+"""The application id after the upgrade."""
 
-VERSION = "ONCEFLOW_DEMO_VERSION"
-"""Environment variable of workers: 2 for the version that takes over. Default: 1."""
+VERSION_VARIABLE = "ONCEFLOW_DEMO_VERSION"
+"""The environment variable that selects a worker's version: 1 (the default) or 2."""
 
 PARTITIONS = 4
-"""Partitions of every topic at first."""
+"""The initial partition count of every topic."""
 
 FLIGHTS = "flights"
 WEATHER = "weather"
 REPORTS = "reports"
 WINDOWS = "windows"
-"""The last state of each window by weather."""
+"""The topic that receives the final result of each ``by-weather`` window."""
 
-POSTGRES = "ONCEFLOW_DEMO_POSTGRES"
-"""Environment variable that selects the database for the statistics, see ``postgres_place``."""
-SCHEMA = "ONCEFLOW_DEMO_SCHEMA"
-"""Environment variable of workers: their schema in PostgreSQL; without it they use SQLite."""
+POSTGRES_VARIABLE = "ONCEFLOW_DEMO_POSTGRES"
+"""Environment variable that selects the database for the statistics, see ``postgres_schema``."""
+SCHEMA_VARIABLE = "ONCEFLOW_DEMO_SCHEMA"
+"""The environment variable with the workers' PostgreSQL schema; if unset, they use SQLite."""
 
 HOURLY_TABLE = "hourly"
-"""Table in the SQLite file ``STATISTICS`` in the sinks' directory, or in that schema."""
+"""The database table of the hourly statistics, in SQLite or PostgreSQL."""
 HOURLY_COLUMNS = {
     "route": "TEXT",
     "hour": "INTEGER",
@@ -36,37 +36,41 @@ HOURLY_COLUMNS = {
     "minutes": "INTEGER",
     "longest": "INTEGER",
 }
-"""Columns of that table with their SQL types."""
+"""The columns of ``HOURLY_TABLE`` and their SQL types."""
 
 STATISTICS = "statistics.sqlite"
 REPORT_FILES = "reports"
-"""Directory of files with a JSON line for each flight, in the sinks' directory."""
+"""The subdirectory of the sink directory that receives one JSON line per flight."""
 
 
-def participant_of(schema: str) -> str:
-    """Return the name of the sink for a schema; its prepared transactions end with this name."""
+def sink_name_for_schema(schema: str) -> str:
+    """Return the name of the sink that writes to a PostgreSQL schema.
+
+    The ids of the sink's prepared transactions end with this name.
+    """
     return f"hourly_{schema.rpartition('_')[2]}"
 
 
-def repartitioned(app_id: str) -> str:
-    """The topic of ``group_by``, named by Faust: agent, topic, name of the grouping.
+def repartition_topic_name(app_id: str) -> str:
+    """Return Faust's name for the ``group_by`` topic: agent, topic, name of the grouping.
 
-    In a version that began with an upgrade, its id comes first.
+    In an upgraded version, the name is prefixed with the application id.
     """
     name = "aircraft-totals-flights-tail-repartition"
-    return name if app_id == FORMER_ID else f"{app_id}-{name}"
+    return name if app_id == OLD_APP_ID else f"{app_id}-{name}"
 
 
-def changelog(table: str) -> str:
-    """The changelog topic of a table, as Faust names it."""
+def changelog_topic_name(table: str) -> str:
+    """Return the name of a table's changelog topic, by Faust's convention."""
     return f"{APP_ID}-{table}-changelog"
 
 
-def partitions_of(topic: str, count: int = PARTITIONS) -> list[Partition]:
-    """All partitions of one of these topics."""
+def list_partitions(topic: str, count: int = PARTITIONS) -> list[Partition]:
+    """Return all partitions of a demo topic."""
     return [Partition(topic, number) for number in range(count)]
 
 
-HISTORY = {"retention.ms": "-1", "segment.ms": str(400 * 24 * 3_600_000)}
-"""Settings of the demo's topics, whoever creates them. Kafka goes by the records' timestamps, which
-are those of 2013: by default it would delete them within minutes, and roll a segment per week."""
+TOPIC_CONFIG = {"retention.ms": "-1", "segment.ms": str(400 * 24 * 3_600_000)}
+"""The config of every demo topic. The records have timestamps from 2013, so with the defaults Kafka
+would delete them within minutes and roll a segment per week of event time.
+"""

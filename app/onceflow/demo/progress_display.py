@@ -1,13 +1,13 @@
 """Watches a run from outside, by the offsets that its group has committed, and shows its progress.
 
-Each look reads the group's committed offsets with their markers. A commit of any worker moves them;
+Each poll reads the group's committed offsets with their markers. A commit of any worker moves them;
 the marker names the incarnation that committed and its epoch, so the highest epoch of each
 incarnation counts its commits. A kill is survived when every partition with flights has moved past
-its offset at the kill, and nothing belongs to the killed incarnation any more: only the next owner
-of a partition finishes what it left in sinks.
+its offset at the kill, and the killed incarnation owns no partition any more, because only a
+partition's next owner resolves the sink transactions that it left in doubt.
 
-``Display`` is a bar on a terminal, and a line now and then elsewhere. It writes to standard error;
-the verdict alone is a result.
+``ProgressDisplay`` is a bar on a terminal, and an occasional line otherwise. It writes to standard
+error; only the verdict goes to standard output.
 """
 
 from __future__ import annotations
@@ -30,28 +30,28 @@ from rich.progress import (
 from rich.table import Table
 from rich.text import Text
 
-from onceflow.decisions.commit.marker import CommittedOffset, Handover, parse
+from onceflow.decisions.commit.marker import CommittedOffset, ReleaseState, parse_marker
 from onceflow.demo.names import (
     APP_ID,
     FLIGHTS,
     PARTITIONS,
     WEATHER,
-    partitions_of,
-    repartitioned,
+    list_partitions,
+    repartition_topic_name,
 )
 from onceflow.errors import DataAtRisk
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
-from onceflow.kafka.admin import Admin
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import ChangelogReader
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsets, Stability
-from onceflow.safe_text import readable
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability
+from onceflow.safe_text import escape_controls
 
 _LINES = 10
-"""Progress lines of a whole run where no bar can be drawn."""
+"""The number of progress lines per run when the output is not a terminal."""
 
 
-class Display:
+class ProgressDisplay:
     """Shows the steps of a run and the progress of its flights."""
 
     def __init__(self, flights: int) -> None:
@@ -77,25 +77,25 @@ class Display:
     def __exit__(self, *_: object) -> None:
         self._progress.stop()
 
-    def tell(self, step: str) -> None:
-        """Show that a step begins, or that something has happened."""
-        self._console.print(Text.assemble(("·", "dim"), " ", readable(step)))
+    def report(self, step: str) -> None:
+        """Print a status line about a step or an event."""
+        self._console.print(Text.assemble(("·", "dim"), " ", escape_controls(step)))
 
-    def show(self, done: int, note: str) -> None:
-        """Show the number of committed flights, and a note."""
-        done = min(done, self._flights)  # one that is passed on lies in two partitions
+    def update_progress(self, done: int, status: str) -> None:
+        """Show the number of committed flights, followed by a status text."""
+        done = min(done, self._flights)  # a forwarded record is in two partitions
         if self._console.is_terminal:
             if self._bar is None:
                 self._bar = self._progress.add_task("flights", total=self._flights, note="")
-            self._progress.update(self._bar, completed=done, note=note)
+            self._progress.update(self._bar, completed=done, note=status)
             return
         lines = _LINES * done // max(1, self._flights)
         if lines > self._lines:
             self._lines = lines
-            self.tell(f"{done:,} of {self._flights:,} flights, {note}")
+            self.report(f"{done:,} of {self._flights:,} flights, {status}")
 
-    def figures(self, figures: Mapping[str, str]) -> None:
-        """Show the run's figures as a table, below the bar in its last state."""
+    def print_summary(self, figures: Mapping[str, str]) -> None:
+        """Stop the progress bar, and print the run's figures as a table below it."""
         self._progress.stop()
         table = Table(show_header=False, box=None, padding=(0, 2))
         for name, value in figures.items():
@@ -107,14 +107,21 @@ _READ_RECORDS = 10_000
 _READ_S = 1.0
 
 _RATE_S = 2.0
-"""Time over which a rate is measured: some twenty commits."""
+"""The interval over which throughput is measured: about twenty commits."""
 
-_NOTHING = CommittedOffset(None, None)
+_NO_OFFSET = CommittedOffset(None, None)
 
 
 @dataclass(slots=True)
-class Kill:
-    """A kill: its time (monotonic), who died, the offsets at that time, and the time to recover."""
+class WorkerKill:
+    """One kill of a worker, and the recovery from it.
+
+    Fields:
+        at_s: the monotonic time of the kill.
+        incarnation: the incarnation that was killed.
+        stood: the committed offsets at the time of the kill.
+        recovery_s: the time until all partitions resumed; None while recovering.
+    """
 
     at_s: float
     incarnation: str
@@ -123,16 +130,23 @@ class Kill:
 
 
 @dataclass(slots=True)
-class Watch:
-    """The observations of one version of the application.
+class ProgressMonitor:
+    """Tracks the committed offsets, commits and recoveries of one application version.
 
-    Fields: connection to Kafka, and its administration; the version's id; committed and end offsets
-    by partition; partition counts by topic; the highest commit epoch by incarnation; the kills; the
-    most flights per second.
+    Fields:
+        config: the Kafka client configuration.
+        admin: the Kafka admin client.
+        app_id: the application id of the version.
+        committed: the committed offset of each partition.
+        ends: the end offset of each partition.
+        counts: the partition count of each topic.
+        commit_epochs: the highest commit epoch of each incarnation.
+        kills: the worker kills so far.
+        most_per_s: the peak throughput, in flights per second.
     """
 
     config: ClientConfig
-    admin: Admin
+    admin: KafkaAdmin
     app_id: str = APP_ID
     committed: dict[Partition, CommittedOffset] = field(
         default_factory=dict["Partition", CommittedOffset]
@@ -142,37 +156,39 @@ class Watch:
     commit_epochs: dict[Incarnation, CommitEpoch] = field(
         default_factory=dict["Incarnation", "CommitEpoch"]
     )
-    kills: list[Kill] = field(default_factory=list[Kill])
+    kills: list[WorkerKill] = field(default_factory=list[WorkerKill])
     most_per_s: float = 0.0
     _measured: tuple[float, int] = (0.0, 0)
-    _offsets: CommittedOffsets = field(init=False)
+    _offsets: CommittedOffsetReader = field(init=False)
 
     def __post_init__(self) -> None:
-        self._offsets = CommittedOffsets(self.config)
+        self._offsets = CommittedOffsetReader(self.config)
 
     def close(self) -> None:
-        """End its readers. Blocks."""
+        """Close the offset readers. Blocks."""
         self._offsets.close()
 
-    async def look(self) -> None:
+    async def poll_offsets(self) -> None:
         """Read committed and end offsets.
 
         Raises:
-            Unreachable: Kafka does not answer.
+            Unreachable: Kafka does not respond.
         """
-        # The repartition topic is made by the application at its first start.
-        topics = await self.admin.topics([WEATHER, FLIGHTS, repartitioned(self.app_id)])
+        # The repartition topic is created by the application at its first start.
+        topics = await self.admin.describe_topics(
+            [WEATHER, FLIGHTS, repartition_topic_name(self.app_id)]
+        )
         self.counts = {name: topic.partition_count for name, topic in topics.items()}
-        partitions = [each for topic in topics for each in self._partitions(topic)]
-        found = await self._offsets.committed(self.app_id, partitions, Stability.LATEST)
+        partitions = [each for topic in topics for each in self._list_partitions(topic)]
+        found = await self._offsets.fetch_committed(self.app_id, partitions, OffsetStability.LATEST)
         for partition, row in found.items():
-            marker = parse(row.metadata)
+            marker = parse_marker(row.metadata)
             self.committed[partition] = CommittedOffset(Offset(row.offset or 0), marker)
             if marker is not None:
                 seen = self.commit_epochs.get(marker.incarnation, marker.commit_epoch)
                 self.commit_epochs[marker.incarnation] = max(seen, marker.commit_epoch)
-        self.ends = await self.admin.end_offsets(partitions)
-        self._note_recoveries()
+        self.ends = await self.admin.fetch_end_offsets(partitions)
+        self._record_recoveries()
         now_s, done = time.monotonic(), self.flights_done
         since_s, before = self._measured
         if now_s - since_s >= _RATE_S:
@@ -181,13 +197,13 @@ class Watch:
 
     @property
     def commits(self) -> int:
-        """Commits seen, over all incarnations."""
+        """The number of commits observed in all incarnations."""
         return sum(self.commit_epochs.values())
 
     @property
     def flights_done(self) -> int:
-        """Flights whose offsets are committed."""
-        return sum(self._position(each) for each in self._partitions(FLIGHTS))
+        """The number of flights whose offsets are committed."""
+        return sum(self._get_committed_offset(each) for each in self._list_partitions(FLIGHTS))
 
     @property
     def survived(self) -> int:
@@ -195,71 +211,75 @@ class Watch:
         return sum(kill.recovery_s is not None for kill in self.kills)
 
     def is_done(self, topic: str) -> bool:
-        """Whether everything in a topic was committed at the last look."""
+        """Return whether all records of a topic were committed at the last poll."""
         return all(
-            self._position(each) >= self.ends.get(each, 0) for each in self._partitions(topic)
+            self._get_committed_offset(each) >= self.ends.get(each, 0)
+            for each in self._list_partitions(topic)
         )
 
     def has_read_old_partitions(self) -> bool:
-        """Whether the flights in the partitions that there were at first are committed.
+        """Return whether all flights in the original partitions are committed.
 
-        Workers must have these partitions now, or they have none to hand over when they stop.
+        Running workers must also own these partitions, so that they hand them over when they stop.
         """
-        old = partitions_of(FLIGHTS)
-        markers = [self.committed.get(each, _NOTHING).marker for each in old]
-        return all(self._position(each) >= self.ends.get(each, 0) for each in old) and all(
-            each is not None and each.released is Handover.HELD for each in markers
-        )
+        old = list_partitions(FLIGHTS)
+        markers = [self.committed.get(each, _NO_OFFSET).marker for each in old]
+        return all(
+            self._get_committed_offset(each) >= self.ends.get(each, 0) for each in old
+        ) and all(each is not None and each.released is ReleaseState.HELD for each in markers)
 
     @property
     def owners(self) -> frozenset[str]:
-        """The incarnations that have partitions."""
+        """The incarnations that own at least one partition."""
         return frozenset(at.marker.incarnation for at in self.committed.values() if at.marker)
 
-    def note_kill(self, at_s: float, incarnation: str) -> None:
+    def record_kill(self, at_s: float, incarnation: str) -> None:
         """Record that an incarnation was killed at ``at_s`` (monotonic)."""
         stood = {
-            each: self._position(each)
-            for each in self._partitions(FLIGHTS)
-            if self.committed.get(each, _NOTHING).marker  # nobody reads the others yet
+            each: self._get_committed_offset(each)
+            for each in self._list_partitions(FLIGHTS)
+            if self.committed.get(each, _NO_OFFSET).marker  # nobody reads the others yet
         }
-        self.kills.append(Kill(at_s, incarnation, stood))
+        self.kills.append(WorkerKill(at_s, incarnation, stood))
 
     def is_recovering(self) -> bool:
-        """Whether partitions of a killed worker have yet to make progress."""
+        """Return whether a killed worker's partitions have not resumed yet."""
         return any(kill.recovery_s is None for kill in self.kills)
 
-    def _partitions(self, topic: str) -> list[Partition]:
-        return partitions_of(topic, self.counts.get(topic, PARTITIONS))
+    def _list_partitions(self, topic: str) -> list[Partition]:
+        return list_partitions(topic, self.counts.get(topic, PARTITIONS))
 
-    def has_rest(self) -> bool:
-        """Whether flights, or what ``group_by`` wrote, are not committed as processed. Blocks.
+    def has_unprocessed_records(self) -> bool:
+        """Return whether any flights or repartitioned records are not yet committed. Blocks.
 
-        End offsets do not show it: the ends of transactions take offsets too, without a record.
+        Comparing with the end offsets is not enough: transaction markers occupy offsets too.
         """
-        partitions = [*self._partitions(FLIGHTS), *self._partitions(repartitioned(self.app_id))]
-        starts = {each: self._position(each) for each in partitions}
+        partitions = [
+            *self._list_partitions(FLIGHTS),
+            *self._list_partitions(repartition_topic_name(self.app_id)),
+        ]
+        starts = {each: self._get_committed_offset(each) for each in partitions}
         try:
             with closing(ChangelogReader(self.config, starts)) as reader:
-                while reader.remaining():
+                while reader.count_remaining():
                     if reader.poll(_READ_RECORDS, _READ_S):
                         return True
         except DataAtRisk:
-            # Workers delete what they have read: they have committed more since the last look.
+            # Workers delete what they have read: they have committed more since the last poll.
             return True
         return False
 
-    def _position(self, partition: Partition) -> int:
-        return self.committed.get(partition, _NOTHING).offset or 0
+    def _get_committed_offset(self, partition: Partition) -> int:
+        return self.committed.get(partition, _NO_OFFSET).offset or 0
 
-    def _note_recoveries(self) -> None:
+    def _record_recoveries(self) -> None:
         now_s = time.monotonic()
         for kill in self.kills:
             if (
                 kill.recovery_s is None
                 and kill.incarnation not in self.owners
                 and all(
-                    self._position(each) > stood or stood >= self.ends.get(each, 0)
+                    self._get_committed_offset(each) > stood or stood >= self.ends.get(each, 0)
                     for each, stood in kill.stood.items()
                 )
             ):

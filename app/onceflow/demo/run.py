@@ -1,16 +1,16 @@
-"""The main job from beginning to verdict.
+"""Runs the demo from start to verdict.
 
 Theory of operation: a local Kafka is started, and the weather is published. The first version of
-the application has all of it in a GlobalTable before the first flight, as a join with a table
-needs. The weather is then deleted from its topic, so the second version can only get it by carrying
-that table over. Flights are published, and the application is upgraded on the way (`changes`). From
-then on it has two workers, and gets more partitions.
+the application loads all of it into a GlobalTable before the first flight, as a stream-table join
+requires. The weather is then deleted from its topic, so the second version can only get it by
+carrying that table over. Flights are published, and the application is upgraded on the way
+(`upgrade_and_rescale`). From then on it has two workers, and gets more partitions.
 
-Meanwhile workers are killed by SIGKILL, and their supervisor starts them again: one of the new
-version while it takes over, and one between the prepare of its rows in files and Kafka's decision,
-and with it a member of the group of three that keeps a record of what is in doubt. When all is
-committed the workers stop, and what Kafka, the table of statistics and the report files hold is
-compared with the truth.
+Meanwhile, workers are killed with SIGKILL and restarted. One kill hits the new version during the
+cutover. Another comes between a sink's prepare and the Kafka commit, and also kills a node of the
+three-node coordinator cluster, which logs in-doubt transactions. When everything is committed, the
+workers stop, and the contents of Kafka, the statistics table and the report files are compared with
+the expected results.
 """
 
 from __future__ import annotations
@@ -25,86 +25,105 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from onceflow.demo.expected_results import Truth, compute_truth
-from onceflow.demo.fault_injection import Breakage, write_stale_rows
+from onceflow.demo.expected_results import ExpectedResults, compute_expected_results
+from onceflow.demo.fault_injection import InjectedFault, write_stale_rows
 from onceflow.demo.input_producer import (
     FlightRow,
     WeatherRow,
-    data_directory,
-    in_publication_order,
-    make_topics,
+    create_demo_topics,
+    find_data_directory,
     publish_flights,
     publish_weather,
     read_airlines,
     read_flights,
     read_planes,
     read_weather,
+    sort_for_publishing,
 )
-from onceflow.demo.kill_schedule import Course, off_loop
+from onceflow.demo.kill_schedule import WorkerKillController, run_in_thread
 from onceflow.demo.names import (
     APP_ID,
     FLIGHTS,
-    FORMER_ID,
+    OLD_APP_ID,
     PARTITIONS,
-    POSTGRES,
+    POSTGRES_VARIABLE,
     REPORTS,
     WEATHER,
     WINDOWS,
-    partitions_of,
+    list_partitions,
 )
-from onceflow.demo.postgres_schema import PostgresPlace, find_place
-from onceflow.demo.progress_display import Display, Watch
-from onceflow.demo.upgrade_and_rescale import Changes
-from onceflow.demo.verify import Findings, verify
-from onceflow.demo.workers import Cast, Casting, cast_of, group_of_three
+from onceflow.demo.postgres_schema import DemoSchema, choose_statistics_database
+from onceflow.demo.progress_display import ProgressDisplay, ProgressMonitor
+from onceflow.demo.upgrade_and_rescale import UpgradeAndRescaleDriver
+from onceflow.demo.verify import VerificationResult, verify_results
+from onceflow.demo.workers import (
+    DemoProcesses,
+    DemoProcessOptions,
+    create_coordinator_nodes,
+    create_demo_processes,
+)
 from onceflow.errors import ConfigError
-from onceflow.kafka.admin import Admin
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.localkafka import LocalKafka
 from onceflow.settings import BROKER_VARIABLE
 
 QUICK_FLIGHTS = 27_004
-"""Those of January."""
+"""The number of flights in a quick run: all flights of January."""
 
-_FORMER_PART = 16
-"""One flight in so many is published before and while the version changes."""
+_OLD_VERSION_DIVISOR = 16
+"""One in this many flights is published before or during the upgrade."""
 
-_FORMER_FLIGHTS_MIN = 1_200
-"""A short run publishes more than that part, so that the first version closes some windows."""
+_OLD_VERSION_FLIGHTS_MIN = 1_200
+"""The least number of flights to publish by the end of the upgrade.
+
+This lets the old version close some windows even in a short run. The minimum is reduced to half of
+all flights if there are too few.
+"""
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """Options of a run.
+class DemoPlan:
+    """The options of a demo run.
 
-    Fields: number of flights to take from the start of the file (None: all); number of kills on the
-    way; worker processes; how to break the run, if at all; the seed of the disorder; partitions
-    from the middle on.
+    Fields:
+        flights: the number of flights to take from the start of the file; None for all.
+        kills: the number of worker kills.
+        workers: the number of worker processes.
+        breakage: the fault to inject, if any.
+        seed: the seed of the flights' random delays.
+        partitions: the partition count after the rescale.
     """
 
     flights: int | None = None
     kills: int = 4
     workers: int = 2
-    breakage: Breakage | None = None
+    breakage: InjectedFault | None = None
     seed: int = 2013
     partitions: int = 8
 
-    def quick(self) -> Plan:
-        """Return a plan that shows the same in a fraction of the time."""
+    def to_quick_plan(self) -> DemoPlan:
+        """Return a quick version of this plan: fewer flights and kills, and no rescale."""
         flights = min(self.flights or QUICK_FLIGHTS, QUICK_FLIGHTS)
         return replace(self, flights=flights, kills=min(self.kills, 2), partitions=PARTITIONS)
 
 
 @dataclass(frozen=True, slots=True)
-class RunResult:
-    """How a run ended.
+class DemoRunResult:
+    """The outcome of a demo run.
 
-    Fields: the errors in the results, flights processed, number of kills, kills survived, commits,
-    seconds from the first flight to the last commit, seconds of each recovery, names of the tables
-    that the upgrade "carried" and "rebuilt".
+    Fields:
+        findings: the errors that verification found.
+        flights: the number of flights processed.
+        kills: the number of worker kills.
+        survived: the number of kills after which processing resumed.
+        commits: the number of committed transactions.
+        processing_s: the time from the first flight to the last commit.
+        recoveries_s: the recovery time of each kill.
+        tables: the names of the tables that the upgrade "carried" and "rebuilt".
     """
 
-    findings: Findings
+    findings: VerificationResult
     flights: int
     kills: int
     survived: int
@@ -118,8 +137,8 @@ class RunResult:
         """Whether every result is right and every kill was survived."""
         return self.findings.is_clean and self.survived == self.kills
 
-    def verdict(self) -> str:
-        """The last line of a run."""
+    def format_verdict(self) -> str:
+        """Return the VERIFIED or FAILED line that is printed at the end of a run."""
         found = self.findings
         return (
             f"{'VERIFIED' if self.verified else 'FAILED'} lost={found.lost} "
@@ -128,174 +147,191 @@ class RunResult:
         )
 
 
-def run_demo(plan: Plan) -> RunResult:
-    """Run the main job; shows its progress on standard error.
+def run_demo(plan: DemoPlan) -> DemoRunResult:
+    """Run the demo, showing its progress on standard error.
 
     Raises:
         ConfigError: Java, Maven or the data is missing; the message names the command.
-        Unreachable: Kafka or the workers stand still.
-        WorkerEnded: a worker ended though nobody killed it.
+        Unreachable: Kafka or the workers are stalled.
+        ProcessExited: a worker exited without being killed.
     """
-    directory = data_directory()
-    found = find_place(os.environ.get(POSTGRES))
+    directory = find_data_directory()
+    found = choose_statistics_database(os.environ.get(POSTGRES_VARIABLE))
     flights = read_flights(directory, plan.flights)
-    with Display(len(flights)) as display, ExitStack() as undo:
-        display.tell(f"writing the hourly statistics to {found.why}")
-        display.tell(f"computing the expected results for {len(flights):,} flights with DuckDB")
-        truth = compute_truth(directory, len(flights))
+    with ProgressDisplay(len(flights)) as display, ExitStack() as cleanup:
+        display.report(f"writing the hourly statistics to {found.why}")
+        display.report(f"computing the expected results for {len(flights):,} flights with DuckDB")
+        expected = compute_expected_results(directory, len(flights))
         work = Path(tempfile.mkdtemp(prefix="onceflow-demo-"))
-        kept = undo.enter_context(ExitStack())
-        kept.callback(display.tell, f"the workers' logs and state are kept in {work}")
-        outside = _Outside(work / "sinks", found.place)
-        outside.make(undo, display)
-        members, coordinator = group_of_three(work)
-        display.tell(
+        keep_logs = cleanup.enter_context(ExitStack())
+        keep_logs.callback(display.report, f"the workers' logs and state are kept in {work}")
+        sinks = _SinkTargets(work / "sinks", found.place)
+        sinks.create(cleanup, display)
+        members, coordinator = create_coordinator_nodes(work)
+        display.report(
             "starting a coordinator cluster of three nodes, which logs in-doubt transactions"
         )
         for member in members:
-            undo.callback(member.kill)
+            cleanup.callback(member.kill)
             member.start()
-        kafka = undo.enter_context(LocalKafka(progress=display.tell))
+        kafka = cleanup.enter_context(LocalKafka(progress=display.report))
         environ = {
-            **outside.environ(),
+            **sinks.environ(),
             BROKER_VARIABLE: kafka.bootstrap,
             "ONCEFLOW_COORDINATOR": coordinator,
         }
-        wanted = Casting(plan.workers, plan.partitions, plan.breakage)
-        cast = cast_of(wanted, members, work, environ)
-        for process in cast.every:
-            undo.callback(process.kill)
-        job = _Job(plan, ClientConfig(kafka.bootstrap), display, cast, outside)
-        ordered = in_publication_order(flights, plan.seed)
-        outcome = asyncio.run(job.run(directory, ordered, truth))
+        options = DemoProcessOptions(plan.workers, plan.partitions, plan.breakage)
+        processes = create_demo_processes(options, members, work, environ)
+        for process in processes.all_processes:
+            cleanup.callback(process.kill)
+        job = _DemoRun(plan, ClientConfig(kafka.bootstrap), display, processes, sinks)
+        ordered = sort_for_publishing(flights, plan.seed)
+        outcome = asyncio.run(job.run(directory, ordered, expected))
         if outcome.verified:
-            kept.pop_all()
-            undo.callback(shutil.rmtree, work, ignore_errors=True)
+            keep_logs.pop_all()
+            cleanup.callback(shutil.rmtree, work, ignore_errors=True)
         return outcome
 
 
 @dataclass(frozen=True, slots=True)
-class _Outside:
-    """Places of the sinks: a directory, and a schema in PostgreSQL, if there is a server."""
+class _SinkTargets:
+    """The sinks' destinations: a directory, and a PostgreSQL schema if there is a server."""
 
     directory: Path
-    place: PostgresPlace | None
+    place: DemoSchema | None
 
     def environ(self) -> dict[str, str]:
-        """Variables with which the workers find these places."""
+        """Return the environment variables that point the workers at these destinations."""
         place = {} if self.place is None else self.place.environ()
         return {**place, "ONCEFLOW_DEMO_SINKS": str(self.directory)}
 
-    def make(self, undo: ExitStack, display: Display) -> None:
-        """Create both; ``undo`` removes what is not in the run's directory."""
+    def create(self, cleanup: ExitStack, display: ProgressDisplay) -> None:
+        """Create the directory and the schema; register the schema's removal with ``cleanup``."""
         self.directory.mkdir()
         if self.place is not None:
-            self.place.make()
-            undo.callback(self.place.remove, display.tell)
+            self.place.create()
+            cleanup.callback(self.place.remove, display.report)
 
 
-class _Job:
+class _DemoRun:
     def __init__(
-        self, plan: Plan, config: ClientConfig, display: Display, cast: Cast, outside: _Outside
+        self,
+        plan: DemoPlan,
+        config: ClientConfig,
+        display: ProgressDisplay,
+        processes: DemoProcesses,
+        sinks: _SinkTargets,
     ) -> None:
         self._plan = plan
         self._config = config
         self._display = display
-        self._cast = cast
-        self._outside = outside
-        self._admin = Admin(config)
-        self._watch = Watch(config, self._admin)
-        self._former = Watch(config, self._admin, FORMER_ID)
-        self._course = Course(cast, self._former, self._watch, display)
+        self._processes = processes
+        self._sinks = sinks
+        self._admin = KafkaAdmin(config)
+        self._monitor = ProgressMonitor(config, self._admin)
+        self._old_monitor = ProgressMonitor(config, self._admin, OLD_APP_ID)
+        self._controller = WorkerKillController(
+            processes, self._old_monitor, self._monitor, display
+        )
 
-    async def run(self, directory: Path, flights: list[FlightRow], truth: Truth) -> RunResult:
-        """Do everything between the start of Kafka and the result."""
+    async def run(
+        self, directory: Path, flights: list[FlightRow], expected: ExpectedResults
+    ) -> DemoRunResult:
+        """Load the weather, process the flights, and verify the results."""
         try:
             last_hour = max(flight.hour for flight in flights)
             weather = [seen for seen in read_weather(directory) if seen.hour <= last_hour]
-            await self._prepare(weather)
+            await self._load_weather(weather)
             began_s = time.monotonic()
-            tables = await self._process(flights)
+            tables = await self._process_flights(flights)
             seconds = time.monotonic() - began_s
-            for process in (self._cast.workers, *self._cast.members):
-                await off_loop(process.stop)
-            if self._plan.breakage is Breakage.STALE:
+            for process in (self._processes.workers, *self._processes.members):
+                await run_in_thread(process.stop)
+            if self._plan.breakage is InjectedFault.STALE:
                 await write_stale_rows(self._config)
-            self._display.tell("comparing every report, window and total with the expected results")
-            outside = self._outside
-            findings = await off_loop(
-                lambda: verify(self._config, truth, outside.directory, outside.place)
+            self._display.report(
+                "comparing every report, window and total with the expected results"
+            )
+            sinks = self._sinks
+            findings = await run_in_thread(
+                lambda: verify_results(self._config, expected, sinks.directory, sinks.place)
             )
         finally:
             self._admin.close()
-            for watch in (self._former, self._watch):
-                await off_loop(watch.close)
-        kills = self._watch.kills
-        outcome = RunResult(
+            for monitor in (self._old_monitor, self._monitor):
+                await run_in_thread(monitor.close)
+        kills = self._monitor.kills
+        outcome = DemoRunResult(
             findings=findings,
             flights=len(flights),
             kills=len(kills),
-            survived=self._watch.survived,
-            commits=self._course.commits,
+            survived=self._monitor.survived,
+            commits=self._controller.commits,
             processing_s=seconds,
             recoveries_s=tuple(kill.recovery_s or 0.0 for kill in kills),
             tables=tables,
         )
-        self._tell_outcome(outcome, truth, directory)
+        self._report_outcome(outcome, expected, directory)
         return outcome
 
-    async def _prepare(self, weather: list[WeatherRow]) -> None:
-        """Make the topics, and move the weather into the GlobalTable before the first flight.
+    async def _load_weather(self, weather: list[WeatherRow]) -> None:
+        """Create the topics, and load the weather into the GlobalTable before the first flight.
 
         Raises:
-            ConfigError: the topics exist, on a Kafka that is not ours.
+            ConfigError: the topics already exist on a user-supplied broker.
         """
-        present = await self._admin.topics([WEATHER, FLIGHTS, REPORTS, WINDOWS])
+        present = await self._admin.describe_topics([WEATHER, FLIGHTS, REPORTS, WINDOWS])
         if present:
             raise ConfigError(
                 f"The demo's topics ({', '.join(present)}) already exist at "
                 f"{self._config.bootstrap_servers}. Nothing was changed. The demo counts the "
                 "records in these topics, so it has to create them itself. Unset "
                 f"{BROKER_VARIABLE} to use a temporary broker, or, if you no longer need them, "
-                f"delete these topics and the topics of the applications {FORMER_ID} and {APP_ID}."
+                f"delete these topics and the topics of the applications {OLD_APP_ID} and {APP_ID}."
             )
-        await make_topics(self._admin)
-        self._display.tell(
+        await create_demo_topics(self._admin)
+        self._display.report(
             f"loading {len(weather):,} hourly weather observations into a global table"
         )
-        self._cast.former.start()
+        self._processes.former.start()
         await publish_weather(self._config, weather)
-        await self._course.until(lambda: self._former.is_done(WEATHER))
-        await self._admin.delete_records(await self._admin.end_offsets(partitions_of(WEATHER)))
-        self._display.tell("deleted the weather from its topic, as retention would")
+        await self._controller.wait_until(lambda: self._old_monitor.is_done(WEATHER))
+        await self._admin.delete_records(
+            await self._admin.fetch_end_offsets(list_partitions(WEATHER))
+        )
+        self._display.report("deleted the weather from its topic, as retention would")
 
-    async def _process(self, flights: list[FlightRow]) -> dict[str, list[str]]:
-        """Publish and process all flights, with kills; returns the result of `Changes.version`."""
-        plan, course = self._plan, self._course
-        self._display.tell(f"publishing flights; worker kills planned: {plan.kills}")
-        changes = Changes(self._config, course, plan.kills)
-        part = max(len(flights) // _FORMER_PART, min(len(flights) // 2, _FORMER_FLIGHTS_MIN))
-        tables = await changes.version(flights[:part])
-        self._display.tell(f"running onceflow worker --processes {plan.workers}")
+    async def _process_flights(self, flights: list[FlightRow]) -> dict[str, list[str]]:
+        """Publish and process all flights, with kills; return the carried and rebuilt tables."""
+        plan, controller = self._plan, self._controller
+        self._display.report(f"publishing flights; worker kills planned: {plan.kills}")
+        changes = UpgradeAndRescaleDriver(self._config, controller, plan.kills)
+        upgrade_flights = max(
+            len(flights) // _OLD_VERSION_DIVISOR, min(len(flights) // 2, _OLD_VERSION_FLIGHTS_MIN)
+        )
+        tables = await changes.upgrade(flights[:upgrade_flights])
+        self._display.report(f"running onceflow worker --processes {plan.workers}")
         if plan.partitions > PARTITIONS:
-            await changes.partitions(flights[part:], plan.partitions)
+            await changes.rescale(flights[upgrade_flights:], plan.partitions)
         else:
-            publishing = publish_flights(self._config, flights[part:])
-            await asyncio.gather(publishing, course.start(plan.kills, len(flights)))
-        while course.kills < plan.kills:
-            await course.kill(course.kills % plan.workers)
-        await course.until_all_is_read()
+            publishing = publish_flights(self._config, flights[upgrade_flights:])
+            await asyncio.gather(publishing, controller.start_workers(plan.kills, len(flights)))
+        while controller.kills < plan.kills:
+            await controller.kill_worker(controller.kills % plan.workers)
+        await controller.wait_until_drained()
         return tables
 
-    def _tell_outcome(self, outcome: RunResult, truth: Truth, directory: Path) -> None:
+    def _report_outcome(
+        self, outcome: DemoRunResult, expected: ExpectedResults, directory: Path
+    ) -> None:
         for example in outcome.findings.examples:
-            self._display.tell(example)
+            self._display.report(example)
         recoveries = ", ".join(f"{each:.1f} s" for each in outcome.recoveries_s)
-        self._display.figures(
+        self._display.print_summary(
             {
                 "flights": f"{outcome.flights:,} in {outcome.processing_s:.1f} s, "
                 f"{outcome.flights / outcome.processing_s:,.0f} per second overall, up to "
-                f"{self._watch.most_per_s:,.0f} between kills",
+                f"{self._monitor.most_per_s:,.0f} between kills",
                 "commits": f"{outcome.commits:,} transactions",
                 "kills survived": f"{outcome.survived} of {outcome.kills}",
                 "recovery times": recoveries or "none",
@@ -304,25 +340,25 @@ class _Job:
                 **{f"{kind} tables": ", ".join(names) for kind, names in outcome.tables.items()},
                 "compared": f"{outcome.findings.rows:,} windows and totals, "
                 f"{outcome.flights:,} reports",
-                **(highlights(truth, directory) if outcome.verified else {}),
+                **(compute_flight_highlights(expected, directory) if outcome.verified else {}),
             }
         )
 
 
-def highlights(truth: Truth, directory: Path) -> dict[str, str]:
-    """Return some facts about the year, once the results are verified."""
+def compute_flight_highlights(expected: ExpectedResults, directory: Path) -> dict[str, str]:
+    """Return the year's worst weather, worst airline and furthest-flown aircraft."""
     minutes: dict[str, list[int]] = {}
-    for weather, delay in truth.reports.values():
+    for weather, delay in expected.reports.values():
         if delay is not None:
             minutes.setdefault(weather, []).append(delay)
     sky = max(minutes, key=lambda weather: sum(minutes[weather]) / len(minutes[weather]))
     carriers: dict[str, list[int]] = {}
-    for (route, _), (departures, delay, _longest) in truth.hourly.items():
+    for (route, _), (departures, delay, _longest) in expected.hourly.items():
         total = carriers.setdefault(route.partition("-")[2], [0, 0])
         total[0] += departures
         total[1] += delay
     late = max(carriers, key=lambda carrier: carriers[carrier][1] / carriers[carrier][0])
-    furthest = max(truth.aircraft, key=lambda each: truth.aircraft[each][1])
+    furthest = max(expected.aircraft, key=lambda each: expected.aircraft[each][1])
     tail = furthest.partition(" ")[2]
     plane = read_planes(directory).get(tail)
     model = f" ({plane.manufacturer} {plane.model})" if plane else ""
@@ -330,5 +366,5 @@ def highlights(truth: Truth, directory: Path) -> dict[str, str]:
     return {
         "worst weather": f"{sky}, {sum(minutes[sky]) / len(minutes[sky]):.1f} min mean delay",
         "worst airline": f"{airline}, {carriers[late][1] / carriers[late][0]:.1f} min mean delay",
-        "furthest flown": f"{tail}{model}, {truth.aircraft[furthest][1]:,} miles",
+        "furthest flown": f"{tail}{model}, {expected.aircraft[furthest][1]:,} miles",
     }

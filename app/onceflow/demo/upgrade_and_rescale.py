@@ -1,4 +1,4 @@
-"""Changes the application while flights come: its version, and the number of its partitions.
+"""Upgrades and rescales the demo application while flights are being published.
 
 The first version has one worker, and has processed flights when the second one starts. The second
 version copies three tables and rebuilds two, and becomes active while more flights are published.
@@ -12,181 +12,223 @@ import re
 import orjson
 
 from onceflow.demo.input_producer import FlightRow, publish_flights
-from onceflow.demo.kill_schedule import LOOK_S, Course, off_loop
-from onceflow.demo.names import APP_ID, FORMER_ID, PARTITIONS
-from onceflow.demo.workers import DemoProcess, WorkerEnded
+from onceflow.demo.kill_schedule import POLL_INTERVAL_S, WorkerKillController, run_in_thread
+from onceflow.demo.names import APP_ID, OLD_APP_ID, PARTITIONS
+from onceflow.demo.workers import DemoProcess, DemoProcessExited
 from onceflow.kafka.configuration import ClientConfig
 
-_FINISHES = '"role":"finishes"'
-"""What the old version logs when the switch has begun."""
+_DRAINING_LOG_TEXT = '"role":"finishes"'
+"""The old version logs this when the cutover has begun."""
 
-_TAKEN_BACK = re.compile("is still active|is active again")
-"""What ``onceflow upgrade cutover`` says if workers were too slow. It may be run again."""
+_CUTOVER_CANCELLED = re.compile("is still active|is active again")
+"""Matches the message of a cutover that was cancelled because the workers were slow.
+
+``onceflow upgrade cutover`` prints the message, and may then be run again.
+"""
 
 _CUTOVER_LOAD_S = 6
-"""Seconds over which flights are published from the start of the cutover command."""
+"""The number of seconds for which flights are published during the cutover."""
 
 _MOVING = "moving the rows of"
-"""What ``onceflow rescale`` says of each table."""
+"""Text that ``onceflow rescale`` prints when it starts to move a table's state."""
 
 _STILL_MEMBERS = "members are in the group"
-"""What it says until the session of a killed worker has ended."""
+"""Text in the error of ``onceflow rescale`` when the consumer group is not empty.
+
+A killed worker stays in the group until its session expires.
+"""
 
 _START_WORKERS = re.compile("start (the workers|a worker)")
-"""Its advice if workers have something left to do: to read the old partitions, to hand them over,
-or to report the end of a sink transaction that the coordinator missed during an election."""
+"""Matches the message in which ``onceflow rescale`` asks for workers to be started.
+
+The workers may still have to read the old partitions, or to hand them over. They may also have to
+report the outcome of a sink transaction that the coordinator missed during an election.
+"""
 
 _TENTHS = 1, 2, 9
-"""How many flights come while all producers know the old partitions only, until the rows have
-moved, and until the last ones, of a producer that still knows the old partitions. There are few
-before the rows move, because Kafka gives all old partitions to the first workers until then."""
+"""The points at which the demo's rescale changes phase, in tenths of the flights.
 
-_NOT_YET = 4
-"""Exit code of ``onceflow rescale`` while something speaks against it."""
+Up to the first point, flights are published with the old partition count. Up to the second, they
+use the new count, but the state has not moved yet. Up to the third, they are published after the
+state has moved. The remaining flights come from a producer that still uses the old count.
+
+The first two phases are short. Until the state moves, Kafka assigns all old partitions to the first
+workers.
+"""
+
+_EXIT_NOT_READY = 4
+"""Exit code of ``onceflow rescale`` while a precondition is not met."""
 
 _COMMAND_KILLS = 1
-"""How often ``onceflow rescale`` is killed on its way."""
+"""The number of times that ``onceflow rescale`` is killed while it runs."""
 
 
-class Changes:
-    """Changes an application under load.
+class UpgradeAndRescaleDriver:
+    """Upgrades and rescales the application under load.
 
     Args:
         config: connection to Kafka.
-        course: of the run.
-        kills: how many workers are to be killed.
+        controller: the controller of the run.
+        kills: the number of worker kills planned for the run.
     """
 
-    def __init__(self, config: ClientConfig, course: Course, kills: int) -> None:
+    def __init__(self, config: ClientConfig, controller: WorkerKillController, kills: int) -> None:
         self._config = config
-        self._course = course
+        self._controller = controller
         self._kills = kills
 
-    async def version(self, flights: list[FlightRow]) -> dict[str, list[str]]:
-        """Publish flights, and upgrade to the new version on the way.
+    async def upgrade(self, flights: list[FlightRow]) -> dict[str, list[str]]:
+        """Upgrade to the new version while these flights are being published.
 
         Returns:
             The names of the tables that were "carried" and "rebuilt", as onceflow reports them.
 
         Raises:
-            WorkerEnded: a command failed.
+            ProcessExited: a command failed.
         """
-        course, cast, tell = self._course, self._course.cast, self._course.display.tell
+        controller, processes, report = (
+            self._controller,
+            self._controller.processes,
+            self._controller.display.report,
+        )
         half = len(flights) // 2
         await publish_flights(self._config, flights[:half])
-        await course.until(lambda: course.former.flights_done >= half)
-        tell(f"blue/green upgrade to {APP_ID}, which has different windows and a new aircraft key")
-        cast.heir.start()
-        await course.until(lambda: bool(course.watch.owners))
-        tables = await self._treatments()
+        await controller.wait_until(lambda: controller.old_monitor.flights_done >= half)
+        report(
+            f"blue/green upgrade to {APP_ID}, which has different windows and a new aircraft key"
+        )
+        processes.heir.start()
+        await controller.wait_until(lambda: bool(controller.monitor.owners))
+        tables = await self._read_table_plan()
         for treatment, names in tables.items():
-            tell(f"{treatment} tables: {', '.join(names)}")
+            report(f"{treatment} tables: {', '.join(names)}")
         rate = 1 + half // _CUTOVER_LOAD_S
         await asyncio.gather(publish_flights(self._config, flights[half:], rate), self._cut_over())
-        await off_loop(cast.former.stop)
-        await self._finish()
-        await off_loop(cast.heir.stop)
+        await run_in_thread(processes.former.stop)
+        await self._finish_upgrade()
+        await run_in_thread(processes.heir.stop)
         return tables
 
-    async def _treatments(self) -> dict[str, list[str]]:
-        """Return the table names by treatment, as soon as the new version has planned them."""
-        command = self._course.cast.upgrade["status"]
+    async def _read_table_plan(self) -> dict[str, list[str]]:
+        """Return which tables the new version carries over, and which it rebuilds.
+
+        Waits until the new version has published this plan.
+        """
+        command = self._controller.processes.upgrade["status"]
         tables: dict[str, list[str]] = {}
         while not tables:
             command.log_path.unlink(missing_ok=True)
-            if code := await self._run(command):
-                raise _failure(command, code)
-            printed = command.log()  # Messages may precede the document.
+            if code := await self._run_command(command):
+                raise _command_failed_error(command, code)
+            printed = command.read_log()  # Messages may precede the document.
             for table in orjson.loads(printed[printed.index("{") :])["tables"]:
                 tables.setdefault(table["treatment"], []).append(table["name"])
         return {treatment: sorted(tables[treatment]) for treatment in sorted(tables)}
 
     async def _cut_over(self) -> None:
-        course, cast = self._course, self._course.cast
-        command = cast.upgrade["cutover"]
-        course.display.tell("running onceflow upgrade cutover --execute")
+        controller, processes = self._controller, self._controller.processes
+        command = processes.upgrade["cutover"]
+        controller.display.report("running onceflow upgrade cutover --execute")
         command.start()
-        while (code := await off_loop(lambda: command.wait(LOOK_S / 10))) != 0:
-            if self._kills > 1 > course.kills and _FINISHES in cast.former.log():
-                await course.kill_heir()
-            await course.look()
-            if code and _TAKEN_BACK.search(command.log_tail()):
+        while (code := await run_in_thread(lambda: command.wait(POLL_INTERVAL_S / 10))) != 0:
+            if (
+                self._kills > 1 > controller.kills
+                and _DRAINING_LOG_TEXT in processes.former.read_log()
+            ):
+                await controller.kill_new_version_worker()
+            await controller.poll_progress()
+            if code and _CUTOVER_CANCELLED.search(command.read_log_tail()):
                 command.start()
             elif code:
-                raise _failure(command, code)
-        course.display.tell(re.findall(f"{APP_ID} is now active.*", command.log())[-1])
+                raise _command_failed_error(command, code)
+        controller.display.report(re.findall(f"{APP_ID} is now active.*", command.read_log())[-1])
 
-    async def _finish(self) -> None:
-        command = self._course.cast.upgrade["finish"]
-        self._course.display.tell(f"running onceflow upgrade finish, which deletes {FORMER_ID}")
-        if code := await self._run(command):
-            raise _failure(command, code)
+    async def _finish_upgrade(self) -> None:
+        command = self._controller.processes.upgrade["finish"]
+        self._controller.display.report(
+            f"running onceflow upgrade finish, which deletes {OLD_APP_ID}"
+        )
+        if code := await self._run_command(command):
+            raise _command_failed_error(command, code)
 
-    async def _run(self, command: DemoProcess) -> int:
+    async def _run_command(self, command: DemoProcess) -> int:
         """Run a command while watching the workers; return its exit code."""
         command.start()
-        while (code := await off_loop(lambda: command.wait(LOOK_S))) is None:
-            await self._course.look()
+        while (code := await run_in_thread(lambda: command.wait(POLL_INTERVAL_S))) is None:
+            await self._controller.poll_progress()
         return code
 
-    async def partitions(self, flights: list[FlightRow], count: int) -> None:
-        """Give the application more partitions while flights are published.
+    async def rescale(self, flights: list[FlightRow], count: int) -> None:
+        """Increase the partition count while flights are being published.
 
-        One producer knows of them at once, another only after the rows have moved.
+        One producer uses the new count immediately; another still uses the old count after the rows
+        have moved.
         """
-        course, config = self._course, self._config
+        controller, config = self._controller, self._config
         early, moving, late = (len(flights) * tenths // 10 for tenths in _TENTHS)
-        workers, watch, tell = course.cast.workers, course.watch, course.display.tell
-        tell(f"rescaling from {PARTITIONS} to {count} partitions while flights are being published")
-        await self._grow(kills=0)
+        workers, monitor, report = (
+            controller.processes.workers,
+            controller.monitor,
+            controller.display.report,
+        )
+        report(
+            f"rescaling from {PARTITIONS} to {count} partitions while flights are being published"
+        )
+        await self._run_rescale_command(kills=0)
 
         async def publish() -> None:
-            await publish_flights(config, flights[:early], known=PARTITIONS)
+            await publish_flights(config, flights[:early], stale_partition_count=PARTITIONS)
             await publish_flights(config, flights[early:moving])
 
-        await asyncio.gather(publish(), course.start(self._kills, watch.flights_done + early))
+        await asyncio.gather(
+            publish(), controller.start_workers(self._kills, monitor.flights_done + early)
+        )
         while True:
-            await course.until(watch.has_read_old_partitions)
-            await off_loop(workers.stop)
-            if await self._grow(kills=min(self._kills, _COMMAND_KILLS)):
+            await controller.wait_until(monitor.has_read_old_partitions)
+            await run_in_thread(workers.stop)
+            if await self._run_rescale_command(kills=min(self._kills, _COMMAND_KILLS)):
                 break
             workers.start()
-        tell("state is redistributed; one producer still uses the old partition count")
+        report("state is redistributed; one producer still uses the old partition count")
         workers.start()
         await publish_flights(config, flights[moving:late])
-        await publish_flights(config, flights[late:], known=PARTITIONS)
+        await publish_flights(config, flights[late:], stale_partition_count=PARTITIONS)
 
-    async def _grow(self, kills: int) -> bool:
-        """Run the command, killed so many times on its way; return whether it did its work.
+    async def _run_rescale_command(self, kills: int) -> bool:
+        """Run ``onceflow rescale``, killing it up to ``kills`` times; return whether it completed.
 
         Raises:
-            WorkerEnded: it failed by itself.
+            ProcessExited: the command failed without being killed.
         """
-        command, kill = self._course.cast.rescale, 1
+        command, kill = self._controller.processes.rescale, 1
         while True:
-            moved = command.log().count(_MOVING)
+            moved = command.read_log().count(_MOVING)
             command.start()
             code = None
-            # Later each time, so that it dies in different steps.
-            while code is None and (kill > kills or command.log().count(_MOVING) < moved + kill):
-                code = await off_loop(lambda: command.wait(LOOK_S / 10))
+            # Kill it later each time, so that different steps are interrupted.
+            while code is None and (
+                kill > kills or command.read_log().count(_MOVING) < moved + kill
+            ):
+                code = await run_in_thread(lambda: command.wait(POLL_INTERVAL_S / 10))
             if code is None:
                 command.kill()
-                self._course.display.tell(
+                self._controller.display.report(
                     "killed onceflow rescale with SIGKILL while it was moving state"
                 )
                 kill += 1
             elif code == 0:
                 return True
             else:
-                said = command.log_tail().rpartition("onceflow: ")[2].lower()
-                if code == _NOT_YET and _STILL_MEMBERS in said:
-                    await asyncio.sleep(LOOK_S)
-                elif code == _NOT_YET and _START_WORKERS.search(said):
+                message = command.read_log_tail().rpartition("onceflow: ")[2].lower()
+                if code == _EXIT_NOT_READY and _STILL_MEMBERS in message:
+                    await asyncio.sleep(POLL_INTERVAL_S)
+                elif code == _EXIT_NOT_READY and _START_WORKERS.search(message):
                     return False
                 else:
-                    raise _failure(command, code)
+                    raise _command_failed_error(command, code)
 
 
-def _failure(command: DemoProcess, code: int) -> WorkerEnded:
-    return WorkerEnded(f"The command {command.kind} exited with code {code}:\n{command.log_tail()}")
+def _command_failed_error(command: DemoProcess, code: int) -> DemoProcessExited:
+    return DemoProcessExited(
+        f"The command {command.kind} exited with code {code}:\n{command.read_log_tail()}"
+    )

@@ -1,8 +1,7 @@
-"""The main job's processes: started as a user would, killed as an accident would.
+"""The demo's processes: started as a user would start them, and killed as in a crash.
 
-Workers are those of ``onceflow worker --processes``, members of the replicated group those of
-``onceflow meta serve``. Each command is under a guard, so that it dies with the run, also when the
-run is killed.
+Workers run ``onceflow worker --processes``, and coordinator nodes run ``onceflow meta serve``. Each
+command runs under a guard process, so that it exits with the demo even if the demo is killed.
 """
 
 from __future__ import annotations
@@ -19,37 +18,37 @@ from pathlib import Path
 
 import orjson
 
-from onceflow.demo.fault_injection import VARIABLE, Breakage
-from onceflow.demo.names import FLIGHTS, VERSION
+from onceflow.demo.fault_injection import FAULT_VARIABLE, InjectedFault
+from onceflow.demo.names import FLIGHTS, VERSION_VARIABLE
 from onceflow.errors import OnceflowError
-from onceflow.localkafka.child_process import Tie, guarded
-from onceflow.localkafka.cluster_config import free_ports
+from onceflow.localkafka.child_process import ProcessLifetime, build_guard_command
+from onceflow.localkafka.cluster_config import find_free_ports
 
 STOP_S = 40.0
-"""Seconds that a worker may take to drain and commit: its transaction timeout and some more."""
+"""The graceful shutdown timeout: a worker's transaction timeout plus a margin."""
 
 _START_S = 30.0
-"""Seconds until the guard must have started the worker; it takes a tenth of one."""
+"""The timeout for the guard to start its process, which normally takes 0.1 s."""
 
 _KILL_S = 10.0
-"""Seconds until a killed process must be gone."""
+"""The timeout for a killed process to exit."""
 
 WORKERS = "workers"
 """Name of the data directory of the supervised workers."""
 
-GROUP_SIZE = 3
-"""Members of the group with the transaction register: one may be lost."""
+COORDINATOR_NODES = 3
+"""The size of the coordinator cluster, which tolerates the loss of one node."""
 
-_LOOK_S = 0.05
+_POLL_INTERVAL_S = 0.05
 _TAIL_LINES = 30
 
 
-class WorkerEnded(OnceflowError):  # noqa: N818 - as all of our errors
-    """A process ended though nobody killed it. Reaction: read its log; results are not whole."""
+class DemoProcessExited(OnceflowError):  # noqa: N818 - as all of our errors
+    """A process exited without being killed, so results are incomplete. See its log."""
 
 
 class DemoProcess:
-    """One process of the run, started again and again."""
+    """A process of the demo, which can be restarted."""
 
     def __init__(
         self,
@@ -69,15 +68,15 @@ class DemoProcess:
         self._guard: subprocess.Popen[bytes] | None = None
 
     def start(self, **environ: str) -> None:
-        """Start the process; returns when it exists.
+        """Start the process, and wait until it exists.
 
         Raises:
-            WorkerEnded: it could not be started.
+            ProcessExited: the process could not be started.
         """
         self._pid_file.unlink(missing_ok=True)
         with self.log_path.open("ab") as log:
             self._guard = subprocess.Popen(
-                guarded(self._command, self._pid_file, Tie.TIED),
+                build_guard_command(self._command, self._pid_file, ProcessLifetime.TIED),
                 env={**self._environ, **environ},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -87,87 +86,87 @@ class DemoProcess:
         deadline = time.monotonic() + _START_S
         while not self._pid_file.exists():
             if self._guard.poll() is not None or time.monotonic() > deadline:
-                raise WorkerEnded(f"{self.name} failed to start:\n{self.log_tail()}")
-            time.sleep(_LOOK_S)
+                raise DemoProcessExited(f"{self.name} failed to start:\n{self.read_log_tail()}")
+            time.sleep(_POLL_INTERVAL_S)
 
-    def require_alive(self) -> None:
-        """Check that the process runs.
+    def check_alive(self) -> None:
+        """Check that the process is still running.
 
         Raises:
-            WorkerEnded: it ended by itself; the message has the end of its log.
+            ProcessExited: the process has exited; the message includes the tail of its log.
         """
         if self._guard is None:
             return
         code = self._guard.poll()
         if code is not None:
-            raise WorkerEnded(
+            raise DemoProcessExited(
                 f"{self.name} exited unexpectedly (exit code {code}). No data was lost, but the "
-                f"demo cannot continue. Last lines of {self.log_path}:\n{self.log_tail()}"
+                f"demo cannot continue. Last lines of {self.log_path}:\n{self.read_log_tail()}"
             )
 
-    def log(self) -> str:
-        """Return the process's output, over all of its starts."""
+    def read_log(self) -> str:
+        """Return the process's output, including that from before any restart."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
-    def wait(self, bound_s: float) -> int | None:
-        """Return the exit code of a process that ends by itself; None if it does not in time."""
+    def wait(self, timeout_s: float) -> int | None:
+        """Wait for the process to exit; return its exit code, or None on timeout."""
         try:
-            return None if self._guard is None else self._guard.wait(bound_s)
+            return None if self._guard is None else self._guard.wait(timeout_s)
         except subprocess.TimeoutExpired:
             return None
 
     def kill(self) -> None:
-        """End the process by SIGKILL and wait until it is gone."""
-        self._end(signal.SIGKILL, _KILL_S)
+        """Kill the process with SIGKILL, and wait until it has exited."""
+        self._signal_and_wait(signal.SIGKILL, _KILL_S)
 
     def stop(self) -> None:
-        """End the process in order: it drains and commits. One that does not is killed."""
-        if not self._end(signal.SIGTERM, STOP_S):
+        """Shut the process down gracefully, and kill it if that times out."""
+        if not self._signal_and_wait(signal.SIGTERM, STOP_S):
             self.kill()
 
-    def log_tail(self) -> str:
-        """The end of the process's output."""
-        return "\n".join(self.log().splitlines()[-_TAIL_LINES:])
+    def read_log_tail(self) -> str:
+        """Return the last lines of the process's output."""
+        return "\n".join(self.read_log().splitlines()[-_TAIL_LINES:])
 
-    def _end(self, number: signal.Signals, bound_s: float) -> bool:
+    def _signal_and_wait(self, number: signal.Signals, timeout_s: float) -> bool:
         """Send a signal; return whether the process ended in time."""
         guard = self._guard
         if guard is None:
             return True
-        # While the guard lives, the number is the worker's: only the guard would reap it.
+        # While the guard is running, the pid is still the worker's: only the guard would reap it.
         if guard.poll() is None:
             os.kill(int(self._pid_file.read_text()), number)
         try:
-            guard.wait(bound_s)
+            guard.wait(timeout_s)
         except subprocess.TimeoutExpired:
             return False
         self._guard = None
         return True
 
 
-class Workers(DemoProcess):
-    """The workers of the run, under the supervisor that starts them again."""
+class SupervisedWorkers(DemoProcess):
+    """A supervisor process and the workers that it restarts."""
 
-    _earlier = 0
-    """Length of the log of earlier supervisors."""
+    _log_start = 0
+    """The position in the log at which the current supervisor's output begins."""
 
     def start(self, **environ: str) -> None:
         """See ``DemoProcess.start``."""
-        self._earlier = len(self.log())
+        self._log_start = len(self.read_log())
         super().start(**environ)
 
     @property
     def numbers(self) -> set[int]:
         """The numbers of the workers that were started."""
-        return {int(each) for each in re.findall(r"worker (\d+) started", self.log())}
+        return {int(each) for each in re.findall(r"worker (\d+) started", self.read_log())}
 
-    def pid(self, number: int) -> int:
-        """Return the process of a worker, counted from 0, by what the supervisor says."""
-        return int(re.findall(rf"worker {number} started, process (\d+)", self.log())[-1])
+    def find_pid(self, number: int) -> int:
+        """Return the pid of a worker, counted from 0, from the supervisor's log."""
+        return int(re.findall(rf"worker {number} started, process (\d+)", self.read_log())[-1])
 
-    def incarnation(self, number: int) -> str:
-        """Return what the markers of a worker's last incarnation name; "" if it has none yet."""
-        lines = self.log()[self._earlier :].splitlines()
+    def find_incarnation(self, number: int) -> str:
+        """Return a worker's latest incarnation id, or "" if it has none yet."""
+        lines = self.read_log()[self._log_start :].splitlines()
         found = ""
         for line in lines:
             is_start = '"worker_started"' in line and f"/worker-{number}/" in line
@@ -177,8 +176,8 @@ class Workers(DemoProcess):
 
     @property
     def restarts(self) -> int:
-        """How many workers have ended and were started again."""
-        return self.log().count("; it is restarted")
+        """The number of worker restarts in the supervisor's log."""
+        return self.read_log().count("; it is restarted")
 
 
 _APP = "onceflow.demo.app:app"
@@ -186,21 +185,24 @@ _ONCEFLOW = [sys.executable, "-c", "from onceflow.cli import main; main()"]
 _UPGRADE_OPTIONS = {"status": "--output=json", "cutover": "--execute", "finish": "--execute"}
 
 
-def worker_process(
+def create_worker_process(
     name: str, app_path: str, directory: Path, environ: Mapping[str, str], processes: int = 1
-) -> Workers:
-    """``onceflow worker`` for ``app_path`` (``MODULE:app``), with a data directory of this name."""
+) -> SupervisedWorkers:
+    """Return an ``onceflow worker`` process for ``app_path`` (``MODULE:app``).
+
+    Its data directory is called ``name``.
+    """
     settings = {"APP_DATADIR": str(directory / name), "ONCEFLOW_LOG_FORMAT": "json"}
     command = [*_ONCEFLOW, "worker", app_path, f"--processes={processes}"]
-    return Workers(name, 1, command, directory, {**environ, **settings})
+    return SupervisedWorkers(name, 1, command, directory, {**environ, **settings})
 
 
-def _rescale_process(
-    count: int, directory: Path, environ: Mapping[str, str], breakage: Breakage | None
+def _create_rescale_process(
+    count: int, directory: Path, environ: Mapping[str, str], fault: InjectedFault | None
 ) -> DemoProcess:
-    """``onceflow rescale``, which gives the application so many partitions."""
+    """Return the ``onceflow rescale`` command that increases the partitions to ``count``."""
     command = [*_ONCEFLOW]
-    if breakage is Breakage.MISPLACE:
+    if fault is InjectedFault.MISPLACE:
         command[-1] = (
             f"from onceflow.demo.fault_injection import misplace; misplace(); {command[-1]}"
         )
@@ -213,64 +215,71 @@ def _rescale_process(
 
 
 @dataclass(frozen=True, slots=True)
-class Cast:
-    """The processes of a run.
+class DemoProcesses:
+    """The processes of a demo run.
 
-    Fields: the only worker of the former version; the worker of the new version until the cutover;
-    its workers from then on; the members of the replicated group; the ``onceflow upgrade``
-    commands, by name; ``onceflow rescale``.
+    Fields:
+        former: the only worker of the old version.
+        heir: the worker of the new version during the upgrade.
+        workers: the workers of the new version after the upgrade.
+        members: the coordinator nodes.
+        upgrade: the ``onceflow upgrade`` subcommands, by name.
+        rescale: the ``onceflow rescale`` command.
     """
 
-    former: Workers
-    heir: Workers
-    workers: Workers
+    former: SupervisedWorkers
+    heir: SupervisedWorkers
+    workers: SupervisedWorkers
     members: list[DemoProcess]
     upgrade: Mapping[str, DemoProcess]
     rescale: DemoProcess
 
     @property
-    def every(self) -> list[DemoProcess]:
-        """All of them."""
+    def all_processes(self) -> list[DemoProcess]:
+        """All processes."""
         versions = self.former, self.heir, self.workers
         return [*versions, *self.members, *self.upgrade.values(), self.rescale]
 
 
 @dataclass(frozen=True, slots=True)
-class Casting:
-    """What a run wants: workers of the new version, its partitions, and how it is broken."""
+class DemoProcessOptions:
+    """The new version's number of workers and partitions, and the fault to inject."""
 
     workers: int
     partitions: int
-    breakage: Breakage | None
+    breakage: InjectedFault | None
 
 
-def cast_of(
-    wanted: Casting, members: list[DemoProcess], directory: Path, environ: Mapping[str, str]
-) -> Cast:
-    """Return the processes, none of them started but the members."""
-    app_path, breakage = _APP, wanted.breakage
-    if breakage is not None and breakage not in {Breakage.STALE, Breakage.MISPLACE}:
+def create_demo_processes(
+    options: DemoProcessOptions,
+    members: list[DemoProcess],
+    directory: Path,
+    environ: Mapping[str, str],
+) -> DemoProcesses:
+    """Return the processes of a run. Only the coordinator nodes are already started."""
+    app_path, fault = _APP, options.breakage
+    if fault is not None and fault not in {InjectedFault.STALE, InjectedFault.MISPLACE}:
         app_path = "onceflow.demo.fault_injection:app"
-        environ = {**environ, VARIABLE: breakage.value}
-    new = {**environ, VERSION: "2"}
-    return Cast(
-        worker_process("former", app_path, directory, environ),
-        worker_process("heir", app_path, directory, new),
-        worker_process(WORKERS, app_path, directory, new, wanted.workers),
+        environ = {**environ, FAULT_VARIABLE: fault.value}
+    new = {**environ, VERSION_VARIABLE: "2"}
+    return DemoProcesses(
+        create_worker_process("former", app_path, directory, environ),
+        create_worker_process("heir", app_path, directory, new),
+        create_worker_process(WORKERS, app_path, directory, new, options.workers),
         members,
         {
             name: DemoProcess(name, 1, [*_ONCEFLOW, "upgrade", name, _APP, option], directory, new)
             for name, option in _UPGRADE_OPTIONS.items()
         },
-        _rescale_process(wanted.partitions, directory, new, breakage),
+        _create_rescale_process(options.partitions, directory, new, fault),
     )
 
 
-def group_of_three(directory: Path) -> tuple[list[DemoProcess], str]:
-    """Return members of a replicated group on free ports, and their client addresses."""
-    ports = free_ports(2 * GROUP_SIZE)
-    peers, clients = ports[:GROUP_SIZE], ports[GROUP_SIZE:]
-    numbers = range(1, GROUP_SIZE + 1)
+def create_coordinator_nodes(directory: Path) -> tuple[list[DemoProcess], str]:
+    """Return coordinator nodes on free ports, and their client addresses."""
+    ports = find_free_ports(2 * COORDINATOR_NODES)
+    peers, clients = ports[:COORDINATOR_NODES], ports[COORDINATOR_NODES:]
+    numbers = range(1, COORDINATOR_NODES + 1)
     listed = [
         f"--member={number}=127.0.0.1:{peer},127.0.0.1:{client}"
         for number, peer, client in zip(numbers, peers, clients, strict=True)

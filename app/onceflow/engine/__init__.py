@@ -1,1 +1,1 @@
-"""A worker: everything between Faust's classes and Kafka, in rooms from top to bottom."""
+"""The worker engine: everything between Faust's classes and Kafka, in layered packages."""

@@ -1,1 +1,1 @@
-"""The status server of a process: its page, metrics and health over HTTP."""
+"""The HTTP server of a process: status page, metrics, health checks and interactive queries."""

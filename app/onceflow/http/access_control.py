@@ -3,11 +3,11 @@
 Loopback is open, because users of the machine can read the process anyway. Any other address needs
 TLS and a token, or the setting that allows it without them. The token is accepted as a bearer token
 (Prometheus) or as the password of HTTP's basic scheme under any name (browsers), and is compared in
-constant time. Probes of health stay open: orchestrators cannot show a token, and the probes reveal
+constant time. Health probes stay open: orchestrators cannot present a token, and the probes reveal
 nothing but states.
 
-A browser on the machine runs other people's websites. Without a token loopback is therefore
-answered only under names that no website can have.
+A browser on the machine runs other people's websites. So without a token, a loopback server accepts
+only host names that no website can have.
 """
 
 from __future__ import annotations
@@ -26,46 +26,46 @@ from urllib.parse import urlsplit
 from onceflow.errors import ConfigError
 from onceflow.limits import HTTP_TOKEN_CHARS_MIN
 from onceflow.settings import HttpExposure
-from onceflow_consensus.text_decoding import EncodingError, text_of
+from onceflow_consensus.text_decoding import EncodingError, decode_text
 
-ROWS_PATH = "/state/"
-"""How the paths of questions about rows begin."""
+QUERY_PATH = "/state/"
+"""The path prefix of interactive queries."""
 
 OPEN_PATHS = frozenset({"/health/live", "/health/ready", "/health/active"})
-"""Paths that are answered without a token."""
+"""The paths that are served without a token."""
 
 CHALLENGE = 'Basic realm="onceflow", charset="UTF-8", Bearer realm="onceflow"'
-"""The logins that a refusal asks for, as ``WWW-Authenticate``."""
+"""The ``WWW-Authenticate`` header of a 401 response."""
 
-ROWS_REFUSAL = (
+QUERY_AUTH_REQUIRED = (
     "Interactive queries require their own token, sent as 'Authorization: Bearer TOKEN'. The "
     "operator of this worker configures it with http_state_token_file.\n"
 )
-"""The text of a refusal for rows."""
+"""The response body for an unauthenticated interactive query."""
 
-REFUSAL = (
+AUTH_REQUIRED = (
     "Authentication required. Send the status server's token as 'Authorization: Bearer TOKEN', or "
     "as the basic-auth password with any user name. The operator of this process configures it "
     "with http_token or http_token_file.\n"
 )
-"""The text of a refusal."""
+"""The response body for any other unauthenticated request."""
 
 MISDIRECTED = (
     "Host header rejected. The status server listens on loopback without a token, so it accepts "
     "only localhost, an IP address or this machine's name; this prevents DNS rebinding attacks. "
     "Request localhost, make your proxy send 'Host: localhost', or set http_token_file.\n"
 )
-"""The answer to a request for another host."""
+"""The response body for a request whose ``Host`` header is rejected."""
 
 _PORT = re.compile(r":\d*$")
 
 _CONTAINER_NAMES = frozenset({"host.docker.internal", "host.containers.internal"})
-"""Names that containers have for their host. Nobody can register names in .internal."""
+"""The names by which containers reach their host. Nobody can register .internal names."""
 
 
 @dataclass(frozen=True, slots=True)
-class Protection:
-    """How the status server is protected; by default not at all, which is enough for loopback."""
+class HttpSecurity:
+    """The status server's tokens and TLS files. A loopback address needs none of them."""
 
     token: str = field(default="", repr=False)
     tls_cert: Path | None = None
@@ -74,7 +74,7 @@ class Protection:
     rows_token: str = field(default="", repr=False)
 
     @classmethod
-    def of(
+    def from_settings(
         cls,
         *,
         token: str | None,
@@ -83,8 +83,8 @@ class Protection:
         tls_key: str | None,
         exposure: HttpExposure,
         state_token_file: str | None = None,
-    ) -> Protection:
-        """Read the protection from the settings ``http_token`` and so on."""
+    ) -> HttpSecurity:
+        """Validate the settings ``http_token`` and so on, and read the token files."""
         if token and token_file:
             raise ConfigError(
                 "http_token and http_token_file are both set. Nothing was started. Remove one of "
@@ -96,7 +96,7 @@ class Protection:
                 "or neither."
             )
         found = read_token(token_file, "http_token_file") if token_file else token or ""
-        _check_token(found)
+        _check_token_strength(found)
         rows_token = read_token(state_token_file, "http_state_token_file")
         if rows_token and rows_token == found:
             raise ConfigError(
@@ -112,8 +112,8 @@ class Protection:
             rows_token,
         )
 
-    def check(self, host: str) -> None:
-        """Refuse an address beyond this machine that is not protected."""
+    def check_listen_address(self, host: str) -> None:
+        """Raise a ConfigError for a non-loopback address that lacks TLS or a token."""
         if is_loopback(host) or self.exposure is HttpExposure.ALLOW:
             return
         if self.token and self.tls_cert is not None:
@@ -135,8 +135,8 @@ class Protection:
             "coordinator node). See app/docs/security.md."
         )
 
-    def shows_token(self, url: str) -> bool:
-        """Return whether other machines would send the token for rows in clear to this URL."""
+    def exposes_query_token(self, url: str) -> bool:
+        """Return whether other machines would send the query token to this URL unencrypted."""
         parts = urlsplit(url)
         is_clear = parts.scheme == "http" and not is_loopback(parts.hostname or "")
         return bool(self.rows_token) and is_clear and self.exposure is not HttpExposure.ALLOW
@@ -148,7 +148,7 @@ class Protection:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         try:
-            context.load_cert_chain(self.tls_cert, self.tls_key, _refuse_encrypted)
+            context.load_cert_chain(self.tls_cert, self.tls_key, _reject_encrypted_key)
         except OSError as error:  # ssl.SSLError is one
             raise ConfigError(
                 f"The TLS files of the status server, {self.tls_cert} and {self.tls_key}, cannot "
@@ -158,26 +158,27 @@ class Protection:
         return context
 
     def _token_for(self, path: str) -> str:
-        return self.rows_token if path.startswith(ROWS_PATH) else self.token
+        return self.rows_token if path.startswith(QUERY_PATH) else self.token
 
-    def admits(self, path: str, authorization: str) -> bool:
-        """Return whether a request may be answered."""
+    def is_authorized(self, path: str, authorization: str) -> bool:
+        """Return whether a request has the token that its path requires, if any."""
         token = self._token_for(path)
         if not token or path in OPEN_PATHS:
             return True
-        shown = shown_token(authorization).encode("utf-8", "surrogateescape")
-        return hmac.compare_digest(shown, token.encode())
+        presented = parse_auth_token(authorization).encode("utf-8", "surrogateescape")
+        return hmac.compare_digest(presented, token.encode())
 
-    def is_misdirected(self, address: str, host: str, path: str = "/") -> bool:
-        """Return whether a request may come from a website whose name leads to this machine.
+    def is_dns_rebinding_suspected(self, address: str, host: str, path: str = "/") -> bool:
+        """Return whether a request may be a DNS rebinding attack by a website.
 
-        A browser lets a site read answers under the site's own name (DNS rebinding). No site knows
-        the token, and beyond loopback this machine may have any name.
+        A browser lets a site read responses served under the site's own name. The check is skipped
+        if a token is required, which no site knows, and beyond loopback, where any name may be
+        legitimate.
         """
-        return is_loopback(address) and not self._token_for(path) and not is_local_name(host)
+        return is_loopback(address) and not self._token_for(path) and not is_local_host_header(host)
 
 
-def shown_token(authorization: str) -> str:
+def parse_auth_token(authorization: str) -> str:
     """Return the token in an ``Authorization`` header, empty if there is none."""
     scheme, _, value = authorization.strip().partition(" ")
     value = value.strip()
@@ -193,18 +194,18 @@ def shown_token(authorization: str) -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether only this machine can connect to an address; of names only to localhost."""
+    """Return whether a host is a loopback address or the name ``localhost``."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
 
 
-def is_local_name(host: str) -> bool:
-    """Return whether a ``Host`` header has a name that no website can have.
+def is_local_host_header(host: str) -> bool:
+    """Return whether a ``Host`` header names this machine and cannot be a website's name.
 
-    Addresses are such names, because DNS redirects none; no top-level domain is a number. Other
-    programs than browsers may omit the header.
+    IP addresses qualify, because DNS cannot redirect them and no top-level domain is a number.
+    Clients other than browsers may omit the header.
     """
     name = _PORT.sub("", host).rstrip(".").lower()
     top = name.rpartition(".")[2]
@@ -213,8 +214,10 @@ def is_local_name(host: str) -> bool:
     return is_address or top == "localhost" or name in ours
 
 
-def _refuse_encrypted() -> str:
-    """Replace OpenSSL's question for a password, for which a service would wait for ever."""
+def _reject_encrypted_key() -> str:
+    """Raise an error for an encrypted private key. Otherwise OpenSSL would prompt for a password,
+    and a service would wait forever.
+    """
     raise ConfigError(
         "The private key of the status server (http_tls_key) is encrypted, which is not "
         "supported. Nothing was started. Decrypt it with: openssl pkey -in KEY -out NEW_KEY"
@@ -222,11 +225,11 @@ def _refuse_encrypted() -> str:
 
 
 def read_token(path: str | None, setting: str) -> str:
-    """Return the token in a file; empty if there is no file."""
+    """Read the token from a file; return "" if ``path`` is None."""
     if path is None:
         return ""
     try:
-        token = text_of(Path(path).read_bytes()).strip()
+        token = decode_text(Path(path).read_bytes()).strip()
     except (OSError, EncodingError) as error:
         raise ConfigError(
             f"The token file {path} ({setting}) cannot be read ({error}). Nothing was started. "
@@ -237,11 +240,11 @@ def read_token(path: str | None, setting: str) -> str:
             f"The token file {path} ({setting}) is empty. Nothing was started. Generate a token "
             "for it with: openssl rand -hex 32"
         )
-    _check_token(token)
+    _check_token_strength(token)
     return token
 
 
-def _check_token(token: str) -> None:
+def _check_token_strength(token: str) -> None:
     if token and (len(token) < HTTP_TOKEN_CHARS_MIN or not token.isascii()):
         raise ConfigError(
             f"The token of the status server must be ASCII and at least {HTTP_TOKEN_CHARS_MIN} "

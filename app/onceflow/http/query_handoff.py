@@ -1,6 +1,6 @@
-"""Questions on their way from the loop of the HTTP server to that of the worker, and back.
+"""Hands queries from the HTTP server's event loop to the worker's, and responses back.
 
-Waking a loop costs more than an answer. So one wake-up serves all questions that wait.
+Waking a loop costs more than serving a query, so one wake-up serves all waiting queries.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from onceflow.errors import Unanswered
-from onceflow.http.query_api import Question
+from onceflow.http.query_api import StateQuery
 
 T = TypeVar("T")
 
-Outcome = dict[str, Any] | Unanswered
-"""An answer as JSON has it, or why there is none."""
+QueryOutcome = dict[str, Any] | Unanswered
+"""A JSON response, or the error that prevented it."""
 
 
-class Crossing(Generic[T]):
-    """Passes objects from any thread to a call on an event loop, in their order."""
+class EventLoopHandoffQueue(Generic[T]):
+    """Passes objects from any thread to a callback on an event loop, in order."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, take: Callable[[T], None]) -> None:
         self._loop = loop
@@ -30,43 +30,45 @@ class Crossing(Generic[T]):
         self._is_awake = False
 
     def put(self, item: T) -> None:
-        """Have the loop take an object soon; it is dropped if the loop is closed."""
+        """Queue an object for the callback; it is never delivered if the loop is closed."""
         self._waiting.append(item)
         if not self._is_awake and not self._loop.is_closed():
             self._is_awake = True
-            self._loop.call_soon_threadsafe(self._take_all)
+            self._loop.call_soon_threadsafe(self._drain)
 
-    def _take_all(self) -> None:
-        self._is_awake = False  # What is put from now on may be missed here, and wakes again.
+    def _drain(self) -> None:
+        self._is_awake = (
+            False  # Items put from now on may be missed here, so they wake the loop again.
+        )
         try:
             while self._waiting:
                 self._take(self._waiting.popleft())
-        finally:  # One that cannot be taken holds up no other.
+        finally:  # A failing item must not block the others.
             if self._waiting:
-                self._loop.call_soon(self._take_all)
+                self._loop.call_soon(self._drain)
 
 
-class Answering(NamedTuple):
-    """The event loop of a worker, and what takes questions there."""
+class QueryEndpoint(NamedTuple):
+    """A worker's event loop, and the function that accepts queries on it."""
 
     loop: asyncio.AbstractEventLoop
-    take: Callable[[Asked], None]
+    take: Callable[[PendingQuery], None]
 
 
 @dataclass(slots=True, eq=False)
-class Asked:
-    """A question that came over HTTP."""
+class PendingQuery:
+    """A query received over HTTP that awaits its response."""
 
-    question: Question
-    on_answer: Callable[[Asked], None]
-    back: Callable[[Asked], None]
-    outcome: Outcome = field(default_factory=dict)
+    query: StateQuery
+    on_response: Callable[[PendingQuery], None]
+    send_back: Callable[[PendingQuery], None]
+    outcome: QueryOutcome = field(default_factory=dict)
 
-    def answer(self, outcome: Outcome) -> None:
-        """Send the outcome back; from any thread."""
+    def respond(self, outcome: QueryOutcome) -> None:
+        """Send the outcome back to the connection's event loop. Thread-safe."""
         self.outcome = outcome
-        self.back(self)
+        self.send_back(self)
 
-    def arrive(self) -> None:
-        """Tell whoever asked; on the loop where the question came."""
-        self.on_answer(self)
+    def deliver(self) -> None:
+        """Call the response callback; runs on the loop that received the query."""
+        self.on_response(self)

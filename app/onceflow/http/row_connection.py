@@ -1,11 +1,11 @@
-"""Answers the usual question, for one key, at a fraction of what the web server takes for it.
+"""An HTTP fast path for single-key lookups, at a fraction of the web server's cost.
 
-A connection begins on the thread of the web server. With the first such question it moves to the
-event loop of the worker: two threads that take turns in one interpreter wait milliseconds for each
-other whenever one of them reads a socket, if the other is busy. With TLS it has to stay.
+A connection starts on the web server's thread. With its first such query it moves to the worker's
+event loop, because two threads that share the GIL wait milliseconds for each other at every socket
+read if one of them is busy. A TLS connection cannot move.
 
-Once anything else comes, be it another path, a body or a wrong token, the web server gets the
-connection, and answers that and all that follows.
+As soon as anything else arrives, such as another path, a body or a wrong token, the web server
+takes over the connection and serves that request and all later ones.
 """
 
 from __future__ import annotations
@@ -24,29 +24,29 @@ from typing import Any, cast
 from urllib.parse import parse_qsl, unquote
 
 from onceflow.errors import Unanswered
-from onceflow.gil_switch_interval import prompt_threads
-from onceflow.http.query_api import Question
-from onceflow.http.query_handoff import Asked, Outcome
+from onceflow.gil_switch_interval import short_switch_interval
+from onceflow.http.query_api import StateQuery
+from onceflow.http.query_handoff import PendingQuery, QueryOutcome
 from onceflow.limits import (
     HTTP_LINE_BYTES_MAX,
     HTTP_REQUEST_S_MAX,
     HTTP_STATE_CONNECTIONS_MAX,
-    STATE_ANSWER_S,
-    STATE_GATHERED_S,
+    STATE_BATCH_LINGER_S,
+    STATE_RESPONSE_MARGIN_S,
 )
-from onceflow.safe_text import json_of
+from onceflow.safe_text import format_json
 
-SAFETY = {
+SECURITY_HEADERS = {
     "Cache-Control": "no-store",
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
-"""Headers of every answer: no caching, and no guessing of another content type."""
+"""The headers of every response; they disable caching and content type sniffing."""
 
-BUSY = Unanswered(
+LOOP_BUSY_ERROR = Unanswered(
     HTTPStatus.SERVICE_UNAVAILABLE, "The worker is not responding: its event loop is busy."
 )
-"""What is said if the worker's loop has not even refused a question in time."""
+"""The error response for a query that the worker's event loop did not handle in time."""
 
 _LINE = re.compile(
     r"GET /state/(\w[\w.-]*)/([\w%][\w%.:@-]*)(?:\?([\w%.:,=&+-]*))? HTTP/1\.1", re.ASCII
@@ -56,151 +56,154 @@ _HEADER = re.compile(rb"([\w-]+): ?([\x20-\x7e]*)")
 _FOUND, _ABSENT = int(HTTPStatus.OK), int(HTTPStatus.NOT_FOUND)
 
 _NOT_PLAIN = {b"content-length", b"expect", b"transfer-encoding", b"upgrade"}
-"""Headers of requests that are more than a line and headers."""
+"""The headers that indicate a body or a protocol upgrade, and rule out the fast path."""
 
 
-def reply_to(outcome: Outcome) -> tuple[int, bytes]:
-    """Return the status and the body of an answer. What goes wrong is said without the key."""
+def encode_http_reply(outcome: QueryOutcome) -> tuple[int, bytes]:
+    """Return the HTTP status and body for an outcome. Error bodies never contain the key."""
     if isinstance(outcome, Unanswered):
         status, document = outcome.status, {"error": str(outcome)}
     else:
         is_absent = outcome.get("partition", ...) is None
         status, document = _ABSENT if is_absent else _FOUND, outcome
-    return status, f"{json_of(document)}\n".encode()
+    return status, f"{format_json(document)}\n".encode()
 
 
-def headers_of(status: int) -> dict[str, str]:
-    headers = {"Content-Type": "application/json; charset=utf-8", **SAFETY}
+def build_json_response_headers(status: int) -> dict[str, str]:
+    headers = {"Content-Type": "application/json; charset=utf-8", **SECURITY_HEADERS}
     return headers | ({"Retry-After": "1"} if status == HTTPStatus.SERVICE_UNAVAILABLE else {})
 
 
 @lru_cache(maxsize=64)
-def _behind_key(table: str, query: str) -> tuple[Any, ...]:
-    """Return what many questions have in common: the fields behind the key."""
+def _parse_shared_params(table: str, query: str) -> tuple[Any, ...]:
+    """Parse the query fields that follow the key; cached, since many queries share them."""
     pairs = parse_qsl(query, keep_blank_values=True, errors="strict")
-    return Question.parse(table, None, dict(pairs))[2:]
+    return StateQuery.parse(table, None, dict(pairs))[2:]
 
 
 @lru_cache(maxsize=8)
-def _head(status: int, now_s: int) -> str:
-    """Return how answers begin for a second, as any clock counts it."""
+def _build_response_head(status: int, now_s: int) -> str:
+    """Return the HTTP status line and the common headers. ``now_s`` is only a cache key, so that
+    the result expires after one second.
+    """
     del now_s
-    headers = headers_of(status) | {"Date": formatdate(usegmt=True)}
+    headers = build_json_response_headers(status) | {"Date": formatdate(usegmt=True)}
     lines = (f"{name}: {value}\r\n" for name, value in headers.items())
     return f"HTTP/1.1 {status:d} {HTTPStatus(status).phrase}\r\n{''.join(lines)}"
 
 
 @dataclass(slots=True, eq=False)
-class RowService:
-    """What the connections share that an event loop serves.
+class LookupService:
+    """The state shared by the fast-path connections of one event loop.
 
     Attributes:
-        loop: serves them.
-        ask: has a question answered.
-        back: takes it, with its outcome, to the loop.
-        admits: whether questions with such an ``Authorization`` may be answered.
-        web_server: makes the protocol that answers everything else; None if it has another loop.
-        other: where connections go on: on the loop of the worker for questions, on that of the web
-            server for everything else.
+        loop: serves the connections.
+        submit: submits a query for execution.
+        send_back: returns a finished query to this loop.
+        is_authorized: checks the value of an ``Authorization`` header.
+        web_server: creates the protocol for all other requests; None if that runs on another loop.
+        other: the service to which connections move: the worker loop's for lookups, the web server
+            loop's for everything else.
         open: the connections that are served here, the oldest first.
-        _waiting, _served: connections that have data, and those that went on last.
-        _is_gathering: whether others may still join those that wait.
-        _answers: not sent yet.
+        _waiting, _served: the connections with unprocessed data, and those of the last batch.
+        _is_gathering: whether a batch is being collected.
+        _responses: responses that are not sent yet.
     """
 
     loop: asyncio.AbstractEventLoop
-    ask: Callable[[Asked], None]
-    back: Callable[[Asked], None]
-    admits: Callable[[str], bool]
+    submit: Callable[[PendingQuery], None]
+    send_back: Callable[[PendingQuery], None]
+    is_authorized: Callable[[str], bool]
     web_server: Callable[[], StreamCallbacks] | None = None
-    other: RowService | None = None
+    other: LookupService | None = None
     open: dict[asyncio.Transport, None] = field(default_factory=dict)
     _arriving: set[asyncio.Task[Any]] = field(default_factory=set)
-    _waiting: list[RowConnection] = field(default_factory=list)
-    _served: list[RowConnection] = field(default_factory=list)
+    _waiting: list[LookupConnection] = field(default_factory=list)
+    _served: list[LookupConnection] = field(default_factory=list)
     _is_gathering: bool = False
-    _answers: list[tuple[asyncio.Transport, bytes]] = field(default_factory=list)
+    _responses: list[tuple[asyncio.Transport, bytes]] = field(default_factory=list)
 
-    def gather(self, connection: RowConnection) -> None:
-        """Let a connection go on that has got data: with others, or at once if no other asks.
+    def schedule_connection(self, connection: LookupConnection) -> None:
+        """Schedule a connection with new data for the next batch. Serve it immediately if no other
+        connection is active.
 
-        One question behind the other takes a third of the processor time that each takes between
-        the records of an agent, because the caches then have what it needs.
+        Queries served back to back take a third of the CPU time that they take between an agent's
+        records, because the CPU caches stay warm.
         """
         self._waiting.append(connection)
         if not self._is_gathering:
-            self._go_on()
+            self._serve_waiting_connections()
 
-    def _go_on(self) -> None:
+    def _serve_waiting_connections(self) -> None:
         served, self._served, self._waiting = self._served, self._waiting, []
         self._is_gathering = bool(self._served) and self._served != served
         if self._is_gathering:
-            self.loop.call_later(STATE_GATHERED_S, self._go_on)
+            self.loop.call_later(STATE_BATCH_LINGER_S, self._serve_waiting_connections)
         left = iter(self._served)
         try:
             for connection in left:
-                connection.go_on()
-        finally:  # One that fails holds up no other.
+                connection.process_buffer()
+        finally:  # A failing connection must not block the others.
             for connection in left:
-                self.loop.call_soon(connection.go_on)
+                self.loop.call_soon(connection.process_buffer)
             self.flush()
 
-    def send(self, transport: asyncio.Transport, answer: bytes) -> None:
-        """Send an answer after those that are made in the same turn of the loop."""
-        if not self._answers:
+    def queue_response(self, transport: asyncio.Transport, response: bytes) -> None:
+        """Queue a response, to be sent with the others of this loop iteration."""
+        if not self._responses:
             self.loop.call_soon(self.flush)
-        self._answers.append((transport, answer))
+        self._responses.append((transport, response))
 
     def flush(self) -> None:
-        """Send the answers that were made."""
-        answers, self._answers = self._answers, []
-        with prompt_threads:
-            for transport, answer in answers:
-                transport.write(answer)
+        """Send the queued responses."""
+        responses, self._responses = self._responses, []
+        with short_switch_interval:
+            for transport, response in responses:
+                transport.write(response)
 
-    def adopt(self, connected: socket.socket, data: bytes) -> None:
-        """Go on with a connection on which data has come; called on the loop."""
+    def adopt_connection(self, connected: socket.socket, data: bytes) -> None:
+        """Take over a socket and the data already read from it; called on the loop."""
         if len(self.open) >= HTTP_STATE_CONNECTIONS_MAX:
             next(iter(self.open)).close()
-        made = self.loop.connect_accepted_socket(lambda: RowConnection(self, data), connected)
+        made = self.loop.connect_accepted_socket(lambda: LookupConnection(self, data), connected)
         task = self.loop.create_task(made)
         self._arriving.add(task)
         task.add_done_callback(self._arriving.discard)
 
 
-class RowConnection(StreamCallbacks):
-    """A connection that has had nothing but questions for single keys."""
+class LookupConnection(StreamCallbacks):
+    """A connection that has carried only single-key lookups so far."""
 
-    def __init__(self, service: RowService, data: bytes = b"") -> None:
-        """Serve a connection on which data has come already."""
+    def __init__(self, service: LookupService, data: bytes = b"") -> None:
+        """Serve a connection; ``data`` has already been read from it."""
         self._service = service
         self._transport: asyncio.Transport
         self._loop = asyncio.get_running_loop()
-        self._look = self._loop.call_later(STATE_ANSWER_S, self._look_again)
+        self._timeout_timer = self._loop.call_later(STATE_RESPONSE_MARGIN_S, self._check_timeouts)
         self._due_s = self._loop.time() + HTTP_REQUEST_S_MAX
-        """When the next question, or the answer to the last one, has to be there."""
-        self._asked: Asked | None = None
-        self._early = data
-        """What came before the last question was answered."""
+        """The deadline for the next query, or for the response to the pending one."""
+        self._pending: PendingQuery | None = None
+        self._buffer = data
+        """Data that was received but not processed yet."""
         self._headers: bytes | None = None
-        """Those of the last question: clients repeat them, and they need one look only."""
+        """The headers of the last query: clients repeat them, so they are validated only once."""
         self._is_full = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin with what has come."""
+        """Register the connection and process the data already received."""
         self._transport = cast("asyncio.Transport", transport)
         self._service.open[self._transport] = None
-        self.go_on()
+        self.process_buffer()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Let an answer that is still to come go nowhere."""
+        """Unregister the connection and discard any pending response."""
         del exc
         self._service.open.pop(self._transport, None)
-        self._look.cancel()
-        self._asked, self._early = None, b""
+        self._timeout_timer.cancel()
+        self._pending, self._buffer = None, b""
 
     def pause_writing(self) -> None:
-        """Read no further questions before the client has read the answers."""
+        """Stop reading queries until the client has read the responses."""
         self._is_full = True
         self._transport.pause_reading()
 
@@ -209,68 +212,70 @@ class RowConnection(StreamCallbacks):
         self._transport.resume_reading()
 
     def data_received(self, data: bytes) -> None:
-        """Keep what came until it is this connection's turn."""
-        is_first = self._asked is None and not self._early
-        self._early += data
+        """Buffer data until it is this connection's turn."""
+        is_first = self._pending is None and not self._buffer
+        self._buffer += data
         if is_first:
-            self._service.gather(self)
+            self._service.schedule_connection(self)
         else:
             self._transport.pause_reading()
 
-    def _take(self, data: bytes) -> None:
-        """Ask a question, or leave the connection to the web server."""
-        question = self._read(data)
-        if question is None:
-            self._pass_on(data)
+    def _handle_request(self, data: bytes) -> None:
+        """Submit a lookup, move to the worker's loop, or hand the connection to the web server."""
+        query = self._parse_lookup(data)
+        if query is None:
+            self._hand_to_web_server(data)
             return
         if self._service.web_server is not None and self._service.other is not None:
-            self._move(self._service.other, data)
+            self._move_to_loop(self._service.other, data)
             return
-        self._asked = asked = Asked(question, self._told, self._service.back)
-        self._due_s = self._loop.time() + question.wait_s + STATE_ANSWER_S
-        self._service.ask(asked)
+        self._pending = pending = PendingQuery(query, self._on_response, self._service.send_back)
+        self._due_s = self._loop.time() + query.wait_s + STATE_RESPONSE_MARGIN_S
+        self._service.submit(pending)
 
-    def _read(self, data: bytes) -> Question | None:
-        """Return the question in a request; None if the web server has to look at it."""
+    def _parse_lookup(self, data: bytes) -> StateQuery | None:
+        """Parse a request as a lookup; return None if the web server must handle it."""
         line, _, headers = data.partition(b"\r\n")
         found = _LINE.fullmatch(line.decode("latin-1"))
         if found is None or len(data) > HTTP_LINE_BYTES_MAX:
             return None
         if headers != self._headers:
-            if not self._are_plain(headers):
+            if not self._accepts_headers(headers):
                 return None
             self._headers = headers
         table, key, query = found.groups("")
         try:
             key = unquote(key, errors="strict")
-            return None if "/" in key else Question(table, key, *_behind_key(table, query))
+            return (
+                None if "/" in key else StateQuery(table, key, *_parse_shared_params(table, query))
+            )
         except (Unanswered, UnicodeDecodeError):
             return None
 
-    def _are_plain(self, headers: bytes) -> bool:
-        """Return whether headers are complete, belong to a request without body, and admit it."""
+    def _accepts_headers(self, headers: bytes) -> bool:
+        """Return whether the headers are complete, authorized, and announce no body."""
         *lines, behind, rest = headers.split(b"\r\n")
         found = [_HEADER.fullmatch(line) for line in lines]
         if behind or rest or None in found:
             return False
-        given = {each[1].lower(): each[2] for each in found if each is not None}
+        values = {each[1].lower(): each[2] for each in found if each is not None}
         return (
-            len(given) == len(lines)
-            and b"host" in given
-            and given.keys().isdisjoint(_NOT_PLAIN)
-            and given.get(b"connection", b"keep-alive").lower() == b"keep-alive"
-            and self._service.admits(given.get(b"authorization", b"").decode())
+            len(values) == len(lines)
+            and b"host" in values
+            and values.keys().isdisjoint(_NOT_PLAIN)
+            and values.get(b"connection", b"keep-alive").lower() == b"keep-alive"
+            and self._service.is_authorized(values.get(b"authorization", b"").decode())
         )
 
-    def _pass_on(self, data: bytes) -> None:
-        """Give the connection to the web server, with what has come."""
-        self._service.flush()  # The last answer goes out before the next one.
+    def _hand_to_web_server(self, data: bytes) -> None:
+        """Hand the connection and its received data to the web server."""
+        self._service.flush()  # Send queued responses first, to keep their order.
         make, other = self._service.web_server, self._service.other
         if make is None:
             if other is not None:
-                self._move(other, data)
+                self._move_to_loop(other, data)
             return
-        self._look.cancel()
+        self._timeout_timer.cancel()
         self._service.open.pop(self._transport, None)
         web_server = make()
         self._transport.set_protocol(web_server)
@@ -280,40 +285,42 @@ class RowConnection(StreamCallbacks):
         self._transport.resume_reading()
         web_server.data_received(data)
 
-    def _move(self, service: RowService, data: bytes) -> None:
-        """Let another event loop go on with the connection."""
-        if self._transport.get_write_buffer_size():  # Its client does not read; it may come again.
+    def _move_to_loop(self, service: LookupService, data: bytes) -> None:
+        """Move the connection to another service's event loop."""
+        if self._transport.get_write_buffer_size():  # The client is not reading; it can reconnect.
             self._transport.close()
             return
         number = os.dup(self._transport.get_extra_info("socket").fileno())
         self._transport.abort()  # This closes the first of the two descriptors only.
-        service.loop.call_soon_threadsafe(service.adopt, socket.socket(fileno=number), data)
+        service.loop.call_soon_threadsafe(
+            service.adopt_connection, socket.socket(fileno=number), data
+        )
 
-    def _told(self, asked: Asked) -> None:
-        if asked is not self._asked:  # It comes too late.
+    def _on_response(self, pending: PendingQuery) -> None:
+        if pending is not self._pending:  # It comes too late.
             return
-        self._asked, now_s = None, self._loop.time()
+        self._pending, now_s = None, self._loop.time()
         self._due_s = now_s + HTTP_REQUEST_S_MAX
-        status, body = reply_to(asked.outcome)
-        head = f"{_head(status, int(now_s))}Content-Length: {len(body)}\r\n\r\n"
-        self._service.send(self._transport, head.encode() + body)
-        self.go_on()
+        status, body = encode_http_reply(pending.outcome)
+        head = f"{_build_response_head(status, int(now_s))}Content-Length: {len(body)}\r\n\r\n"
+        self._service.queue_response(self._transport, head.encode() + body)
+        self.process_buffer()
 
-    def go_on(self) -> None:
-        """Take what has come."""
-        early, self._early = self._early, b""
+    def process_buffer(self) -> None:
+        """Process the buffered data, if any."""
+        early, self._buffer = self._buffer, b""
         if early:
             if not self._is_full:
                 self._transport.resume_reading()
-            self._take(early)
+            self._handle_request(early)
 
-    def _look_again(self) -> None:
-        """Close the connection if its client is silent; answer for a worker that is."""
-        self._look = self._loop.call_later(STATE_ANSWER_S, self._look_again)
+    def _check_timeouts(self) -> None:
+        """Close an idle connection, or respond with 503 if the worker has not responded in time."""
+        self._timeout_timer = self._loop.call_later(STATE_RESPONSE_MARGIN_S, self._check_timeouts)
         if self._loop.time() < self._due_s:
             return
-        if self._asked is None:
+        if self._pending is None:
             self._transport.close()
         else:
-            self._asked.outcome = BUSY
-            self._told(self._asked)
+            self._pending.outcome = LOOP_BUSY_ERROR
+            self._on_response(self._pending)

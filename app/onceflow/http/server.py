@@ -1,12 +1,13 @@
-"""The status server of a process: page, metrics, health, on a thread and an event loop of its own.
+"""The status server: serves the status page, metrics and health checks of a process.
 
-It has its own thread, so that it still answers, and shows the fault, if the main loop or a poll is
-stuck. It only reads the data of the observing objects. It must not import the engine, and nothing
+It has its own thread and event loop, so that it still responds, and shows the fault, if the main
+loop or a poll is stuck. It only reads from its sources. It must not import the engine, and nothing
 here may wait for Kafka or for another thread.
 
-If an address that the user set explicitly is taken, the process ends with a configuration error. If
-the default address is taken, the next free port is used and reported; so it is for each further
-application in a process. The default is loopback; `protection` says what any other address needs.
+If an explicitly configured address is in use, the process exits with a configuration error. If the
+default address is in use, the next free port is chosen and logged; the same happens for each
+further application in a process. The default is loopback; `access_control` describes what any other
+address needs.
 """
 
 from __future__ import annotations
@@ -30,38 +31,47 @@ from aiohttp import web
 from onceflow import limits
 from onceflow.errors import ConfigError, Unanswered
 from onceflow.http.access_control import (
+    AUTH_REQUIRED,
     CHALLENGE,
     MISDIRECTED,
-    REFUSAL,
-    ROWS_PATH,
-    ROWS_REFUSAL,
-    Protection,
+    QUERY_AUTH_REQUIRED,
+    QUERY_PATH,
+    HttpSecurity,
 )
-from onceflow.http.query_api import Question
-from onceflow.http.query_handoff import Answering, Asked, Crossing, Outcome
+from onceflow.http.query_api import StateQuery
+from onceflow.http.query_handoff import (
+    EventLoopHandoffQueue,
+    PendingQuery,
+    QueryEndpoint,
+    QueryOutcome,
+)
 from onceflow.http.row_connection import (
-    BUSY,
-    SAFETY,
-    RowConnection,
-    RowService,
-    headers_of,
-    reply_to,
+    LOOP_BUSY_ERROR,
+    SECURITY_HEADERS,
+    LookupConnection,
+    LookupService,
+    build_json_response_headers,
+    encode_http_reply,
 )
-from onceflow.http.status_page import CONTENT_TYPE, render, security_policy
-from onceflow.observe.health import Health, HealthVerdict
+from onceflow.http.status_page import (
+    CONTENT_TYPE,
+    build_content_security_policy,
+    render_status_page,
+)
+from onceflow.observe.health import HealthVerdict, WorkerHealth
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.metrics import EXPOSITION_CONTENT_TYPE
-from onceflow.observe.node_monitoring import MemberDocument
-from onceflow.observe.status_snapshot import WorkerDocument
-from onceflow.safe_text import json_of
+from onceflow.observe.node_monitoring import NodeStatusDocument
+from onceflow.observe.status_snapshot import WorkerStatusDocument
+from onceflow.safe_text import format_json
 from onceflow.settings import host_port
 
 log = EventLogger(__name__)
 
 DEFAULT_HOST = "127.0.0.1"
 DEFAULT_PORT = 9464
-"""The port that Prometheus' registry assigns to exporters of OpenTelemetry; few others use it."""
+"""The port that Prometheus allocates to OpenTelemetry exporters; few others use it."""
 
 _PORT_MAX = 65_535
 
@@ -69,14 +79,17 @@ _own_ports: set[int] = set()
 """Ports on which this process listens: each application in it needs one."""
 
 _ACCEPT_PASSES = 3
-"""Passes of the event loop from accepting a connection until it is known and can be closed.
+"""How many event loop iterations to wait before the server is closed. A newly accepted connection
+can be closed only after that many.
 
-A server that is closed in between leaves the connection's socket open (CPython 3.11).
+A server that is closed earlier leaves the connection's socket open (CPython 3.11).
 """
 
 
 class AddressOrigin(StrEnum):
-    """Origin of the address, which decides what happens if it is taken."""
+    """Whether a listen address is the default or was configured. Only the default address may fall
+    back to another port.
+    """
 
     DEFAULT = "default"
     EXPLICIT = "explicit"
@@ -84,7 +97,7 @@ class AddressOrigin(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class HttpAddress:
-    """Where to listen. Port 0 takes any free port."""
+    """The address to listen on. Port 0 selects any free port."""
 
     host: str = DEFAULT_HOST
     port: int = DEFAULT_PORT
@@ -104,100 +117,104 @@ class HttpAddress:
 
 
 @dataclass(frozen=True, slots=True)
-class _Serving:
-    """What exists between ``start`` and ``stop``."""
+class _RunningServer:
+    """The loop, thread and server that exist between ``start`` and ``stop``."""
 
     loop: asyncio.AbstractEventLoop
     thread: threading.Thread
     server: asyncio.Server
 
 
-class Measured(Protocol):
-    """An object with measurements: a worker's metrics, or a member of the replicated group."""
+class MetricsSource(Protocol):
+    """Provides the metrics of a worker or a coordinator node."""
 
-    def exposition(self) -> bytes:
-        """Render them in Prometheus' text format."""
+    def render_prometheus(self) -> bytes:
+        """Render the metrics in Prometheus' text format."""
         ...
 
 
-class Judged(Protocol):
-    """An object that knows the health of a worker or a member."""
+class HealthSource(Protocol):
+    """Provides the liveness and readiness of a worker or a coordinator node."""
 
-    def live(self) -> HealthVerdict: ...
+    def check_liveness(self) -> HealthVerdict: ...
 
-    def ready(self) -> HealthVerdict: ...
+    def check_readiness(self) -> HealthVerdict: ...
 
 
-class Shown(Protocol):
-    """An object with the status document of a worker or a member."""
+class StatusSource(Protocol):
+    """Provides the status document of a worker or a coordinator node."""
 
-    def document(self) -> WorkerDocument | MemberDocument: ...
+    def build_document(self) -> WorkerStatusDocument | NodeStatusDocument: ...
 
 
 @dataclass(frozen=True, slots=True)
-class Served:
-    """The sources for the answers about one process."""
+class HttpDataSources:
+    """The objects from which the server gets its responses."""
 
-    metrics: Measured
-    health: Judged
-    board: Shown
-    rows: Answering | None = None
-    """Answers questions about rows of tables."""
+    metrics: MetricsSource
+    health: HealthSource
+    board: StatusSource
+    rows: QueryEndpoint | None = None
+    """Serves interactive queries."""
     measure: Callable[[], Future[None]] | None = None
-    """Brings metrics and board up to date, where that costs too much while nobody reads them."""
+    """Refreshes the metrics and status for a request. Refreshing them continuously would cost too
+    much.
+    """
 
 
 class HttpServer:
-    """Serves what a process measures and shows; ``start`` once, ``stop`` any number of times."""
+    """Serves a process's metrics, health and status. Call ``start`` once, ``stop`` at any time."""
 
     def __init__(
-        self, address: HttpAddress, served: Served, protection: Protection | None = None
+        self, address: HttpAddress, served: HttpDataSources, protection: HttpSecurity | None = None
     ) -> None:
-        """Keep what is served; nothing listens before ``start``."""
+        """Create the server; it does not listen before ``start``."""
         self._address = address
-        self._served = served
-        self._protection = Protection() if protection is None else protection
+        self._sources = served
+        self._security = HttpSecurity() if protection is None else protection
         self._context: ssl.SSLContext | None = None
-        self._runner = self._make_runner()
-        self._serving: _Serving | None = None
-        self._rows: RowService | None = None
+        self._runner = self._create_runner()
+        self._serving: _RunningServer | None = None
+        self._lookups: LookupService | None = None
         self._port = address.port
 
     @property
     def port(self) -> int:
-        """Port listened on; the configured one before the start."""
+        """The port that the server listens on; before ``start``, the configured port."""
         return self._port
 
     @property
     def url(self) -> str:
         host = self._address.host
-        scheme = "http" if self._protection.tls_cert is None else "https"
-        shown = f"[{host}]" if ":" in host else host
-        return f"{scheme}://{shown}:{self.port}/"
+        scheme = "http" if self._security.tls_cert is None else "https"
+        url_host = f"[{host}]" if ":" in host else host
+        return f"{scheme}://{url_host}:{self.port}/"
 
     @property
-    def url_for_others(self) -> str:
-        """The same for other machines, without the slash: with this one's name if it is of all."""
+    def advertised_url(self) -> str:
+        """The URL without its trailing slash, with the host name in place of a wildcard address."""
         host = self._address.host
-        shown = self.url.rstrip("/")
+        url = self.url.rstrip("/")
         if host not in {"0.0.0.0", "::"}:  # noqa: S104 - compared, not used
-            return shown
-        return shown.replace(f"[{host}]" if ":" in host else host, socket.gethostname())
+            return url
+        return url.replace(f"[{host}]" if ":" in host else host, socket.gethostname())
 
     def start(self) -> None:
-        """Listen, and return once requests are answered."""
-        self._protection.check(self._address.host)
-        self._context = self._protection.context()
-        listening = _listen(self._address)
-        if self._protection.rows_token:
+        """Start listening, and return once the server is serving requests."""
+        self._security.check_listen_address(self._address.host)
+        self._context = self._security.context()
+        listening = _open_listener(self._address)
+        if self._security.rows_token:
             listening.connections_max = limits.HTTP_STATE_CONNECTIONS_MAX
         self._port = int(listening.getsockname()[1])
         _own_ports.add(self._port)
-        loop = asyncio.SelectorEventLoop()  # calls the accept() of ``_Listener``; uvloop does not
+        loop = (
+            asyncio.SelectorEventLoop()
+        )  # calls the accept() of ``_ConnectionLimitingSocket``; uvloop does not
         thread = threading.Thread(target=loop.run_forever, name="onceflow-http", daemon=True)
         thread.start()
-        opening = asyncio.run_coroutine_threadsafe(self._open(listening), loop)
-        self._serving = _Serving(loop, thread, opening.result(limits.HTTP_START_S_MAX))
+        opening = asyncio.run_coroutine_threadsafe(self._start_serving(listening), loop)
+        self._serving = _RunningServer(loop, thread, opening.result(limits.HTTP_START_S_MAX))
         if self._address.port not in (0, self.port):
             log.warning(
                 LogEvent.HTTP_PORT_TAKEN,
@@ -208,16 +225,18 @@ class HttpServer:
         log.info(LogEvent.HTTP_LISTENING, url=self.url)
 
     def stop(self) -> None:
-        """Close all connections and end the thread, within a bound."""
+        """Close all connections and end the thread, with a timeout."""
         serving, self._serving = self._serving, None
         if serving is None:
             return
         _own_ports.discard(self._port)
         loop = serving.loop
-        if self._rows is not None and self._rows.other is not None:
-            for connection in tuple(self._rows.other.open):
-                self._rows.other.loop.call_soon_threadsafe(connection.close)
-        asyncio.run_coroutine_threadsafe(self._close(serving), loop).result(limits.HTTP_START_S_MAX)
+        if self._lookups is not None and self._lookups.other is not None:
+            for connection in tuple(self._lookups.other.open):
+                self._lookups.other.loop.call_soon_threadsafe(connection.close)
+        asyncio.run_coroutine_threadsafe(self._stop_serving(serving), loop).result(
+            limits.HTTP_START_S_MAX
+        )
         loop.call_soon_threadsafe(loop.stop)
         serving.thread.join(limits.HTTP_START_S_MAX)
         loop.close()
@@ -230,17 +249,19 @@ class HttpServer:
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    def _make_runner(self) -> web.AppRunner:
-        app = web.Application(client_max_size=limits.HTTP_BODY_BYTES_MAX, middlewares=[self._admit])
-        app.router.add_get("/", self._get_page)
-        app.router.add_get("/status.json", self._get_document)
-        app.router.add_get("/metrics", self._get_metrics)
-        app.router.add_get("/health/live", self._get_live)
-        app.router.add_get("/health/ready", self._get_ready)
-        if isinstance(self._served.health, Health):
-            app.router.add_get("/health/active", self._get_active)
-        app.router.add_get(ROWS_PATH + "{table}", self._get_rows)
-        app.router.add_get(ROWS_PATH + "{table}/{key:(?s:.*)}", self._get_rows)
+    def _create_runner(self) -> web.AppRunner:
+        app = web.Application(
+            client_max_size=limits.HTTP_BODY_BYTES_MAX, middlewares=[self._authorize_request]
+        )
+        app.router.add_get("/", self._handle_status_page)
+        app.router.add_get("/status.json", self._handle_status_json)
+        app.router.add_get("/metrics", self._handle_metrics)
+        app.router.add_get("/health/live", self._handle_liveness)
+        app.router.add_get("/health/ready", self._handle_readiness)
+        if isinstance(self._sources.health, WorkerHealth):
+            app.router.add_get("/health/active", self._handle_active_probe)
+        app.router.add_get(QUERY_PATH + "{table}", self._handle_state_query)
+        app.router.add_get(QUERY_PATH + "{table}/{key:(?s:.*)}", self._handle_state_query)
         return web.AppRunner(
             app,
             access_log=None,
@@ -251,130 +272,136 @@ class HttpServer:
             max_field_size=limits.HTTP_LINE_BYTES_MAX,
         )
 
-    async def _open(self, listening: socket.socket) -> asyncio.Server:
+    async def _start_serving(self, listening: socket.socket) -> asyncio.Server:
         await self._runner.setup()
         loop = asyncio.get_running_loop()
-        answer: Callable[[], asyncio.Protocol] = cast("web.Server", self._runner.server)
-        worker = self._served.rows
-        if worker is not None and self._protection.rows_token:
-            back = Crossing(loop, Asked.arrive).put
-            admits = partial(self._protection.admits, ROWS_PATH)
-            ask = Crossing(worker.loop, worker.take).put
-            self._rows = RowService(loop, ask, back, admits, answer)
+        create_protocol: Callable[[], asyncio.Protocol] = cast("web.Server", self._runner.server)
+        worker = self._sources.rows
+        if worker is not None and self._security.rows_token:
+            back = EventLoopHandoffQueue(loop, PendingQuery.deliver).put
+            is_authorized = partial(self._security.is_authorized, QUERY_PATH)
+            submit = EventLoopHandoffQueue(worker.loop, worker.take).put
+            self._lookups = LookupService(loop, submit, back, is_authorized, create_protocol)
             if self._context is None:
-                here = RowService(worker.loop, worker.take, Asked.arrive, admits, other=self._rows)
-                self._rows.other = here
-            answer = partial(RowConnection, self._rows)
+                here = LookupService(
+                    worker.loop,
+                    worker.take,
+                    PendingQuery.deliver,
+                    is_authorized,
+                    other=self._lookups,
+                )
+                self._lookups.other = here
+            create_protocol = partial(LookupConnection, self._lookups)
         return await loop.create_server(
-            answer,
+            create_protocol,
             sock=listening,
             ssl=self._context,
             ssl_handshake_timeout=None if self._context is None else limits.HTTP_REQUEST_S_MAX,
         )
 
-    async def _close(self, serving: _Serving) -> None:
+    async def _stop_serving(self, serving: _RunningServer) -> None:
         for listening in serving.server.sockets:
             serving.loop.remove_reader(listening.fileno())
         for _ in range(_ACCEPT_PASSES):
             await asyncio.sleep(0)
         serving.server.close()
-        if self._rows is not None:
-            for connection in tuple(self._rows.open):
+        if self._lookups is not None:
+            for connection in tuple(self._lookups.open):
                 connection.close()
         await self._runner.cleanup()
         await asyncio.sleep(0)
 
     @web.middleware
-    async def _admit(
+    async def _authorize_request(
         self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
-        """Answer a request if it is allowed; otherwise refuse it and name what is missing."""
+        """Serve an authorized request; reject any other with an explanation."""
         host = request.headers.get("Host", "")
-        if self._protection.is_misdirected(self._address.host, host, request.path):
+        if self._security.is_dns_rebinding_suspected(self._address.host, host, request.path):
             response = web.Response(status=HTTPStatus.MISDIRECTED_REQUEST, text=MISDIRECTED)
-        elif self._protection.admits(request.path, request.headers.get("Authorization", "")):
+        elif self._security.is_authorized(request.path, request.headers.get("Authorization", "")):
             response = await handler(request)
         else:
             response = web.Response(
                 status=HTTPStatus.UNAUTHORIZED,
-                text=ROWS_REFUSAL if request.path.startswith(ROWS_PATH) else REFUSAL,
+                text=QUERY_AUTH_REQUIRED if request.path.startswith(QUERY_PATH) else AUTH_REQUIRED,
                 headers={"WWW-Authenticate": CHALLENGE},
             )
-        response.headers.update(SAFETY)
+        response.headers.update(SECURITY_HEADERS)
         return response
 
-    async def _measure(self) -> None:
-        """Have the worker measure. While its event loop is stuck, the former state is shown."""
-        if self._served.measure is not None:
+    async def _refresh_measurements(self) -> None:
+        """Make the worker refresh its measurements. If its loop is stuck, old ones are served."""
+        if self._sources.measure is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limits.PAGE_STALE_S):
-                    await asyncio.wrap_future(self._served.measure())
+                    await asyncio.wrap_future(self._sources.measure())
 
-    async def _get_page(self, _: web.Request) -> web.Response:
-        await self._measure()
+    async def _handle_status_page(self, _: web.Request) -> web.Response:
+        await self._refresh_measurements()
         return web.Response(
-            text=render(self._served.board.document()),
+            text=render_status_page(self._sources.board.build_document()),
             content_type=CONTENT_TYPE,
-            headers={"Content-Security-Policy": security_policy()},
+            headers={"Content-Security-Policy": build_content_security_policy()},
         )
 
-    async def _get_document(self, _: web.Request) -> web.Response:
-        await self._measure()
-        return _json(HTTPStatus.OK, self._served.board.document())
+    async def _handle_status_json(self, _: web.Request) -> web.Response:
+        await self._refresh_measurements()
+        return _build_json_response(HTTPStatus.OK, self._sources.board.build_document())
 
-    async def _get_metrics(self, _: web.Request) -> web.Response:
-        await self._measure()
+    async def _handle_metrics(self, _: web.Request) -> web.Response:
+        await self._refresh_measurements()
         return web.Response(
-            body=self._served.metrics.exposition(),
+            body=self._sources.metrics.render_prometheus(),
             headers={"Content-Type": EXPOSITION_CONTENT_TYPE},
         )
 
-    async def _get_rows(self, request: web.Request) -> web.Response:
-        """Answer a question about rows that is not a usual one."""
+    async def _handle_state_query(self, request: web.Request) -> web.Response:
+        """Serve an interactive query that did not take the fast path."""
         path = request.match_info
-        if self._rows is None:
-            return _json(HTTPStatus.NOT_FOUND, {"error": _NO_ROWS})
+        if self._lookups is None:
+            return _build_json_response(HTTPStatus.NOT_FOUND, {"error": _QUERIES_DISABLED})
         try:
-            question = Question.parse(path["table"], path.get("key"), request.query)
-            outcome = await _answer_to(question, self._rows)
+            query = StateQuery.parse(path["table"], path.get("key"), request.query)
+            outcome = await _execute_query(query, self._lookups)
         except Unanswered as error:
             outcome = error
-        status, body = reply_to(outcome)
-        return web.Response(status=status, headers=headers_of(status), body=body)
+        status, body = encode_http_reply(outcome)
+        return web.Response(status=status, headers=build_json_response_headers(status), body=body)
 
-    async def _get_live(self, _: web.Request) -> web.Response:
-        return _answer(self._served.health.live())
+    async def _handle_liveness(self, _: web.Request) -> web.Response:
+        return _build_health_response(self._sources.health.check_liveness())
 
-    async def _get_ready(self, _: web.Request) -> web.Response:
-        return _answer(self._served.health.ready())
+    async def _handle_readiness(self, _: web.Request) -> web.Response:
+        return _build_health_response(self._sources.health.check_readiness())
 
-    async def _get_active(self, _: web.Request) -> web.Response:
-        return _answer(cast("Health", self._served.health).active())
+    async def _handle_active_probe(self, _: web.Request) -> web.Response:
+        return _build_health_response(cast("WorkerHealth", self._sources.health).active())
 
 
-_NO_ROWS = (
+_QUERIES_DISABLED = (
     "Interactive queries over HTTP are not enabled in this process. To enable them, set "
     "http_state_token_file. See app/docs/queries.md."
 )
 
 
-async def _answer_to(question: Question, service: RowService) -> Outcome:
-    told = asyncio.Event()
-    asked = Asked(question, lambda _: told.set(), service.back)
-    service.ask(asked)
+async def _execute_query(query: StateQuery, service: LookupService) -> QueryOutcome:
+    responded = asyncio.Event()
+    pending = PendingQuery(query, lambda _: responded.set(), service.send_back)
+    service.submit(pending)
     try:
-        async with asyncio.timeout(question.wait_s + limits.STATE_ANSWER_S):
-            await told.wait()
+        async with asyncio.timeout(query.wait_s + limits.STATE_RESPONSE_MARGIN_S):
+            await responded.wait()
     except TimeoutError:
-        return BUSY
-    return asked.outcome
+        return LOOP_BUSY_ERROR
+    return pending.outcome
 
 
-class _Listener(socket.socket):
-    """Has a bounded number of connections: the oldest makes way for a further one.
+class _ConnectionLimitingSocket(socket.socket):
+    """A listening socket that closes its oldest connection when it has too many.
 
-    So a probe is answered even if other clients hold connections without sending requests or
-    reading answers. Connections that are still in the handshake of TLS count as well.
+    So health probes succeed even if other clients hold connections without sending requests or
+    reading responses. Connections that are still in the TLS handshake count too.
     """
 
     def __init__(self, bound: socket.socket) -> None:
@@ -384,42 +411,44 @@ class _Listener(socket.socket):
 
     def accept(self) -> tuple[socket.socket, Any]:
         connection, peer = super().accept()
-        standing = [each for each in self._accepted if each.fileno() >= 0]
-        if len(standing) >= self.connections_max:
+        still_open = [each for each in self._accepted if each.fileno() >= 0]
+        if len(still_open) >= self.connections_max:
             with suppress(OSError):  # the other side has closed it
-                standing.pop(0).shutdown(socket.SHUT_RDWR)
-        self._accepted = [*standing, connection]
+                still_open.pop(0).shutdown(socket.SHUT_RDWR)
+        self._accepted = [*still_open, connection]
         return connection, peer
 
 
-def _answer(verdict: HealthVerdict) -> web.Response:
+def _build_health_response(verdict: HealthVerdict) -> web.Response:
     status = HTTPStatus.OK if verdict.ok else HTTPStatus.SERVICE_UNAVAILABLE
-    return _json(status, verdict.document)
+    return _build_json_response(status, verdict.document)
 
 
-def _json(status: HTTPStatus, document: object) -> web.Response:
+def _build_json_response(status: HTTPStatus, document: object) -> web.Response:
     return web.Response(
         status=status,
-        body=f"{json_of(document)}\n".encode(),
+        body=f"{format_json(document)}\n".encode(),
         content_type="application/json",
     )
 
 
-def _listen(address: HttpAddress) -> _Listener:
-    """Bind the address, or the next free port after a default one or one that is our own."""
-    is_meant = address.origin is AddressOrigin.EXPLICIT and address.port not in _own_ports
-    moves = address.port != 0 and not is_meant
-    last = min(address.port + limits.HTTP_PORTS_TRIED_MAX, _PORT_MAX) if moves else address.port
+def _open_listener(address: HttpAddress) -> _ConnectionLimitingSocket:
+    """Open a listening socket on an address. If the port is taken, try the next ports, but only for
+    the default address or a port that this process itself uses.
+    """
+    is_fixed = address.origin is AddressOrigin.EXPLICIT and address.port not in _own_ports
+    may_move = address.port != 0 and not is_fixed
+    last = min(address.port + limits.HTTP_PORTS_TRIED_MAX, _PORT_MAX) if may_move else address.port
     port = address.port
     while True:
         try:
-            return _bind(address.host, port)
+            return _bind_port(address.host, port)
         except OSError as error:
             if error.errno == EADDRINUSE and port < last:
                 port += 1
                 continue
             taken = "is in use" if error.errno == EADDRINUSE else f"cannot be used ({error})"
-            where = host_port(address.host, address.port) + (f"-{last}" if moves else "")
+            where = host_port(address.host, address.port) + (f"-{last}" if may_move else "")
             raise ConfigError(
                 f"The address of the status server, {where}, {taken}. Nothing was started and no "
                 "records were processed. Stop the process that listens there, or set "
@@ -427,8 +456,8 @@ def _listen(address: HttpAddress) -> _Listener:
             ) from error
 
 
-def _bind(host: str, port: int) -> _Listener:
+def _bind_port(host: str, port: int) -> _ConnectionLimitingSocket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    return _Listener(
+    return _ConnectionLimitingSocket(
         socket.create_server((host, port), family=family, backlog=limits.HTTP_CONNECTIONS_MAX)
     )

@@ -1,10 +1,10 @@
-"""Renders the document of a worker or a member as one page of HTML that loads nothing else.
+"""Renders the status of a worker or coordinator node as a self-contained HTML page.
 
 The page begins with a verdict: either all is well, or it names the problems and their remedies.
 
-Styles and the script that updates the page are part of it, and its content security policy admits
-these two by their digests and nothing else. The template engine escapes all values. Without the
-script the page reloads itself.
+The styles and the refresh script are inline, and the content security policy allows only these two,
+by their digests. The template engine escapes all values. Without the script the page reloads
+itself.
 
 The only module that imports jinja2.
 """
@@ -21,17 +21,17 @@ from functools import cache
 from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from onceflow.http.svg_layout import Direction, draw, plot
+from onceflow.http.svg_layout import FlowDirection, layout_topology, layout_trend_plot
 from onceflow.limits import PAGE_IN_DOUBT_S, PAGE_STALE_S
-from onceflow.observe.node_monitoring import MemberDocument
-from onceflow.observe.status_snapshot import WorkerDocument
-from onceflow.safe_text import duration, moment, readable
+from onceflow.observe.node_monitoring import NodeStatusDocument
+from onceflow.observe.status_snapshot import WorkerStatusDocument
+from onceflow.safe_text import escape_controls, format_duration, format_timestamp
 
 if TYPE_CHECKING:
     from jinja2 import Environment
 
 
-WORDS: Final = {
+TERM_DEFINITIONS: Final = {
     "incarnation": (
         "A worker instance: one start of a worker process. Its transactions carry this id."
     ),
@@ -79,7 +79,7 @@ WORDS: Final = {
 }
 
 
-_OF_ROLES: Final[dict[str | None, str]] = {
+_ROLE_HEADLINES: Final[dict[str | None, str]] = {
     "standby": "Standby: this version prepares its state, and emits no output",
     "ready": "Ready: this version is about to become active",
     "draining": "Draining: this version finishes its records for the cutover",
@@ -88,13 +88,13 @@ _OF_ROLES: Final[dict[str | None, str]] = {
 """The headline of a worker without problems, if its version is not the active one."""
 
 _NO_COMMIT_S = 60.0
-"""Time without a commit while records wait, after which the page reports a problem."""
+"""How long records may wait without a commit before the page reports a problem."""
 
 _AGENTS_NAMED_MAX = 3
-"""Failing agents that are named at the top; the section on dead letters has all."""
+"""The number of failing agents listed in the verdict; the dead-letter section lists all."""
 
 
-class Level(StrEnum):
+class ProblemSeverity(StrEnum):
     """Severity of a problem, or of the whole page."""
 
     GOOD = "good"
@@ -103,148 +103,161 @@ class Level(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
+class StatusProblem:
     """A problem, and what to do about it."""
 
-    level: Level
+    level: ProblemSeverity
     what: str
     do: str
 
 
 @dataclass(frozen=True, slots=True)
 class PageVerdict:
-    """The first line of the page, and all problems, the worst first."""
+    """The page's headline and all problems, the most severe first."""
 
-    level: Level
+    level: ProblemSeverity
     headline: str
-    problems: tuple[Problem, ...]
+    problems: tuple[StatusProblem, ...]
 
 
-def verdict_of(document: WorkerDocument | MemberDocument) -> PageVerdict:
-    if isinstance(document, WorkerDocument):
-        problems = sorted(_of_worker(document), key=lambda each: each.level is not Level.BAD)
-        good = _OF_ROLES.get(document.role, "Running: everything is committed exactly once")
+def build_page_verdict(document: WorkerStatusDocument | NodeStatusDocument) -> PageVerdict:
+    if isinstance(document, WorkerStatusDocument):
+        problems = sorted(
+            _find_worker_problems(document), key=lambda each: each.level is not ProblemSeverity.BAD
+        )
+        good = _ROLE_HEADLINES.get(document.role, "Running: everything is committed exactly once")
     else:
-        problems = sorted(_of_member(document), key=lambda each: each.level is not Level.BAD)
+        problems = sorted(
+            _find_node_problems(document), key=lambda each: each.level is not ProblemSeverity.BAD
+        )
         good = "Running: this node is up to date"
     if not problems:
-        return PageVerdict(Level.GOOD, good, ())
+        return PageVerdict(ProblemSeverity.GOOD, good, ())
     level = problems[0].level
-    headline = "Something needs attention" if level is Level.BAD else "Running, with warnings"
+    headline = (
+        "Something needs attention" if level is ProblemSeverity.BAD else "Running, with warnings"
+    )
     if (
-        level is Level.NOTE
-        and isinstance(document, WorkerDocument)
+        level is ProblemSeverity.NOTE
+        and isinstance(document, WorkerStatusDocument)
         and document.state == "starting"
     ):
         headline = "Starting"
     return PageVerdict(level, headline, tuple(problems))
 
 
-def _of_worker(document: WorkerDocument) -> Iterator[Problem]:
-    level = Level.NOTE if document.is_live and document.state != "failed" else Level.BAD
+def _find_worker_problems(document: WorkerStatusDocument) -> Iterator[StatusProblem]:
+    level = (
+        ProblemSeverity.NOTE
+        if document.is_live and document.state != "failed"
+        else ProblemSeverity.BAD
+    )
     for each in document.reasons:
-        yield Problem(level, f"{each.what}: {each.why}", each.do)
+        yield StatusProblem(level, f"{each.what}: {each.why}", each.do)
     if document.facts_age_s is not None and document.facts_age_s > PAGE_STALE_S:
-        yield Problem(
-            Level.BAD,
+        yield StatusProblem(
+            ProblemSeverity.BAD,
             f"this status is {document.facts_age_s:.0f} s old: the event loop is blocked",
             "look for a blocking call in an agent, and make it asynchronous or move it to a thread",
         )
     if document.state == "running" and document.commit_for_s > PAGE_STALE_S:
-        yield Problem(
-            Level.BAD,
+        yield StatusProblem(
+            ProblemSeverity.BAD,
             f"a commit has been in progress for {document.commit_for_s:.0f} s, and processing is "
             "paused until it ends",
             "check that Kafka and the sinks are available; no data is lost, and the worker either "
             "continues or exits so that it can be restarted",
         )
     if document.held_partitions:
-        yield Problem(
-            Level.BAD,
-            f"{_some(document.held_partitions, 'partition')} paused; other partitions are still "
-            "being processed",
+        yield StatusProblem(
+            ProblemSeverity.BAD,
+            f"{_pluralize(document.held_partitions, 'partition')} paused; other partitions are "
+            "still being processed",
             "see the reasons under Partitions, and search the log for participant_unavailable or "
             "record_failed",
         )
-    yield from _in_doubt(document)
+    yield from _find_in_doubt_problems(document)
     age_s = document.last_commit_age_s
     if document.offset_lag and age_s is not None and age_s > _NO_COMMIT_S:
-        yield Problem(
-            Level.BAD,
+        yield StatusProblem(
+            ProblemSeverity.BAD,
             f"records are waiting, but nothing has been committed for {age_s:.0f} s",
             "search the log for kafka_unreachable and offsets_pending",
         )
     for row in document.failing_agents.rows[:_AGENTS_NAMED_MAX]:
-        yield Problem(Level.NOTE, f"{row.agent or 'a stream'}: {row.what}", row.do)
-    yield from _of_others(document)
+        yield StatusProblem(ProblemSeverity.NOTE, f"{row.agent or 'a stream'}: {row.what}", row.do)
+    yield from _find_cluster_problems(document)
 
 
-def _of_others(document: WorkerDocument) -> Iterator[Problem]:
-    """Find problems of the other workers and of the replicated group."""
+def _find_cluster_problems(document: WorkerStatusDocument) -> Iterator[StatusProblem]:
+    """Yield the problems of the consumer group and of the coordinator cluster."""
     if document.crew is not None and document.crew.why:
-        yield Problem(Level.NOTE, "the consumer group could not be queried", document.crew.why)
+        yield StatusProblem(
+            ProblemSeverity.NOTE, "the consumer group could not be queried", document.crew.why
+        )
     if document.crew is not None and document.crew.without_worker.count:
         left = document.crew.without_worker
-        yield Problem(
-            Level.NOTE,
-            f"no worker is assigned to {_some(left.count, 'partition')}, such as {left.rows[0]}",
+        yield StatusProblem(
+            ProblemSeverity.NOTE,
+            f"no worker is assigned to {_pluralize(left.count, 'partition')}, such as "
+            f"{left.rows[0]}",
             "run the same version of the application on all workers; restarting a worker that "
             "subscribes to different topics reassigns the partitions",
         )
     if document.group is not None and not document.group.is_connected:
-        yield Problem(
-            Level.NOTE,
+        yield StatusProblem(
+            ProblemSeverity.NOTE,
             "the coordinator cluster is unavailable; processing and commits continue without it",
             "check that a majority of its nodes is running: onceflow meta status",
         )
     elif document.group is not None and not all(m.is_reachable for m in document.group.members):
-        yield Problem(
-            Level.NOTE,
+        yield StatusProblem(
+            ProblemSeverity.NOTE,
             "a coordinator node is unreachable",
             "restart the node; the cluster stays available while a majority of its nodes is "
             "running",
         )
 
 
-def _in_doubt(document: WorkerDocument) -> Iterator[Problem]:
+def _find_in_doubt_problems(document: WorkerStatusDocument) -> Iterator[StatusProblem]:
     old = [row for row in document.in_doubt.rows if (row.age_s or 0.0) > PAGE_IN_DOUBT_S]
     if old:
-        yield Problem(
-            Level.BAD,
-            f"{_some(len(old), 'transaction')} in doubt for more than {PAGE_IN_DOUBT_S:.0f} s",
+        yield StatusProblem(
+            ProblemSeverity.BAD,
+            f"{_pluralize(len(old), 'transaction')} in doubt for more than {PAGE_IN_DOUBT_S:.0f} s",
             f"inspect the oldest: {old[0].command}",
         )
 
 
-def _some(count: int, what: str) -> str:
+def _pluralize(count: int, what: str) -> str:
     return f"{count:,} {what}" if count == 1 else f"{count:,} {what}s"
 
 
-def _of_member(document: MemberDocument) -> Iterator[Problem]:
+def _find_node_problems(document: NodeStatusDocument) -> Iterator[StatusProblem]:
     for reason in document.reasons:
-        yield Problem(Level.BAD, reason.replace("_", " "), _MEMBER_ADVICE[reason])
+        yield StatusProblem(ProblemSeverity.BAD, reason.replace("_", " "), _NODE_ADVICE[reason])
     member = document.member
     if member is None:
         return
     lost = [row for row in member.members if not row.is_reachable]
     if lost:
-        yield Problem(
-            Level.NOTE,
+        yield StatusProblem(
+            ProblemSeverity.NOTE,
             "this node has no connection to " + ", ".join(f"node {row.id}" for row in lost),
             "check that those nodes are running and that the network allows connections between "
             "nodes",
         )
     if member.heuristic or member.contradicted:
-        yield Problem(
-            Level.BAD,
-            f"{_some(member.heuristic, 'heuristic outcome')} (a sink contradicts Kafka) and "
-            f"{_some(member.contradicted, 'reported decision')} in conflict with the "
+        yield StatusProblem(
+            ProblemSeverity.BAD,
+            f"{_pluralize(member.heuristic, 'heuristic outcome')} (a sink contradicts Kafka) and "
+            f"{_pluralize(member.contradicted, 'reported decision')} in conflict with the "
             "coordinator's log",
             "list them with 'onceflow txn list'; see app/docs/in-doubt.md",
         )
 
 
-_MEMBER_ADVICE = {
+_NODE_ADVICE = {
     "event_loop_stalled": "restart the node, and check its CPU and disk",
     "starting": "wait; the node is reading its log",
     "no_leader_known": (
@@ -260,119 +273,123 @@ _FOLDER = files("onceflow.http") / "templates"
 _NEVER: Final = "not yet"
 _FEW_PER_S: Final = 10
 _ROWS_OPEN: Final = 10
-"""Partitions that are visible at once; others are folded, so that a phone shows what follows."""
+"""The number of partition rows displayed; the rest are collapsed to suit small screens."""
 _PHASES: Final = ("process", "seal", "prepare", "offsets", "flush", "commit")
-"""Phases of a commit epoch in the order in which they follow one another."""
+"""The phases of a commit epoch, in order."""
 
 
-def render(document: WorkerDocument | MemberDocument) -> str:
-    is_worker = isinstance(document, WorkerDocument)
-    template = _environment().get_template("worker.html" if is_worker else "member.html")
+def render_status_page(document: WorkerStatusDocument | NodeStatusDocument) -> str:
+    is_worker = isinstance(document, WorkerStatusDocument)
+    template = _get_jinja_environment().get_template("worker.html" if is_worker else "member.html")
     return template.render(
         it=document,
-        verdict=verdict_of(document),
-        **(_drawn(document) if isinstance(document, WorkerDocument) else {"called": {}}),
+        verdict=build_page_verdict(document),
+        **(
+            _build_plots_and_diagrams(document)
+            if isinstance(document, WorkerStatusDocument)
+            else {"called": {}}
+        ),
         phases=_PHASES,
-        style=_text("style.css"),
-        script=_text("refresh.js"),
+        style=_read_asset("style.css"),
+        script=_read_asset("refresh.js"),
         rows_open=_ROWS_OPEN,
         stale_s=PAGE_STALE_S,
         doubt_s=PAGE_IN_DOUBT_S,
     )
 
 
-def _drawn(document: WorkerDocument) -> dict[str, object]:
+def _build_plots_and_diagrams(document: WorkerStatusDocument) -> dict[str, object]:
     return {
         "called": {node.id: node.label or node.name for node in document.topology.nodes},
         "drawings": [
-            ("wide", draw(document.topology, Direction.ACROSS)),
-            ("narrow", draw(document.topology, Direction.DOWN)),
+            ("wide", layout_topology(document.topology, FlowDirection.ACROSS)),
+            ("narrow", layout_topology(document.topology, FlowDirection.DOWN)),
         ],
-        "rates": plot([(row.age_s, row.records_per_s) for row in document.trend]),
-        "waited": plot(
+        "rates": layout_trend_plot([(row.age_s, row.records_per_s) for row in document.trend]),
+        "waited": layout_trend_plot(
             [(row.age_s, row.offset_lag) for row in document.trend if not row.unmeasured_partitions]
         ),
     }
 
 
 @cache
-def security_policy() -> str:
+def build_content_security_policy() -> str:
     """Return the ``Content-Security-Policy`` of the page."""
     return (
-        f"default-src 'none'; style-src '{_digest('style.css')}'; "
-        f"script-src '{_digest('refresh.js')}'; connect-src 'self'; img-src data:; "
+        f"default-src 'none'; style-src '{_hash_asset('style.css')}'; "
+        f"script-src '{_hash_asset('refresh.js')}'; connect-src 'self'; img-src data:; "
         "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
     )
 
 
 @cache
-def _environment() -> Environment:
+def _get_jinja_environment() -> Environment:
     # Imported for the first page, because most processes never render one.
     from jinja2 import Environment, StrictUndefined, select_autoescape  # noqa: PLC0415
     from jinja2.loaders import FunctionLoader  # noqa: PLC0415
 
     environment = Environment(
-        loader=FunctionLoader(_text),
+        loader=FunctionLoader(_read_asset),
         autoescape=select_autoescape(["html"]),
         undefined=StrictUndefined,
-        finalize=_shown,
+        finalize=_sanitize_value,
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    cast("dict[str, Any]", environment.globals)["words"] = WORDS
+    cast("dict[str, Any]", environment.globals)["words"] = TERM_DEFINITIONS
     filters = cast("dict[str, Any]", environment.filters)
     filters |= {
-        "count": as_count,
-        "rate": as_rate,
-        "duration": as_duration,
-        "percent": as_percent,
-        "moment": as_moment,
-        "clock": as_clock,
+        "count": format_count,
+        "rate": format_rate,
+        "duration": format_seconds,
+        "percent": format_percent,
+        "moment": format_unix_time,
+        "clock": format_time_of_day,
     }
     return environment
 
 
-def _shown(value: object) -> object:
-    """Return a value for a template: texts without characters that HTML lacks, markup unchanged."""
-    return readable(value) if type(value) is str else value
+def _sanitize_value(value: object) -> object:
+    """Make a string safe to display in HTML; return markup and other values unchanged."""
+    return escape_controls(value) if type(value) is str else value
 
 
 @cache
-def _text(name: str) -> str:
+def _read_asset(name: str) -> str:
     return (_FOLDER / name).read_text("utf-8")
 
 
-def _digest(name: str) -> str:
-    digest = hashlib.sha256(_text(name).encode()).digest()
+def _hash_asset(name: str) -> str:
+    digest = hashlib.sha256(_read_asset(name).encode()).digest()
     return f"sha256-{base64.b64encode(digest).decode()}"
 
 
-def as_count(number: int | None) -> str:
-    """Write a number for people: 1,234,567."""
+def format_count(number: int | None) -> str:
+    """Format a number with thousands separators: 1,234,567."""
     return _NEVER if number is None else f"{number:,}"
 
 
-def as_rate(per_s: float) -> str:
-    """Write a rate per second for people; a small one has more digits."""
+def format_rate(per_s: float) -> str:
+    """Format a rate per second; a small one gets a decimal place."""
     is_small = 0 < per_s < _FEW_PER_S
     return f"{per_s:.1f}" if is_small else f"{per_s:,.0f}"
 
 
-def as_duration(seconds: float | None) -> str:
-    """Write seconds for people, with two or three digits that matter."""
-    return _NEVER if seconds is None else duration(seconds)
+def format_seconds(seconds: float | None) -> str:
+    """Format a duration with two or three significant digits."""
+    return _NEVER if seconds is None else format_duration(seconds)
 
 
-def as_percent(part: float, whole: float) -> str:
-    """Write a share, 100 where there is nothing."""
+def format_percent(part: float, whole: float) -> str:
+    """Format ``part`` as a percentage of ``whole``; 100 if ``whole`` is 0."""
     return f"{100 * part / whole:.0f}" if whole else "100"
 
 
-def as_moment(unix_s: float | None) -> str:
-    """Write a moment of Unix time in UTC, for people."""
-    return _NEVER if unix_s is None else moment(unix_s)
+def format_unix_time(unix_s: float | None) -> str:
+    """Format a Unix time in UTC."""
+    return _NEVER if unix_s is None else format_timestamp(unix_s)
 
 
-def as_clock(unix_s: float) -> str:
-    """Write the time of day in UTC, to the millisecond."""
+def format_time_of_day(unix_s: float) -> str:
+    """Format a Unix time as the time of day in UTC, with milliseconds."""
     return datetime.fromtimestamp(unix_s, UTC).strftime("%H:%M:%S.%f")[:-3]

@@ -1,7 +1,7 @@
-"""Places the lines and boxes of plots and of a drawn topology; the templates make SVG of them.
+"""Computes the layout of trend plots and topology diagrams; the templates render the SVG.
 
-Nodes of a topology stand in layers, so that records go one way: from left to right on a wide
-screen, from top to bottom on a narrow one. Pure arithmetic.
+The nodes of a topology are arranged in layers, so that records flow in one direction: left to right
+on a wide screen, top to bottom on a narrow one. This module is pure arithmetic.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple
 
-from onceflow.observe.status_snapshot import TREND_S, Diagram, Node, NodeKind
+from onceflow.observe.status_snapshot import TREND_S, DiagramNode, NodeKind, TopologyDiagram
 
 WIDTH, HEIGHT = 600, 60
 
 
 @dataclass(frozen=True, slots=True)
-class Plot:
-    """Path data within ``WIDTH`` and ``HEIGHT``; now is at the right edge."""
+class TrendPlot:
+    """A plot as SVG path data within ``WIDTH`` and ``HEIGHT``; the right edge is now."""
 
     line: str
     area: str
@@ -28,12 +28,12 @@ class Plot:
     highest: float
 
 
-def plot(values: Sequence[tuple[float, float]]) -> Plot | None:
-    """Place values by their age in seconds, the oldest first; None if there are no values."""
+def layout_trend_plot(values: Sequence[tuple[float, float]]) -> TrendPlot | None:
+    """Lay out (age in seconds, value) pairs, given oldest first; None if there are none."""
     if not values:
         return None
     highest = max(value for _, value in values)
-    top = _round_above(highest)
+    top = _round_up_axis(highest)
     points = [
         (WIDTH * (1 - age_s / TREND_S), HEIGHT * (1 - value / top)) for age_s, value in values
     ]
@@ -42,39 +42,39 @@ def plot(values: Sequence[tuple[float, float]]) -> Plot | None:
         points = [(x - 2, y), (x, y)]
     line = "L".join(f"{x:.1f} {y:.1f}" for x, y in points)
     area = f"M{points[0][0]:.1f} {HEIGHT}L{line}L{points[-1][0]:.1f} {HEIGHT}z"
-    return Plot(f"M{line}", area, top, values[-1][1], highest)
+    return TrendPlot(f"M{line}", area, top, values[-1][1], highest)
 
 
-def _round_above(value: float) -> int:
-    """Return the next of 1, 2, 5, 10, 20, 50 and so on."""
+def _round_up_axis(value: float) -> int:
+    """Round up to the next number in the series 1, 2, 5, 10, 20, 50 and so on."""
     power = 10 ** max(0, math.ceil(math.log10(max(value, 1))) - 1)
     return next(top for step in (1, 2, 5, 10) if (top := step * power) >= value)
 
 
 _MARGIN = 10
-"""Space around the boxes; lines that go around them need it."""
+"""The margin around the diagram in pixels, for edges that are routed around boxes."""
 
-_PASSING = 6
-"""Distance of a line from the boxes that it passes, in pixels."""
+_CLEARANCE = 6
+"""The clearance between an edge and the boxes that it passes, in pixels."""
 
 _TIP = 2
 _NARROW_COLUMNS = 2
 _SWEEPS = 4
-"""Passes that bring neighbours of neighbouring layers near to one another."""
+"""The number of sorting passes that reduce edge crossings."""
 
 
-class Direction(Enum):
-    """The records' direction; (width, height, gap between layers, gap within a layer) in pixels."""
+class FlowDirection(Enum):
+    """The direction of flow. Values are (box width, box height, layer gap, node gap) in pixels."""
 
     ACROSS = (178, 46, 62, 16)
     DOWN = (164, 46, 34, 12)
 
 
 @dataclass(frozen=True, slots=True)
-class Box:
-    """A node and its upper left corner; ``label`` and ``detail`` fit into it."""
+class NodeBox:
+    """A node's box: its upper left corner, its size, and texts truncated to fit."""
 
-    node: Node
+    node: DiagramNode
     label: str
     detail: str
     x: int
@@ -84,37 +84,42 @@ class Box:
 
 
 @dataclass(frozen=True, slots=True)
-class Drawing:
-    """Boxes, and lines as path data of SVG, within a width and height."""
+class TopologyDrawing:
+    """A laid-out topology: its size, its boxes, and its edges as SVG path data."""
 
     width: int
     height: int
-    boxes: tuple[Box, ...]
+    boxes: tuple[NodeBox, ...]
     lines: tuple[str, ...]
 
 
-def draw(topology: Diagram, direction: Direction) -> Drawing:
+def layout_topology(topology: TopologyDiagram, direction: FlowDirection) -> TopologyDrawing:
     width, height, between, within = direction.value
-    layers = _layers(topology)
-    rows = layers if direction is Direction.ACROSS else _wrapped(layers)
+    layers = _assign_layers(topology)
+    rows = layers if direction is FlowDirection.ACROSS else _wrap_layers_for_narrow_screen(layers)
     longest = max(map(len, rows), default=0)
-    boxes: dict[str, Box] = {}
+    boxes: dict[str, NodeBox] = {}
     for layer, row in enumerate(rows):
         for place, node in enumerate(row):
             shift = (longest - len(row)) / 2 + place
-            if direction is Direction.ACROSS:
+            if direction is FlowDirection.ACROSS:
                 x, y = layer * (width + between), round(shift * (height + within))
             else:
                 x, y = round(shift * (width + within)), layer * (height + between)
             characters = width // 8
-            label, detail = _fitting(_short(node), characters), _fitting(node.detail, characters)
-            boxes[node.id] = Box(node, label, detail, x + _MARGIN, y + _MARGIN, width, height)
-    places = {node_id: _place(box, direction) for node_id, box in boxes.items()}
+            label, detail = (
+                _truncate_middle(_get_node_label(node), characters),
+                _truncate_middle(node.detail, characters),
+            )
+            boxes[node.id] = NodeBox(node, label, detail, x + _MARGIN, y + _MARGIN, width, height)
+    places = {node_id: _get_box_extent(box, direction) for node_id, box in boxes.items()}
     lines = [
-        _path(_way(places[edge.source], places[edge.target], places.values()), direction)
+        _format_svg_path(
+            _route_edge(places[edge.source], places[edge.target], places.values()), direction
+        )
         for edge in topology.edges
     ]
-    return Drawing(
+    return TopologyDrawing(
         max((box.x + width for box in boxes.values()), default=0) + _MARGIN,
         max((box.y + height for box in boxes.values()), default=0) + _MARGIN,
         tuple(boxes.values()),
@@ -122,22 +127,22 @@ def draw(topology: Diagram, direction: Direction) -> Drawing:
     )
 
 
-def _short(node: Node) -> str:
-    """Return what people call a node; an agent's name begins with its module."""
+def _get_node_label(node: DiagramNode) -> str:
+    """Return a node's display name; for an agent, without its module."""
     return node.name.rpartition(".")[2] if node.kind is NodeKind.AGENT else node.label or node.name
 
 
-def _fitting(text: str, characters: int) -> str:
-    """Cut in the middle: names of one application differ at their ends."""
+def _truncate_middle(text: str, characters: int) -> str:
+    """Shorten a text in the middle, because an app's names often differ only at the end."""
     if len(text) <= characters:
         return text
     tail = (characters - 1) // 2
     return f"{text[: characters - 1 - tail]}…{text[-tail:]}"
 
 
-def _layers(topology: Diagram) -> list[list[Node]]:
-    """Return the nodes by their distance from the beginning, along the longest path."""
-    forward = _without_cycles(topology)
+def _assign_layers(topology: TopologyDiagram) -> list[list[DiagramNode]]:
+    """Group the nodes into layers by the longest path from a source node."""
+    forward = _drop_cycle_edges(topology)
     depths: dict[str, int] = {}
 
     def depth(node_id: str) -> int:
@@ -148,15 +153,15 @@ def _layers(topology: Diagram) -> list[list[Node]]:
     sources: dict[str, list[str]] = {node.id: [] for node in topology.nodes}
     for source, target in forward:
         sources[target].append(source)
-    layers: dict[int, list[Node]] = {}
+    layers: dict[int, list[DiagramNode]] = {}
     for node in topology.nodes:
         layers.setdefault(depth(node.id), []).append(node)
     ordered = [layers[number] for number in sorted(layers)]
-    _untangle(ordered, forward)
+    _reduce_crossings(ordered, forward)
     return ordered
 
 
-def _without_cycles(topology: Diagram) -> list[tuple[str, str]]:
+def _drop_cycle_edges(topology: TopologyDiagram) -> list[tuple[str, str]]:
     """Return the edges without those that close a cycle."""
     targets: dict[str, list[str]] = {node.id: [] for node in topology.nodes}
     for edge in topology.edges:
@@ -182,8 +187,8 @@ def _without_cycles(topology: Diagram) -> list[tuple[str, str]]:
     return kept
 
 
-def _untangle(layers: list[list[Node]], edges: Iterable[tuple[str, str]]) -> None:
-    """Sort each layer by the places of its neighbours, so that fewer lines cross."""
+def _reduce_crossings(layers: list[list[DiagramNode]], edges: Iterable[tuple[str, str]]) -> None:
+    """Sort each layer by the mean position of each node's neighbours."""
     near: dict[str, list[str]] = {}
     for source, target in edges:
         near.setdefault(source, []).append(target)
@@ -191,12 +196,14 @@ def _untangle(layers: list[list[Node]], edges: Iterable[tuple[str, str]]) -> Non
     places = {node.id: index for layer in layers for index, node in enumerate(layer)}
     for _ in range(_SWEEPS):
         for layer in layers:
-            layer.sort(key=_mean_of(near, places))
+            layer.sort(key=_build_barycenter_key(near, places))
             places |= {node.id: index for index, node in enumerate(layer)}
 
 
-def _mean_of(near: dict[str, list[str]], places: dict[str, int]) -> Callable[[Node], float]:
-    def mean(node: Node) -> float:
+def _build_barycenter_key(
+    near: dict[str, list[str]], places: dict[str, int]
+) -> Callable[[DiagramNode], float]:
+    def mean(node: DiagramNode) -> float:
         neighbours = near.get(node.id)
         if not neighbours:
             return float(places[node.id])
@@ -205,7 +212,7 @@ def _mean_of(near: dict[str, list[str]], places: dict[str, int]) -> Callable[[No
     return mean
 
 
-def _wrapped(layers: list[list[Node]]) -> list[list[Node]]:
+def _wrap_layers_for_narrow_screen(layers: list[list[DiagramNode]]) -> list[list[DiagramNode]]:
     return [
         layer[start : start + _NARROW_COLUMNS]
         for layer in layers
@@ -213,8 +220,8 @@ def _wrapped(layers: list[list[Node]]) -> list[list[Node]]:
     ]
 
 
-class _Place(NamedTuple):
-    """Start and end of a box in the direction of the records, and across it."""
+class _BoxExtent(NamedTuple):
+    """A box's extent along the flow (``start``, ``end``) and across it (``low``, ``high``)."""
 
     start: int
     end: int
@@ -226,28 +233,38 @@ class _Place(NamedTuple):
         return (self.low + self.high) // 2
 
 
-def _place(box: Box, direction: Direction) -> _Place:
+def _get_box_extent(box: NodeBox, direction: FlowDirection) -> _BoxExtent:
     across = (box.x, box.x + box.width, box.y, box.y + box.height)
-    return _Place(*across) if direction is Direction.ACROSS else _Place(*across[2:], *across[:2])
+    return (
+        _BoxExtent(*across)
+        if direction is FlowDirection.ACROSS
+        else _BoxExtent(*across[2:], *across[:2])
+    )
 
 
-def _way(source: _Place, target: _Place, boxes: Iterable[_Place]) -> list[tuple[float, float]]:
-    """Return the points of a line that passes behind no box: the first one, then three per curve.
+def _route_edge(
+    source: _BoxExtent, target: _BoxExtent, boxes: Iterable[_BoxExtent]
+) -> list[tuple[float, float]]:
+    """Route an edge around the boxes; return its start point, then three points per curve.
 
-    A point is its distance in the direction of the records, and across it.
+    Each point is a pair of coordinates: along the flow, and across it.
     """
     if source.end <= target.start:
         passed = [box for box in boxes if source.end <= box.start and box.end <= target.start]
         if not passed:
-            return _bend((source.end, source.middle), (target.start - _TIP, target.middle))
-        lane = _lane(passed, source.middle, target.middle)
+            return _build_curve((source.end, source.middle), (target.start - _TIP, target.middle))
+        lane = _find_free_lane(passed, source.middle, target.middle)
         first, last = min(box.start for box in passed), max(box.end for box in passed)
-        into = _bend((last, lane), (target.start - _TIP, target.middle))
-        return [*_bend((source.end, source.middle), (first, lane)), *[(last, lane)] * 3, *into[1:]]
+        into = _build_curve((last, lane), (target.start - _TIP, target.middle))
+        return [
+            *_build_curve((source.end, source.middle), (first, lane)),
+            *[(last, lane)] * 3,
+            *into[1:],
+        ]
     # Back to the beginning of a cycle: out of the box, beside all boxes, and in from the front.
     passed = [box for box in boxes if target.start <= box.start <= source.start]
-    lane = _lane(passed, source.middle, target.middle)
-    out, front = source.end + 2 * _PASSING, target.start - 2 * _PASSING
+    lane = _find_free_lane(passed, source.middle, target.middle)
+    out, front = source.end + 2 * _CLEARANCE, target.start - 2 * _CLEARANCE
     return [
         (source.end, source.middle),
         *[(out, source.middle), (out, lane), (source.end, lane)],
@@ -256,23 +273,23 @@ def _way(source: _Place, target: _Place, boxes: Iterable[_Place]) -> list[tuple[
     ]
 
 
-def _bend(start: tuple[float, float], end: tuple[float, float]) -> list[tuple[float, float]]:
+def _build_curve(start: tuple[float, float], end: tuple[float, float]) -> list[tuple[float, float]]:
     half = (start[0] + end[0]) / 2
     return [start, (half, start[1]), (half, end[1]), end]
 
 
-def _lane(passed: list[_Place], start: int, end: int) -> int:
-    """Return the place across at which a line passes all these boxes, with the shortest detour."""
-    beside = [at for box in passed for at in (box.low - _PASSING, box.high + _PASSING)]
+def _find_free_lane(passed: list[_BoxExtent], start: int, end: int) -> int:
+    """Return the coordinate along which an edge passes these boxes with the shortest detour."""
+    beside = [at for box in passed for at in (box.low - _CLEARANCE, box.high + _CLEARANCE)]
     free = [
         at
         for at in (start, end, *beside)
-        if all(at <= box.low - _PASSING or at >= box.high + _PASSING for box in passed)
+        if all(at <= box.low - _CLEARANCE or at >= box.high + _CLEARANCE for box in passed)
     ]
     return min(free, key=lambda at: abs(at - start) + abs(at - end))
 
 
-def _path(points: list[tuple[float, float]], direction: Direction) -> str:
-    is_across = direction is Direction.ACROSS
+def _format_svg_path(points: list[tuple[float, float]], direction: FlowDirection) -> str:
+    is_across = direction is FlowDirection.ACROSS
     written = [f"{a:g} {b:g}" if is_across else f"{b:g} {a:g}" for a, b in points]
     return f"M{written[0]} C{' '.join(written[1:])}"

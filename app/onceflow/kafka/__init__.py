@@ -1,9 +1,9 @@
-"""Everything that speaks to Kafka; the only room that imports confluent_kafka.
+"""All communication with Kafka's brokers, through confluent_kafka.
 
-Modules: ``poll`` (the consumer on its own thread), ``flight`` (back-pressure), ``records`` (runs),
-``producer`` (transactions and their ends), ``plain`` (sends at least once), ``threads`` (blocking
-calls off the event loop), ``admin`` and ``queries`` (topics and the log), ``offsets`` (markers),
-``changelog`` (restore and tail), ``configuration``, ``errors`` (the only place that reads a
-KafkaError), ``authentication`` and ``tokens`` (logins and OAuth), ``partitioner``, ``statistics``.
-Nothing above this room sees a KafkaException.
+Main modules: ``poll_thread`` (the consumer on its own thread), ``backpressure``, ``records``
+(runs), ``producer`` (transactions), ``idempotent_producer`` (at-least-once sends), ``threads``
+(blocking calls off the event loop), ``admin`` and ``blocking_requests`` (topics and log offsets),
+``offsets`` (committed offsets and commit markers), ``changelog_reader`` (restore and tail),
+``configuration``, ``errors`` (classifies each KafkaError), ``authentication`` and ``oauth_tokens``,
+``partitioner``, ``statistics``. Nothing above this package sees a KafkaException.
 """

@@ -1,4 +1,4 @@
-"""Topics, configurations, log offsets and consumer groups, asked of the brokers with a bound.
+"""Admin requests with timeouts: topics, configs, log offsets and consumer groups.
 
 Decides how administrative requests wait and what their failures mean. librdkafka's administration
 calls block or return futures of its own; they run on a few threads here, so that the event loop
@@ -33,39 +33,39 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk, TopologyError, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_requests import (
+    CONSUMER_OFFSETS_TOPIC,
     EARLIEST,
     LATEST,
-    OFFSETS,
-    SharedClient,
+    LogOffsets,
+    SharedAdminClient,
     TopicDescription,
-    Watermarks,
     describe_topics,
     list_offsets,
     list_watermarks,
-    operation_names,
+    parse_acl_operations,
 )
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.errors import Connection
+from onceflow.kafka.errors import ConnectionMonitor
 
-__all__ = ["Admin", "TopicDescription", "Watermarks"]
+__all__ = ["KafkaAdmin", "LogOffsets", "TopicDescription"]
 
 T = TypeVar("T")
 
-_NOT_HEARD_OF = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_PARTITION)
-"""What a broker and the client say of a partition that is new."""
+_UNKNOWN_PARTITION_CODES = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_PARTITION)
+"""The errors that a broker and the client report for a partition that was just created."""
 
 
 _CACHED_S = 5.0
-"""How long the answers to `prefetch` are used at most."""
+"""How long the results of `prefetch_metadata` are cached."""
 
 
 @dataclass(slots=True)
 class MetadataCache:
-    """Answers that the checks of a starting worker share; see `prefetch`.
+    """Metadata shared by the startup checks of a worker; see `prefetch_metadata`.
 
     Attributes:
-        expires_s: by the monotonic clock.
-        topics: None stands for a topic that does not exist.
+        expires_s: the monotonic time at which the cache expires.
+        topics: the topic descriptions; None for a topic that does not exist.
     """
 
     expires_s: float = -math.inf
@@ -75,65 +75,69 @@ class MetadataCache:
     )
     configs: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
 
-    def current(self) -> MetadataCache:
+    def current_or_empty(self) -> MetadataCache:
         """Return this cache, or an empty one if it has expired."""
         return self if env.monotonic() < self.expires_s else MetadataCache()
 
 
-class Admin:
+class KafkaAdmin:
     """Administration of one cluster. All methods may be called from the event loop.
 
     Attributes:
-        bound_s: on each request, retries included; longer while a worker starts.
-        cache: answers `cluster_id`, `topics` and `topic_configs`; empty except after `prefetch`.
+        timeout_s: the timeout of each request, retries included; longer while a worker starts.
+        cache: answers `fetch_cluster_id`, `describe_topics` and `fetch_topic_configs`; empty except
+            after `prefetch_metadata`.
         client: for blocking requests from other threads.
-        counts: partition counts that `topics` returns in place of those that these topics have.
+        counts: overrides of the partition counts that `describe_topics` returns, by topic.
     """
 
-    def __init__(self, config: ClientConfig, bound_s: float = limits.ADMIN_S_MAX) -> None:
-        self.bound_s = bound_s
+    def __init__(self, config: ClientConfig, timeout_s: float = limits.ADMIN_S_MAX) -> None:
+        self.timeout_s = timeout_s
         self.cache = MetadataCache()
-        self.client = SharedClient(config, Connection())
-        self._silent_since_s: float | None = None
+        self.client = SharedAdminClient(config, ConnectionMonitor())
+        self._unanswered_since_s: float | None = None
         self.counts: Mapping[str, int] = {}
         self._executor = env.executor(limits.ADMIN_THREADS, "onceflow-admin")
 
     @property
-    def silent_s(self) -> float:
-        """For how long requests have been sent without any answer."""
-        return 0.0 if self._silent_since_s is None else env.monotonic() - self._silent_since_s
+    def unresponsive_s(self) -> float:
+        """The seconds for which requests have gone without any response."""
+        return (
+            0.0 if self._unanswered_since_s is None else env.monotonic() - self._unanswered_since_s
+        )
 
     def close(self) -> None:
-        """End the threads; requests under way are given up."""
+        """End the threads and abandon the requests in progress."""
         self.client.close()
         self._executor.shutdown(wait=False, cancel_futures=True)
 
-    async def cluster_id(self) -> str:
-        """Id of the cluster; empty where brokers have none, as of some managed services."""
-        if (cached := self.cache.current().cluster_id) is not None:
+    async def fetch_cluster_id(self) -> str:
+        """Return the cluster id; "" if the brokers have none, as on some managed services."""
+        if (cached := self.cache.current_or_empty().cluster_id) is not None:
             return cached
-        return await self.ask(
-            "cluster id", lambda client, s: client.metadata(OFFSETS, s).cluster_id or ""
+        return await self.run_request(
+            "cluster id",
+            lambda client, s: client.metadata(CONSUMER_OFFSETS_TOPIC, s).cluster_id or "",
         )
 
-    async def topics(self, names: Iterable[str]) -> dict[str, TopicDescription]:
+    async def describe_topics(self, names: Iterable[str]) -> dict[str, TopicDescription]:
         """Describe topics; those that do not exist are left out."""
-        cached, wanted = self.cache.current().topics, sorted(set(names))
+        cached, wanted = self.cache.current_or_empty().topics, sorted(set(names))
         found = {name: topic for name in wanted if (topic := cached.get(name)) is not None}
-        if asked := [name for name in wanted if name not in cached]:
-            found |= await self.ask(
-                "describe topics", lambda client, s: describe_topics(client, asked, s)
+        if uncached := [name for name in wanted if name not in cached]:
+            found |= await self.run_request(
+                "describe topics", lambda client, s: describe_topics(client, uncached, s)
             )
         for name in found.keys() & self.counts.keys():
             found[name] = replace(found[name], partition_count=self.counts[name])
         return found
 
-    async def partitions(self) -> frozenset[Partition]:
-        """Every partition of every topic, Kafka's own topics left out."""
-        return await self.ask("list topics", self._partitions)
+    async def list_partitions(self) -> frozenset[Partition]:
+        """Return every partition of every topic, except Kafka's internal topics."""
+        return await self.run_request("list topics", self._list_partitions)
 
     @staticmethod
-    def _partitions(client: Any, timeout_s: float) -> frozenset[Partition]:
+    def _list_partitions(client: Any, timeout_s: float) -> frozenset[Partition]:
         found = client.metadata(None, timeout_s).topics
         return frozenset(
             Partition(name, number)
@@ -142,28 +146,30 @@ class Admin:
             for number in topic.partitions
         )
 
-    async def topic_configs(self, names: Iterable[str]) -> dict[str, dict[str, str]]:
-        """Effective configuration of existing topics, by topic and name of the setting."""
-        configs, wanted = self.cache.current().configs, sorted(set(names))
-        if asked := [name for name in wanted if name not in configs]:
-            configs |= await self.ask(
-                "describe configs", lambda client, s: self._configs(client, asked, s)
+    async def fetch_topic_configs(self, names: Iterable[str]) -> dict[str, dict[str, str]]:
+        """Return the effective configs of existing topics, by topic and config name."""
+        configs, wanted = self.cache.current_or_empty().configs, sorted(set(names))
+        if uncached := [name for name in wanted if name not in configs]:
+            configs |= await self.run_request(
+                "describe configs", lambda client, s: self._describe_configs(client, uncached, s)
             )
         return {name: dict(configs[name]) for name in wanted}
 
     @staticmethod
-    def _configs(client: Any, names: list[str], timeout_s: float) -> dict[str, dict[str, str]]:
+    def _describe_configs(
+        client: Any, names: list[str], timeout_s: float
+    ) -> dict[str, dict[str, str]]:
         resources = [ConfigResource(ResourceType.TOPIC, name) for name in names]
-        asked = client.describe_configs(resources, request_timeout=timeout_s)
+        futures = client.describe_configs(resources, request_timeout=timeout_s)
         found: dict[str, dict[str, str]] = {}
-        for resource, future in asked.items():
+        for resource, future in futures.items():
             try:
-                entries = client.answer(future, timeout_s).items()
+                entries = client.await_result(future, timeout_s).items()
             except KafkaException as error:
                 if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                     raise
-                # The broker that was asked has not heard yet of a topic that was just made.
-                env.sleep(limits.ADMIN_AGAIN_S)
+                # This broker does not know the newly created topic yet.
+                env.sleep(limits.ADMIN_RETRY_S)
                 raise Unreachable(
                     f"describe configs: the brokers report the topic {resource.name} as unknown, "
                     "although it existed or was just created. Nothing was committed. Check "
@@ -180,20 +186,25 @@ class Admin:
         replication_factor: int = -1,
         config: Mapping[str, str] | None = None,
     ) -> TopicDescription:
-        """Make a topic and wait until every partition has a leader; an existing one is fine."""
+        """Create a topic unless it exists, and wait until every partition has a leader."""
         new = NewTopic(name, partition_count, replication_factor, config=dict(config or {}))
         self.cache.topics.pop(name, None)
-        created = await self.ask(
-            f"create topic {name}", lambda client, s: self._create(client, new, s)
+        created = await self.run_request(
+            f"create topic {name}",
+            lambda client, s: self._create_topic_and_await_leaders(client, new, s),
         )
-        self.cache.current().topics[name] = created
+        self.cache.current_or_empty().topics[name] = created
         return created
 
-    def _create(self, client: Any, new: NewTopic, timeout_s: float) -> TopicDescription:
+    def _create_topic_and_await_leaders(
+        self, client: Any, new: NewTopic, timeout_s: float
+    ) -> TopicDescription:
         deadline = env.monotonic() + timeout_s
-        asked = client.create_topics([new], operation_timeout=timeout_s, request_timeout=timeout_s)
+        futures = client.create_topics(
+            [new], operation_timeout=timeout_s, request_timeout=timeout_s
+        )
         try:
-            client.answer(asked[new.topic], timeout_s)
+            client.await_result(futures[new.topic], timeout_s)
         except KafkaException as error:
             if error.args[0].code() != KafkaError.TOPIC_ALREADY_EXISTS:
                 raise
@@ -207,9 +218,9 @@ class Admin:
                         f"{new.num_partitions}, so keys would go to the wrong partitions. Nothing "
                         "was changed. Use another topic name, or make the partition counts match"
                     )
-                # The leaders are named before they serve; an answer of each shows that they do.
+                # Leaders are announced before they serve requests, so query each of them.
                 partitions = [Partition(new.topic, n) for n in range(found.partition_count)]
-                if self._serves(client, partitions, left_s):
+                if self._are_leaders_serving(client, partitions, left_s):
                     return found
             env.sleep(0.02)
         raise Unreachable(
@@ -218,24 +229,24 @@ class Admin:
         )
 
     @staticmethod
-    def _serves(client: Any, partitions: list[Partition], left_s: float) -> bool:
-        """Whether all leaders answer; a broker or the client may not have heard of them yet."""
+    def _are_leaders_serving(client: Any, partitions: list[Partition], left_s: float) -> bool:
+        """Return whether all leaders respond; new partitions may not be known yet."""
         try:
             list_offsets(client, dict.fromkeys(partitions, EARLIEST), max(1.0, left_s))
         except KafkaException as error:
-            if error.args[0].code() not in _NOT_HEARD_OF:
+            if error.args[0].code() not in _UNKNOWN_PARTITION_CODES:
                 raise
             return False
         return True
 
-    async def grow_topics(self, counts: Mapping[str, int]) -> None:
-        """Let topics have at least so many partitions; return when all of them have a leader."""
-        await self.ask(
+    async def add_partitions(self, counts: Mapping[str, int]) -> None:
+        """Increase topics to at least these partition counts, and wait until all have a leader."""
+        await self.run_request(
             f"add partitions to {', '.join(sorted(counts))}",
-            lambda client, s: self._grow(client, counts, s),
+            lambda client, s: self._add_partitions(client, counts, s),
         )
 
-    def _grow(self, client: Any, counts: Mapping[str, int], timeout_s: float) -> None:
+    def _add_partitions(self, client: Any, counts: Mapping[str, int], timeout_s: float) -> None:
         found = describe_topics(client, sorted(counts), timeout_s)
         if missing := counts.keys() - found.keys():
             raise ConfigError(
@@ -247,38 +258,42 @@ class Admin:
         if less:
             wanted = [NewPartitions(name, counts[name]) for name in less]
             for future in client.create_partitions(wanted, request_timeout=timeout_s).values():
-                client.answer(future, timeout_s)
+                client.await_result(future, timeout_s)
         partitions = [Partition(name, n) for name, count in counts.items() for n in range(count)]
         deadline = env.monotonic() + timeout_s
-        while not self._serves(client, partitions, timeout_s):
+        while not self._are_leaders_serving(client, partitions, timeout_s):
             if env.monotonic() > deadline:
                 raise Unreachable(
                     f"partitions were added to {', '.join(less)}, but some have no leader after "
                     f"{timeout_s} s. Check that all brokers are running, then run the command "
                     "again"
                 )
-            env.sleep(limits.ADMIN_AGAIN_S)
+            env.sleep(limits.ADMIN_RETRY_S)
 
     async def delete_topics(self, names: Iterable[str]) -> None:
-        """Delete topics; those that do not exist are fine."""
+        """Delete topics, ignoring any that do not exist."""
         wanted = sorted(names)
-        await self.ask("delete topics", lambda client, s: self._delete(client, wanted, s))
+        await self.run_request(
+            "delete topics", lambda client, s: self._delete_topics(client, wanted, s)
+        )
 
     @staticmethod
-    def _delete(client: Any, names: list[str], timeout_s: float) -> None:
+    def _delete_topics(client: Any, names: list[str], timeout_s: float) -> None:
         if not names:
             return
-        asked = client.delete_topics(names, operation_timeout=timeout_s, request_timeout=timeout_s)
-        for future in asked.values():
+        futures = client.delete_topics(
+            names, operation_timeout=timeout_s, request_timeout=timeout_s
+        )
+        for future in futures.values():
             try:
-                client.answer(future, timeout_s)
+                client.await_result(future, timeout_s)
             except KafkaException as error:
                 if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                     raise
 
     async def delete_records(self, before: Mapping[Partition, int]) -> dict[Partition, int]:
-        """Delete the records below these offsets; returns the log start offsets that resulted."""
-        return await self.ask(
+        """Delete the records below these offsets; return the new log start offsets."""
+        return await self.run_request(
             "delete records", lambda client, s: self._delete_records(client, before, s)
         )
 
@@ -289,30 +304,38 @@ class Admin:
         rows = [TopicPartition(p.topic, p.number, offset) for p, offset in before.items()]
         if not rows:
             return {}
-        asked = client.delete_records(rows, request_timeout=timeout_s, operation_timeout=timeout_s)
+        futures = client.delete_records(
+            rows, request_timeout=timeout_s, operation_timeout=timeout_s
+        )
         return {
-            Partition(row.topic, row.partition): client.answer(future, timeout_s).low_watermark
-            for row, future in asked.items()
+            Partition(row.topic, row.partition): client.await_result(
+                future, timeout_s
+            ).low_watermark
+            for row, future in futures.items()
         }
 
-    async def watermarks(self, partitions: Iterable[Partition]) -> dict[Partition, Watermarks]:
-        """Log start offset and high watermark of each partition."""
+    async def fetch_watermarks(
+        self, partitions: Iterable[Partition]
+    ) -> dict[Partition, LogOffsets]:
+        """Return the log start offset and high watermark of each partition."""
         wanted = sorted(partitions)
-        return await self.ask("list offsets", lambda client, s: list_watermarks(client, wanted, s))
+        return await self.run_request(
+            "list offsets", lambda client, s: list_watermarks(client, wanted, s)
+        )
 
-    async def earliest(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
+    async def fetch_start_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
         spec = EARLIEST
-        return await self._offsets(dict.fromkeys(partitions, spec))
+        return await self._list_offsets(dict.fromkeys(partitions, spec))
 
-    async def end_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
-        """High watermarks, open transactions included (as a read_uncommitted client sees them)."""
+    async def fetch_end_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
+        """Return the high watermarks, which include the records of open transactions."""
         spec = LATEST
-        return await self._offsets(dict.fromkeys(partitions, spec))
+        return await self._list_offsets(dict.fromkeys(partitions, spec))
 
     async def last_stable_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
-        """Where a read_committed client ends: below the first open transaction."""
+        """Return the last stable offsets, at which a read_committed consumer stops."""
         wanted = dict.fromkeys(partitions, LATEST)
-        return await self.ask(
+        return await self.run_request(
             "last stable offsets",
             lambda client, s: list_offsets(client, wanted, s, IsolationLevel.READ_COMMITTED),
         )
@@ -322,63 +345,65 @@ class Admin:
     ) -> dict[Partition, int | None]:
         """Return the offset of the first record at or after a time; None if there is none."""
         specs = {p: OffsetSpec.for_timestamp(time_ms) for p, time_ms in times_ms.items()}
-        found = await self._offsets(specs)
+        found = await self._list_offsets(specs)
         return {p: offset if offset >= 0 else None for p, offset in found.items()}
 
-    async def _offsets(self, specs: Mapping[Partition, OffsetSpec]) -> dict[Partition, int]:
-        return await self.ask("list offsets", lambda client, s: list_offsets(client, specs, s))
+    async def _list_offsets(self, specs: Mapping[Partition, OffsetSpec]) -> dict[Partition, int]:
+        return await self.run_request(
+            "list offsets", lambda client, s: list_offsets(client, specs, s)
+        )
 
-    async def ask(
+    async def run_request(
         self,
-        doing: str,
-        question: Callable[[Any, float], T],
+        operation: str,
+        request: Callable[[Any, float], T],
         timeout_s: float | None = None,
     ) -> T:
-        """Send a request that another module of this package defines.
+        """Run a blocking request function on an admin thread, with retries and a timeout.
 
         After `close`, the request is cancelled, like those that were in progress.
         """
         if self.client.is_closed:
             raise asyncio.CancelledError
-        bound_s = self.bound_s if timeout_s is None else timeout_s
+        limit_s = self.timeout_s if timeout_s is None else timeout_s
         loop = asyncio.get_running_loop()
-        self._silent_since_s = env.monotonic() - self.silent_s
-        ask = self.client.ask
-        answer = await loop.run_in_executor(self._executor, ask, doing, question, bound_s)
-        self._silent_since_s = None
-        return answer
+        self._unanswered_since_s = env.monotonic() - self.unresponsive_s
+        run = self.client.run_request
+        result = await loop.run_in_executor(self._executor, run, operation, request, limit_s)
+        self._unanswered_since_s = None
+        return result
 
 
-async def prefetch(admin: Admin, names: Iterable[str]) -> None:
-    """Fill the cache of ``admin`` with the cluster id, these topics and their settings.
+async def prefetch_metadata(admin: KafkaAdmin, names: Iterable[str]) -> None:
+    """Fill the cache of ``admin`` with the cluster id, these topics and their configs.
 
-    This takes one round trip. What the brokers deny is left out, so the request that needs it is
+    This takes one round trip. Denied items are left out, so that the request that needs them is
     sent later and reports the error.
     """
     cache, wanted = MetadataCache(), sorted(set(names))
 
     def fill(client: Any, timeout_s: float) -> None:
         resources = [ConfigResource(ResourceType.TOPIC, name) for name in wanted]
-        asked = client.describe_configs(resources, request_timeout=timeout_s)
+        futures = client.describe_configs(resources, request_timeout=timeout_s)
         cache.topics = dict.fromkeys(wanted) | describe_topics(client, wanted, timeout_s)
-        for resource, future in asked.items():
+        for resource, future in futures.items():
             with suppress(KafkaException):
-                entries = client.answer(future, timeout_s).items()
+                entries = client.await_result(future, timeout_s).items()
                 cache.configs[resource.name] = {
                     n: e.value for n, e in entries if e.value is not None
                 }
 
     async def describe() -> None:
         with suppress(ConfigError):
-            await admin.ask("describe topics", fill)
+            await admin.run_request("describe topics", fill)
 
-    cache.cluster_id, _ = await asyncio.gather(admin.cluster_id(), describe())
+    cache.cluster_id, _ = await asyncio.gather(admin.fetch_cluster_id(), describe())
     cache.expires_s = env.monotonic() + _CACHED_S
     admin.cache = cache
 
 
-async def set_topic_configs(admin: Admin, wanted: Mapping[str, Mapping[str, str]]) -> None:
-    """Change some settings of topics; the others stay."""
+async def set_topic_configs(admin: KafkaAdmin, wanted: Mapping[str, Mapping[str, str]]) -> None:
+    """Set the given configs of topics, leaving their other configs unchanged."""
     resources = [
         ConfigResource(
             ResourceType.TOPIC,
@@ -392,23 +417,27 @@ async def set_topic_configs(admin: Admin, wanted: Mapping[str, Mapping[str, str]
     ]
 
     def change(client: Any, timeout_s: float) -> None:
-        asked = client.incremental_alter_configs(resources, request_timeout=timeout_s)
-        for future in asked.values():
-            client.answer(future, timeout_s)
+        futures = client.incremental_alter_configs(resources, request_timeout=timeout_s)
+        for future in futures.values():
+            client.await_result(future, timeout_s)
 
     admin.cache.configs.clear()
-    await admin.ask("alter configs", change)
+    await admin.run_request("alter configs", change)
 
 
 ABSENT = "absent"
 """State of a group that has neither members nor committed offsets."""
 
 
-class Member(NamedTuple):
-    """A member of a group.
+class GroupMember(NamedTuple):
+    """A member of a consumer group.
 
-    Fields: the id that the broker gave it, the name of its client, the address that it connects
-    from, its static name if it has one, and the partitions that it owns.
+    Fields:
+        member_id: the id that the broker assigned to it.
+        client_id: its ``client.id``.
+        host: the address that it connects from.
+        instance_id: its ``group.instance.id``, if it is a static member.
+        partitions: the partitions assigned to it.
     """
 
     member_id: str
@@ -419,32 +448,38 @@ class Member(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
-    """A consumer group."""
+class ConsumerGroupInfo:
+    """A consumer group's state, its members, and the operations that the ACLs allow."""
 
     state: str
-    members: tuple[Member, ...]
+    members: tuple[GroupMember, ...]
     operations: frozenset[str] | None
 
 
 _NEVER_S = 3600
-"""The longest bound that librdkafka takes. It aborts the process if it finds a coordinator after
-the bound of a request for it, as when the broker stood still (seen with 2.16). So no bound may
-expire."""
+"""A request timeout that must never expire: the longest that librdkafka accepts.
+
+librdkafka aborts the process if it finds a group coordinator after the request has timed out. That
+can happen after a broker pause (seen with 2.16).
+"""
 
 
-async def describe_group(admin: Admin, name: str, timeout_s: float | None = None) -> Group:
+async def describe_group(
+    admin: KafkaAdmin, name: str, timeout_s: float | None = None
+) -> ConsumerGroupInfo:
     """Describe a consumer group."""
-    return await admin.ask(f"describe group {name}", lambda c, s: _describe(c, name, s), timeout_s)
+    return await admin.run_request(
+        f"describe group {name}", lambda c, s: _describe_group(c, name, s), timeout_s
+    )
 
 
-async def delete_group(admin: Admin, name: str) -> None:
-    """Delete a consumer group with its offsets; one that does not exist is fine."""
+async def delete_group(admin: KafkaAdmin, name: str) -> None:
+    """Delete a consumer group and its offsets; do nothing if it does not exist."""
 
     def delete(client: Any, timeout_s: float) -> None:
-        asked = client.delete_consumer_groups([name], request_timeout=_NEVER_S)
+        futures = client.delete_consumer_groups([name], request_timeout=_NEVER_S)
         try:
-            client.answer(asked[name], timeout_s)
+            client.await_result(futures[name], timeout_s)
         except KafkaException as error:
             if error.args[0].code() == KafkaError.NON_EMPTY_GROUP:
                 raise DataAtRisk(
@@ -454,30 +489,30 @@ async def delete_group(admin: Admin, name: str) -> None:
             if error.args[0].code() != KafkaError.GROUP_ID_NOT_FOUND:
                 raise
 
-    await admin.ask(f"delete group {name}", delete)
+    await admin.run_request(f"delete group {name}", delete)
 
 
-def _describe(client: Any, name: str, timeout_s: float) -> Group:
-    asked = client.describe_consumer_groups(
+def _describe_group(client: Any, name: str, timeout_s: float) -> ConsumerGroupInfo:
+    futures = client.describe_consumer_groups(
         [name], include_authorized_operations=True, request_timeout=_NEVER_S
     )
     try:
-        found: Any = client.answer(asked[name], timeout_s)
+        found: Any = client.await_result(futures[name], timeout_s)
     except KafkaException as error:
         if error.args[0].code() == KafkaError.GROUP_ID_NOT_FOUND:
-            return Group(ABSENT, (), None)
+            return ConsumerGroupInfo(ABSENT, (), None)
         raise
     state = str(found.state.name).lower()
-    members = tuple(_member(each) for each in found.members)
+    members = tuple(_parse_group_member(each) for each in found.members)
     # Older brokers call a group that does not exist dead.
     if state == "dead" and not members:
         state = ABSENT
-    return Group(state, members, operation_names(found.authorized_operations))
+    return ConsumerGroupInfo(state, members, parse_acl_operations(found.authorized_operations))
 
 
-def _member(found: Any) -> Member:
+def _parse_group_member(found: Any) -> GroupMember:
     owned: list[Any] = found.assignment.topic_partitions if found.assignment else []
-    return Member(
+    return GroupMember(
         found.member_id,
         found.client_id,
         found.host,

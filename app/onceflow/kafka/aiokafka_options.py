@@ -20,7 +20,7 @@ _UNSUPPORTED: Final = ("ssl.keystore.location", "ssl.engine.location")
 """Credentials that only librdkafka can load."""
 
 
-def connection_options(config: ClientConfig) -> dict[str, Any]:
+def build_aiokafka_options(config: ClientConfig) -> dict[str, Any]:
     """Return the keyword arguments of aiokafka's ``create_conn``.
 
     Raises:
@@ -30,15 +30,15 @@ def connection_options(config: ClientConfig) -> dict[str, Any]:
     options = config.options
     for name in _UNSUPPORTED:
         if name in options:
-            raise _unsupported(name)
+            raise _unsupported_option_error(name)
     protocol = options.get("security.protocol", "PLAINTEXT").upper()
     found: dict[str, Any] = {"client_id": config.client_id, "security_protocol": protocol}
     if protocol.endswith("SSL"):
-        found["ssl_context"] = _ssl_context(options)
+        found["ssl_context"] = _create_ssl_context(options)
     if protocol.startswith("SASL"):
         mechanism = options.get("sasl.mechanism") or options.get("sasl.mechanisms", "GSSAPI")
         if mechanism == "GSSAPI":
-            raise _unsupported("sasl.mechanism=GSSAPI")
+            raise _unsupported_option_error("sasl.mechanism=GSSAPI")
         found["sasl_mechanism"] = mechanism
         found["sasl_plain_username"] = options.get("sasl.username")
         found["sasl_plain_password"] = options.get("sasl.password")
@@ -47,14 +47,14 @@ def connection_options(config: ClientConfig) -> dict[str, Any]:
     return found
 
 
-def _unsupported(option: str) -> ConfigError:
+def _unsupported_option_error(option: str) -> ConfigError:
     return ConfigError(
         f"The repair of hanging transactions does not support {option}. Run it with a PEM "
         "certificate, a password, an OAuth callback or an OAuth client secret."
     )
 
 
-def _trusting(options: Mapping[str, str]) -> ssl.SSLContext:
+def _create_ssl_context_with_cas(options: Mapping[str, str]) -> ssl.SSLContext:
     """Return a context that trusts the configured certificate authorities."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     location, pem = options.get("ssl.ca.location"), options.get("ssl.ca.pem")
@@ -69,8 +69,8 @@ def _trusting(options: Mapping[str, str]) -> ssl.SSLContext:
     return context
 
 
-def _ssl_context(options: Mapping[str, str]) -> ssl.SSLContext:
-    context = _trusting(options)
+def _create_ssl_context(options: Mapping[str, str]) -> ssl.SSLContext:
+    context = _create_ssl_context_with_cas(options)
     verification = str(options.get("enable.ssl.certificate.verification")).lower()
     if verification in {"false", "f", "0"}:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -81,7 +81,10 @@ def _ssl_context(options: Mapping[str, str]) -> ssl.SSLContext:
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
     if "ssl.cipher.suites" in options:
         context.set_ciphers(options["ssl.cipher.suites"])
-    with _pem_file(options, "ssl.certificate") as certificate, _pem_file(options, "ssl.key") as key:
+    with (
+        _open_pem_path(options, "ssl.certificate") as certificate,
+        _open_pem_path(options, "ssl.key") as key,
+    ):
         if certificate is not None:
             # Without a password, OpenSSL would prompt for one on the terminal.
             context.load_cert_chain(certificate, key, options.get("ssl.key.password", ""))
@@ -89,8 +92,10 @@ def _ssl_context(options: Mapping[str, str]) -> ssl.SSLContext:
 
 
 @contextmanager
-def _pem_file(options: Mapping[str, str], prefix: str) -> Generator[str | None]:
-    """Yield the path of a certificate or key. Inline PEM goes through a pipe, never to disk."""
+def _open_pem_path(options: Mapping[str, str], prefix: str) -> Generator[str | None]:
+    """Yield the path of a certificate or key. Inline PEM text is passed through a pipe, so it is
+    never written to disk.
+    """
     pem = options.get(f"{prefix}.pem")
     if pem is None:
         yield options.get(f"{prefix}.location")
@@ -110,12 +115,12 @@ class _TokenProvider(AbstractTokenProvider):
 
     def __init__(self, tokens: TokenCache | None) -> None:
         if tokens is None:
-            raise _unsupported("this source of OAuth tokens")
+            raise _unsupported_option_error("this source of OAuth tokens")
         self._tokens = tokens
         self._extensions: dict[str, str] = {}
 
     async def token(self) -> str:  # pyright: ignore[reportIncompatibleMethodOverride]
-        token = await asyncio.to_thread(self._tokens.get)
+        token = await asyncio.to_thread(self._tokens.get_token)
         self._extensions = token.extensions
         return token.value
 

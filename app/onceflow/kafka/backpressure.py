@@ -1,8 +1,9 @@
-"""Counts the work that the event loop has received and not finished: the measure of back-pressure.
+"""Counts the records that the event loop has received but not finished, for backpressure.
 
-Decides when the poll thread must stop fetching and when it may go on. Two threads share it without
-a lock: *handed over* is only added to by the poll thread, *finished* only by the event loop, and
-what is in flight is their difference. ``Bounds`` are the sizes and times that the thread keeps to.
+Decides when the poll thread must stop fetching and when it may resume. Two threads share the
+counters without a lock: only the poll thread adds to *posted*, only the event loop adds to
+*finished*, and their difference is in flight. ``PollLimits`` has the poll thread's sizes and
+timeouts.
 """
 
 from __future__ import annotations
@@ -14,11 +15,12 @@ from onceflow import limits
 from onceflow.ids import Partition
 
 
-class Flow(Enum):
-    """State of the back-pressure.
+class BackpressureState(Enum):
+    """The backpressure state of the poll thread.
 
-    OPEN -> HELD (too much in flight) -> OPEN (half done) or PAUSED (it lasts) -> OPEN (half done).
-    While PAUSED, the partitions with much in flight are paused, and the others are read.
+    OPEN becomes HELD when too much is in flight, and HELD becomes PAUSED if that lasts. Both return
+    to OPEN at the low mark. While PAUSED, only partitions with many records in flight are paused;
+    the others are still read.
     """
 
     OPEN = "open"
@@ -26,37 +28,39 @@ class Flow(Enum):
     PAUSED = "paused"
 
 
-class _Counted:
-    """Records and bytes that one thread has counted, in all and by partition."""
+class _RecordCounter:
+    """One thread's counts of records and bytes, in total and by partition."""
 
     def __init__(self) -> None:
         self.records = self.size_bytes = 0
-        self._of: dict[Partition, tuple[int, int]] = {}
+        self._by_partition: dict[Partition, tuple[int, int]] = {}
 
     def add(self, partition: Partition, records: int, size_bytes: int) -> None:
         self.records += records
         self.size_bytes += size_bytes
-        before = self.of(partition)
-        self._of[partition] = before[0] + records, before[1] + size_bytes
+        before = self.get_counts(partition)
+        self._by_partition[partition] = before[0] + records, before[1] + size_bytes
 
-    def of(self, partition: Partition) -> tuple[int, int]:
-        return self._of.get(partition, (0, 0))
+    def get_counts(self, partition: Partition) -> tuple[int, int]:
+        return self._by_partition.get(partition, (0, 0))
 
 
-class Flight:
-    """Records and bytes in flight, with a high mark and its half as the low one."""
+class InFlightTracker:
+    """Counts the fetched records and bytes that are not processed yet. Fetching stops at a limit
+    (the high mark) and resumes at half of it (the low mark).
+    """
 
     def __init__(self, records_max: int, bytes_max: int) -> None:
         self._records_max = records_max
         self._bytes_max = bytes_max
-        self._posted, self._finished = _Counted(), _Counted()
+        self._posted, self._finished = _RecordCounter(), _RecordCounter()
 
-    def post(self, partition: Partition, records: int, size_bytes: int) -> None:
-        """Count what is handed over. Poll thread only."""
+    def count_posted_records(self, partition: Partition, records: int, size_bytes: int) -> None:
+        """Count records handed to the event loop. Poll thread only."""
         self._posted.add(partition, records, size_bytes)
 
-    def finish(self, partition: Partition, records: int, size_bytes: int) -> None:
-        """Count what is finished or dropped. Event loop only."""
+    def count_finished_records(self, partition: Partition, records: int, size_bytes: int) -> None:
+        """Count records that were processed or dropped. Event loop only."""
         self._finished.add(partition, records, size_bytes)
 
     @property
@@ -67,31 +71,32 @@ class Flight:
     def size_bytes(self) -> int:
         return self._posted.size_bytes - self._finished.size_bytes
 
-    def of(self, partition: Partition) -> tuple[int, int]:
+    def get_in_flight(self, partition: Partition) -> tuple[int, int]:
         """Return the records and bytes of a partition that are in flight."""
-        posted, finished = self._posted.of(partition), self._finished.of(partition)
+        posted, finished = self._posted.get_counts(partition), self._finished.get_counts(partition)
         return posted[0] - finished[0], posted[1] - finished[1]
 
-    def is_crowded_by(self, partition: Partition, partitions: int) -> bool:
-        """Whether a partition has more than half of its equal part of the high mark in flight.
+    def is_partition_over_share(self, partition: Partition, partitions: int) -> bool:
+        """Return whether a partition has so many records in flight that it should be paused.
 
-        If the flight is full, those partitions together have at least half of it.
+        The threshold is half of the partition's equal share of the limit. When the limit is
+        reached, such partitions together hold at least half of the records or bytes in flight.
         """
-        records, size_bytes = self.of(partition)
+        records, size_bytes = self.get_in_flight(partition)
         return max(records / self._records_max, size_bytes / self._bytes_max) * partitions > 1 / 2
 
     def is_full(self) -> bool:
         """Whether the high mark is reached."""
         return self.records >= self._records_max or self.size_bytes >= self._bytes_max
 
-    def is_half_done(self) -> bool:
-        """Whether there is room again: both measures at or below half of their mark."""
+    def is_below_low_mark(self) -> bool:
+        """Return whether both records and bytes are at or below half of their high mark."""
         return self.records * 2 <= self._records_max and self.size_bytes * 2 <= self._bytes_max
 
 
 @dataclass(frozen=True, slots=True)
-class Bounds:
-    """Sizes and times of the poll thread; the reasons of the defaults stand in ``limits``."""
+class PollLimits:
+    """The poll thread's size limits and timeouts; ``limits`` explains the defaults."""
 
     run_records_max: int = limits.RUN_RECORDS_MAX
     poll_records_max: int = limits.POLL_RECORDS_MAX
@@ -105,4 +110,4 @@ class Bounds:
     lost_s: float = limits.LOST_S_MAX
 
 
-DEFAULT_BOUNDS = Bounds()
+DEFAULT_POLL_LIMITS = PollLimits()

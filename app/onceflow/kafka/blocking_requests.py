@@ -1,11 +1,11 @@
-"""Blocking questions to the brokers, with a bound, and the clients that ask them.
+"""Blocking admin requests with timeouts, and the clients that send them.
 
-A question is repeated while leaders are elected: until the bound, unless the topic does not exist.
-A failure is raised as librdkafka raised it; `SharedClient.ask` classifies it.
+A request is retried during leader elections until it times out, unless the topic does not exist. A
+failure is raised as librdkafka raised it; `SharedAdminClient.run_request` classifies it.
 
-A client is ended explicitly, after its last use. A client that is merely dropped lives until the
-garbage collector runs. That may be on the client's own thread, where librdkafka aborts the
-process. And requests under way in a dropped client may never be answered.
+A client is closed explicitly, after its last use. A client that is merely dropped lives until the
+garbage collector runs. That may be on the client's own thread, where librdkafka aborts the process.
+And requests in progress in a dropped client may never complete.
 """
 
 from __future__ import annotations
@@ -34,30 +34,37 @@ from onceflow import limits
 from onceflow.environment import env
 from onceflow.errors import Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.configuration import ClientConfig, Hooks, admin_config
-from onceflow.kafka.errors import Connection, classified, classify, kind_of
+from onceflow.kafka.configuration import ClientConfig, ClientHooks, build_admin_config
+from onceflow.kafka.errors import (
+    ConnectionMonitor,
+    classify_error,
+    get_error_class,
+    translate_kafka_errors,
+)
 
 T = TypeVar("T")
 
 _FIRST_STEP_S = 0.5
-"""First bound of a blocking question, doubled each time. A closed client is left within it."""
+"""The first timeout of a metadata request, doubled on each retry. A closed client is noticed
+between attempts.
+"""
 
 
-class Client:
+class AbandonableAdminClient:
     """An `AdminClient` that can be abandoned while other threads wait for its responses.
 
-    It has all methods of `AdminClient`, without types. ``with`` ends it; no other thread may be
-    using it then.
+    It has all methods of `AdminClient`, without types. Leaving a ``with`` block destroys it; no
+    other thread may be using it then.
 
     Attributes:
         leaders: the id and the partition leaders of each topic, as `describe_topics` last saw them.
     """
 
-    def __init__(self, config: dict[str, Any], on_answer: Callable[[], object]) -> None:
-        self._on_answer = on_answer
+    def __init__(self, config: dict[str, Any], on_response: Callable[[], object]) -> None:
+        self._on_response = on_response
         self.leaders: dict[str, tuple[str, list[int]]] = {}
         self._client: Any = env.kafka_client(AdminClient, config)
-        self._given_up: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._abandoned: concurrent.futures.Future[None] = concurrent.futures.Future()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._client, name)
@@ -69,111 +76,118 @@ class Client:
     def __exit__(self, *error: object) -> None:
         self._client.__exit__(*error)
 
-    def give_up(self) -> None:
-        """Let all who wait for an answer go on without it."""
-        self._given_up.set_result(None)
+    def abandon(self) -> None:
+        """Wake all threads that wait for a response; their requests fail."""
+        self._abandoned.set_result(None)
 
-    def answer(self, future: Any, timeout_s: float) -> Any:
-        """Return the answer to a request, or raise the reason why there is none."""
-        env.wait_for_any([future, self._given_up], timeout_s + limits.ADMIN_LATE_S)
+    def await_result(self, future: Any, timeout_s: float) -> Any:
+        """Wait for a request's future and return its result; raise on timeout or error."""
+        env.wait_for_any([future, self._abandoned], timeout_s + limits.ADMIN_LATE_S)
         if not future.done():
             raise concurrent.futures.TimeoutError
         result = future.result()
-        self._on_answer()
+        self._on_response()
         return result
 
     def metadata(self, topic: str | None, timeout_s: float) -> Any:
-        """Return the brokers, the cluster's id, and one topic or all. Blocks.
+        """Return the metadata of the cluster and of one topic, or of all if None. Blocks.
 
-        ``describe_cluster()`` would ask for no topic. If the brokers know of no living broker then,
-        as while the only one is fenced after a pause, librdkafka 2.16 aborts the process.
+        ``describe_cluster()`` is avoided because it requests no topic. If such a response lists no
+        live broker, as when the only broker is fenced after a pause, librdkafka 2.16 aborts the
+        process.
         """
         deadline, step_s = env.monotonic() + timeout_s, _FIRST_STEP_S
-        asked = {} if topic is None else {"topic": topic}
+        topic_filter = {} if topic is None else {"topic": topic}
         while True:
             left_s = max(0.1, deadline - env.monotonic())
             try:
-                found = self.list_topics(**asked, timeout=min(step_s, left_s))
+                found = self.list_topics(**topic_filter, timeout=min(step_s, left_s))
             except KafkaException as error:
-                is_over = self._given_up.done() or left_s <= step_s
-                if is_over or kind_of(error.args[0]) is not Unreachable:
+                is_over = self._abandoned.done() or left_s <= step_s
+                if is_over or get_error_class(error.args[0]) is not Unreachable:
                     raise
             else:
-                self._on_answer()
+                self._on_response()
                 return found
             step_s *= 2
 
 
-def admin_client(config: ClientConfig, connection: Connection) -> Client:
-    """Make an administration client that reports its errors to ``connection``."""
-    with classified("administration"):
-        settings = admin_config(config, hooks=Hooks(on_error=connection))
-        return Client(settings, config.authentication.succeeded)
+def create_admin_client(
+    config: ClientConfig, connection: ConnectionMonitor
+) -> AbandonableAdminClient:
+    """Create an admin client that reports its errors to ``connection``."""
+    with translate_kafka_errors("administration"):
+        settings = build_admin_config(config, hooks=ClientHooks(on_error=connection))
+        return AbandonableAdminClient(settings, config.authentication.record_success)
 
 
-class SharedClient:
-    """The client that several threads use, and its replacement if it does not answer."""
+class SharedAdminClient:
+    """An admin client shared by several threads, which is replaced when it stops responding."""
 
-    def __init__(self, config: ClientConfig, connection: Connection) -> None:
+    def __init__(self, config: ClientConfig, connection: ConnectionMonitor) -> None:
         self._config = config
         self._connection = connection
         self._lock = env.lock()
-        self._users: Counter[Client] = Counter()
-        self._current: Client | None = admin_client(config, connection)
+        self._users: Counter[AbandonableAdminClient] = Counter()
+        self._current: AbandonableAdminClient | None = create_admin_client(config, connection)
 
     @property
     def is_closed(self) -> bool:
         return self._current is None
 
-    def ask(self, doing: str, question: Callable[[Any, float], T], timeout_s: float) -> T:
-        """Block until the answer or the bound. Each attempt has a new client: an old one may hang.
+    def run_request(
+        self, operation: str, request: Callable[[Any, float], T], timeout_s: float
+    ) -> T:
+        """Run a request until it succeeds or times out.
 
-        A client that was refused in an earlier call is replaced first: that refusal explains no
-        failure here, and librdkafka may not report the same refusal to its callback again.
+        Each retry uses a new client, because an old one may hang. A client whose login was rejected
+        in an earlier call is replaced first: that rejection does not explain a failure of this
+        call, and librdkafka may not report the same error again.
         """
         deadline = env.monotonic() + timeout_s
-        with self.lent() as client:
+        with self.borrow_client() as client:
             client.poll(0)
-            if self._connection.forget_refusal():
-                self.replace(client)
+            if self._connection.clear_auth_error():
+                self.replace_client(client)
         while True:
             left_s = max(0.1, deadline - env.monotonic())
-            with self.lent() as client:
+            with self.borrow_client() as client:
                 try:
-                    answer = question(client, min(left_s, limits.ADMIN_ATTEMPT_S))
+                    result = request(client, min(left_s, limits.ADMIN_ATTEMPT_S))
                 except KafkaException as error:
                     raised: KafkaError = error.args[0]
-                    if kind_of(raised) is not Unreachable and not self.is_closed:
-                        raise classify(raised, doing) from error
+                    if get_error_class(raised) is not Unreachable and not self.is_closed:
+                        raise classify_error(raised, operation) from error
                     failure: Exception = error
                     if raised.code() >= KafkaError.UNKNOWN:  # Local errors have lower codes.
-                        failure = classify(raised, doing)
-                        env.sleep(limits.ADMIN_AGAIN_S)
+                        failure = classify_error(raised, operation)
+                        env.sleep(limits.ADMIN_RETRY_S)
                 except (Unreachable, concurrent.futures.TimeoutError) as error:
                     failure = error
                 else:
-                    self._connection.forget_refusal()
-                    return answer
-                self._end(client, doing, failure)
-                self.replace(client)
+                    self._connection.clear_auth_error()
+                    return result
+                self._raise_if_permanent(client, operation, failure)
+                self.replace_client(client)
                 if env.monotonic() >= deadline:
                     if isinstance(failure, Unreachable):
                         raise failure
-                    raise self._connection.silence(doing, timeout_s) from failure
+                    raise self._connection.build_timeout_error(operation, timeout_s) from failure
 
-    def _end(self, client: Any, doing: str, failure: Exception) -> None:
-        """Raise if repeating the request is of no use."""
+    def _raise_if_permanent(self, client: Any, operation: str, failure: Exception) -> None:
+        """Raise if a retry cannot succeed: the client is closed, or its login was rejected."""
         if self.is_closed:
             raise concurrent.futures.CancelledError from failure
         # Nobody else serves the client's callbacks, one of which reports refused credentials.
         client.poll(0)
-        refused = self._connection.refusal(doing)
-        if refused is not None:
-            raise refused from failure
+        auth_error = self._connection.get_auth_error(operation)
+        if auth_error is not None:
+            raise auth_error from failure
 
     @contextmanager
-    def lent(self) -> Generator[Client]:
-        """Lend the present client. If it was replaced meanwhile, its last user ends it.
+    def borrow_client(self) -> Generator[AbandonableAdminClient]:
+        """Provide the current admin client for the duration of a block. If the client is replaced
+        meanwhile, its last user destroys it.
 
         Raises:
             concurrent.futures.CancelledError: it is closed.
@@ -196,30 +210,30 @@ class SharedClient:
                 with client:
                     pass
 
-    def replace(self, client: Client) -> None:
-        """Lend a new client from now on, unless another thread has replaced this one already."""
+    def replace_client(self, client: AbandonableAdminClient) -> None:
+        """Replace a client with a new one, unless another thread has already done so."""
         with self._lock:
             if client is self._current:
-                self._current = admin_client(self._config, self._connection)
+                self._current = create_admin_client(self._config, self._connection)
 
     def close(self) -> None:
-        """Let all who wait for an answer go on without it."""
-        with self.lent():
+        """Close the client, and wake all threads that wait for a response."""
+        with self.borrow_client():
             with self._lock:
                 self._current = None
                 waited_for = list(self._users)
             for client in waited_for:
-                client.give_up()
+                client.abandon()
 
 
 EARLIEST = cast("OffsetSpec", OffsetSpec.earliest())
 LATEST = cast("OffsetSpec", OffsetSpec.latest())
 
-OFFSETS = "__consumer_offsets"
+CONSUMER_OFFSETS_TOPIC = "__consumer_offsets"
 """Kafka's own topic of committed offsets."""
 
 _RETRY_S = 0.05
-"""Between repetitions: an election on a healthy cluster takes some ten milliseconds."""
+"""The delay between retries; a leader election normally takes tens of milliseconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,7 +241,7 @@ class TopicDescription:
     """A topic as the brokers know it.
 
     Attributes:
-        topic_id: changes when a topic is deleted and made again under the same name.
+        topic_id: changes when a topic is deleted and recreated under the same name.
         replication_factor: number of replicas of partition 0.
         leaderless: numbers of partitions that nobody leads at the moment.
         is_writable: whether we may write to it, as far as the brokers say.
@@ -243,15 +257,17 @@ class TopicDescription:
     is_readable: bool = False
 
 
-class Watermarks(NamedTuple):
-    """Log start offset, and high watermark as a read_uncommitted client sees it."""
+class LogOffsets(NamedTuple):
+    """A partition's log start offset (``low``) and high watermark (``high``)."""
 
     low: int
     high: int
 
 
-def is_made_on_demand(client: Any, name: str, timeout_s: float) -> bool:
-    """Ask for a missing topic as producers do; return whether the brokers make it by themselves."""
+def is_topic_auto_created(client: Any, name: str, timeout_s: float) -> bool:
+    """Return whether the brokers create a missing topic automatically. The check requests the
+    topic's metadata, as a producer would.
+    """
     found = client.metadata(name, timeout_s).topics[name]
     return found.error is None or found.error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART
 
@@ -264,13 +280,13 @@ def describe_topics(client: Any, names: list[str], timeout_s: float) -> dict[str
     """
     if not names:
         return {}
-    asked = client.describe_topics(
+    futures = client.describe_topics(
         TopicCollection(names), include_authorized_operations=True, request_timeout=timeout_s
     )
     found: dict[str, TopicDescription] = {}
-    for name, future in asked.items():
+    for name, future in futures.items():
         try:
-            topic = client.answer(future, timeout_s)
+            topic = client.await_result(future, timeout_s)
         except KafkaException as error:
             if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                 raise
@@ -279,7 +295,7 @@ def describe_topics(client: Any, names: list[str], timeout_s: float) -> dict[str
         partitions = topic.partitions
         leaders = [-1 if p.leader is None else p.leader.id for p in partitions]
         client.leaders[name] = str(topic.topic_id), leaders
-        operations = operation_names(topic.authorized_operations)
+        operations = parse_acl_operations(topic.authorized_operations)
         found[name] = TopicDescription(
             name=name,
             topic_id=str(topic.topic_id),
@@ -298,41 +314,43 @@ def list_offsets(
     timeout_s: float,
     isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
 ) -> dict[Partition, int]:
-    """Ask for offsets of the log; read_uncommitted, so that open transactions count.
+    """Send a ListOffsets request; by default, open transactions count towards the end.
 
     With read_committed the latest offset is the last stable one, below every open transaction.
     """
-    [found] = _list_offsets(client, [specs], timeout_s, isolation)
+    [found] = _list_offsets_with_retry(client, [specs], timeout_s, isolation)
     return found
 
 
 def list_watermarks(
     client: Any, partitions: Collection[Partition], timeout_s: float
-) -> dict[Partition, Watermarks]:
-    """Ask for both ends of partitions, in one round trip."""
+) -> dict[Partition, LogOffsets]:
+    """Return the log start offsets and high watermarks of partitions, in one round trip."""
     requests = [dict.fromkeys(partitions, EARLIEST), dict.fromkeys(partitions, LATEST)]
-    low, high = _list_offsets(client, requests, timeout_s, IsolationLevel.READ_UNCOMMITTED)
+    low, high = _list_offsets_with_retry(
+        client, requests, timeout_s, IsolationLevel.READ_UNCOMMITTED
+    )
     # The two answers are from slightly different moments.
-    return {p: Watermarks(min(low[p], high[p]), high[p]) for p in partitions}
+    return {p: LogOffsets(min(low[p], high[p]), high[p]) for p in partitions}
 
 
-def _list_offsets(
+def _list_offsets_with_retry(
     client: Any,
     requests: Sequence[Mapping[Partition, OffsetSpec]],
     timeout_s: float,
     isolation: IsolationLevel,
 ) -> list[dict[Partition, int]]:
-    """Send several requests for the same partitions, and repeat them while that can help."""
+    """Send several ListOffsets requests for the same partitions, retrying if possible."""
     if not requests[0]:
         return [{} for _ in requests]
     deadline = env.monotonic() + timeout_s
     while True:
         left_s = max(0.1, deadline - env.monotonic())
         try:
-            asked = _ask_leaders(client, requests, left_s, isolation)
-            return [_offsets_in(client, futures, left_s) for futures in asked]
+            sent = _send_list_offsets_to_leaders(client, requests, left_s, isolation)
+            return [_collect_offsets(client, futures, left_s) for futures in sent]
         except KafkaException as error:
-            if env.monotonic() + _RETRY_S > deadline or not _is_passing(
+            if env.monotonic() + _RETRY_S > deadline or not _is_retriable(
                 client, error.args[0], requests[0], left_s
             ):
                 raise
@@ -342,7 +360,7 @@ def _list_offsets(
         env.sleep(_RETRY_S)
 
 
-def _ask_leaders(
+def _send_list_offsets_to_leaders(
     client: Any,
     requests: Sequence[Mapping[Partition, OffsetSpec]],
     timeout_s: float,
@@ -368,21 +386,21 @@ def _ask_leaders(
 
     names = sorted({p.topic for p in requests[0]})
     known = [client.leaders.get(name) for name in names]
-    asked = send() if all(known) else None
+    sent = send() if all(known) else None
     describe_topics(client, names, timeout_s)
     is_unchanged = known == [client.leaders.get(name) for name in names]
-    return asked if asked is not None and is_unchanged else send()
+    return sent if sent is not None and is_unchanged else send()
 
 
-def _offsets_in(client: Any, futures: Any, timeout_s: float) -> dict[Partition, int]:
+def _collect_offsets(client: Any, futures: Any, timeout_s: float) -> dict[Partition, int]:
     found = {
-        Partition(row.topic, row.partition): client.answer(future, timeout_s).offset
+        Partition(row.topic, row.partition): client.await_result(future, timeout_s).offset
         for row, future in futures.items()
     }
     unanswered = sorted(p for p, offset in found.items() if offset == OFFSET_INVALID)
     if unanswered:
-        # librdkafka hands out its own "no offset", without an error, for partitions whose broker
-        # went away while it was asked. Taken for an offset it would look like a truncated log.
+        # librdkafka returns OFFSET_INVALID, without an error, if a partition's broker failed during
+        # the request. Treated as an offset, it would look like a truncated log.
         names = ", ".join(f"{p.topic}[{p.number}]" for p in unanswered)
         raise Unreachable(
             f"Kafka returned no offsets for {names}: the broker became unavailable during the "
@@ -392,12 +410,12 @@ def _offsets_in(client: Any, futures: Any, timeout_s: float) -> dict[Partition, 
     return found
 
 
-def _is_passing(
+def _is_retriable(
     client: Any, error: KafkaError, specs: Mapping[Partition, OffsetSpec], timeout_s: float
 ) -> bool:
-    """Whether asking again can help; raises if it cannot because a topic does not exist."""
+    """Return whether a retry can help; raise if a topic or partition does not exist."""
     if error.code() not in _NO_LEADER:
-        return kind_of(error) is Unreachable
+        return get_error_class(error) is Unreachable
     names = sorted({p.topic for p in specs})
     found = describe_topics(client, names, timeout_s)
     for name in names:
@@ -414,9 +432,9 @@ def _is_passing(
 
 
 _NO_LEADER = frozenset({KafkaError._NOENT, KafkaError.UNKNOWN_TOPIC_OR_PART})
-"""Answers for a topic that does not exist, and for one whose leaders are being elected."""
+"""The error codes for a topic that is missing or whose leaders are being elected."""
 
 
-def operation_names(operations: list[Any] | None) -> frozenset[str] | None:
-    """Names of the operations that a broker allows us, such as READ; None if it did not say."""
+def parse_acl_operations(operations: list[Any] | None) -> frozenset[str] | None:
+    """Return the names of the allowed operations, such as READ; None if not reported."""
     return None if operations is None else frozenset(str(each.name) for each in operations)

@@ -1,11 +1,10 @@
-"""Describes the brokers and their settings, and tries whether they accept a transaction.
+"""Describes the brokers and their configs, and tests whether they accept a transaction.
 
-Decides how a missing right shows: settings that may not be described are None, and a topic that may
-not be described is *denied*. An operator needs a report of that, not an error.
+Missing ACLs are reported, not raised: settings that may not be described are None, and a topic that
+may not be described is *denied*. An operator needs a report of that, not an error.
 
-A probe commits one real record in a topic of the caller's. It leaves nothing behind but the
-brokers' own memory of its transactional id, which they forget by themselves after
-``transactional.id.expiration.ms``.
+A probe commits one real record to a topic that the caller provides. The only other trace is its
+transactional id, which the brokers expire after ``transactional.id.expiration.ms``.
 """
 
 from __future__ import annotations
@@ -30,10 +29,15 @@ from confluent_kafka.admin import (
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import NO_TOPIC_ID
-from onceflow.kafka.admin import Admin
-from onceflow.kafka.blocking_requests import OFFSETS, operation_names
-from onceflow.kafka.configuration import ClientConfig, Hooks, admin_config, producer_config
-from onceflow.kafka.errors import Connection, classify, kind_of
+from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC, parse_acl_operations
+from onceflow.kafka.configuration import (
+    ClientConfig,
+    ClientHooks,
+    build_admin_config,
+    build_producer_config,
+)
+from onceflow.kafka.errors import ConnectionMonitor, classify_error, get_error_class
 from onceflow.settings import host_port
 
 _DENIED = frozenset(
@@ -41,8 +45,8 @@ _DENIED = frozenset(
 )
 
 
-class Broker(NamedTuple):
-    """A broker: its id and the address that it gives to clients."""
+class BrokerAddress(NamedTuple):
+    """A broker's id and advertised address."""
 
     broker_id: int
     address: str
@@ -50,23 +54,23 @@ class Broker(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ClusterFacts:
-    """A cluster."""
+    """A cluster's id, its brokers, and one broker's configs (None if they may not be described)."""
 
     cluster_id: str
-    brokers: tuple[Broker, ...]
+    brokers: tuple[BrokerAddress, ...]
     settings: Mapping[str, str] | None
 
 
 @dataclass(frozen=True, slots=True)
 class TopicFacts:
-    """A topic that exists, or one that we may not even describe.
+    """Describes an existing topic, or records that the ACLs deny describing it.
 
     Attributes:
         is_denied: whether we may not describe it; the rest is then empty.
-        replicas_min: of the partition with the fewest replicas.
-        under_replicated: numbers of partitions with replicas that are behind or away.
+        replicas_min: the smallest replica count of its partitions.
+        under_replicated: numbers of partitions with replicas that are out of sync or offline.
         leaderless: numbers of partitions that nobody leads.
-        operations: what we may do with it; None if the brokers did not say.
+        operations: the operations that the ACLs allow; None if not reported.
         has_id: false if the brokers report no id for it.
     """
 
@@ -80,15 +84,15 @@ class TopicFacts:
     has_id: bool = True
 
 
-async def examine_cluster(admin: Admin) -> ClusterFacts:
-    return await admin.ask("describe the cluster", _cluster)
+async def examine_cluster(admin: KafkaAdmin) -> ClusterFacts:
+    return await admin.run_request("describe the cluster", _describe_cluster)
 
 
-def _cluster(client: Any, timeout_s: float) -> ClusterFacts:
-    found = client.metadata(OFFSETS, timeout_s)
+def _describe_cluster(client: Any, timeout_s: float) -> ClusterFacts:
+    found = client.metadata(CONSUMER_OFFSETS_TOPIC, timeout_s)
     brokers = tuple(
         sorted(
-            Broker(int(node.id), host_port(str(node.host), int(node.port)))
+            BrokerAddress(int(node.id), host_port(str(node.host), int(node.port)))
             for node in found.brokers.values()
         )
     )
@@ -101,10 +105,10 @@ def _cluster(client: Any, timeout_s: float) -> ClusterFacts:
     resource = ConfigResource(ResourceType.BROKER, str(brokers[0].broker_id))
     future: Any = client.describe_configs([resource], request_timeout=timeout_s)[resource]
     try:
-        entries: Any = client.answer(future, timeout_s)
+        entries: Any = client.await_result(future, timeout_s)
     except KafkaException as error:
         # Some managed services refuse to describe brokers, each with an error of its own.
-        if kind_of(error.args[0]) is Unreachable:
+        if get_error_class(error.args[0]) is Unreachable:
             raise
         settings = None
     else:
@@ -112,21 +116,23 @@ def _cluster(client: Any, timeout_s: float) -> ClusterFacts:
     return ClusterFacts(found.cluster_id or "", brokers, settings)
 
 
-async def examine_topics(admin: Admin, names: frozenset[str]) -> dict[str, TopicFacts]:
+async def examine_topics(admin: KafkaAdmin, names: frozenset[str]) -> dict[str, TopicFacts]:
     """Describe topics; those that do not exist are left out."""
-    return await admin.ask("describe topics", lambda c, s: _topics(c, sorted(names), s))
+    return await admin.run_request(
+        "describe topics", lambda c, s: _describe_topics(c, sorted(names), s)
+    )
 
 
-def _topics(client: Any, names: list[str], timeout_s: float) -> dict[str, TopicFacts]:
+def _describe_topics(client: Any, names: list[str], timeout_s: float) -> dict[str, TopicFacts]:
     if not names:
         return {}
-    asked = client.describe_topics(
+    futures = client.describe_topics(
         TopicCollection(names), include_authorized_operations=True, request_timeout=timeout_s
     )
     found: dict[str, TopicFacts] = {}
-    for name, future in asked.items():
+    for name, future in futures.items():
         try:
-            found[name] = _topic(name, client.answer(future, timeout_s))
+            found[name] = _build_topic_facts(name, client.await_result(future, timeout_s))
         except KafkaException as error:
             code = error.args[0].code()
             if code in _DENIED:
@@ -136,7 +142,7 @@ def _topics(client: Any, names: list[str], timeout_s: float) -> dict[str, TopicF
     return found
 
 
-def _topic(name: str, topic: Any) -> TopicFacts:
+def _build_topic_facts(name: str, topic: Any) -> TopicFacts:
     partitions: list[Any] = topic.partitions
     return TopicFacts(
         name,
@@ -145,85 +151,88 @@ def _topic(name: str, topic: Any) -> TopicFacts:
         replicas_min=min((len(each.replicas) for each in partitions), default=0),
         under_replicated=tuple(e.id for e in partitions if len(e.isr) < len(e.replicas)),
         leaderless=tuple(e.id for e in partitions if e.leader is None or e.leader.id < 0),
-        operations=operation_names(topic.authorized_operations),
+        operations=parse_acl_operations(topic.authorized_operations),
         has_id=str(topic.topic_id) != NO_TOPIC_ID,
     )
 
 
-async def examine_settings(admin: Admin, name: str) -> Mapping[str, str] | None:
-    """Effective settings of a topic that exists; None if they may not be described."""
+async def examine_topic_configs(admin: KafkaAdmin, name: str) -> Mapping[str, str] | None:
+    """Return an existing topic's effective configs; None if the request is denied."""
 
-    def settings(client: Any, seconds: float) -> Mapping[str, str] | None:
+    def fetch_configs(client: Any, seconds: float) -> Mapping[str, str] | None:
         resource = ConfigResource(ResourceType.TOPIC, name)
         future: Any = client.describe_configs([resource], request_timeout=seconds)[resource]
         try:
-            entries: Any = client.answer(future, seconds)
+            entries: Any = client.await_result(future, seconds)
         except KafkaException as error:
-            if kind_of(error.args[0]) is Unreachable:
+            if get_error_class(error.args[0]) is Unreachable:
                 raise
             return None
         return {n: str(e.value) for n, e in entries.items() if e.value is not None}
 
-    return await admin.ask(f"describe the settings of {name}", settings)
+    return await admin.run_request(f"describe the settings of {name}", fetch_configs)
 
 
-async def examine_creation(admin: Admin, names: frozenset[str]) -> frozenset[str]:
-    """Return which of these missing topics we may not create. This creates none."""
+async def find_uncreatable_topics(admin: KafkaAdmin, names: frozenset[str]) -> frozenset[str]:
+    """Return the topics that may not be created; validates without creating them."""
 
-    def forbidden(client: Any, seconds: float) -> frozenset[str]:
+    def validate_creation(client: Any, seconds: float) -> frozenset[str]:
         wanted = [NewTopic(name, 1) for name in sorted(names)]
-        asked = client.create_topics(wanted, validate_only=True, request_timeout=seconds)
-        return frozenset(n for n, future in asked.items() if is_denied(client, future, seconds))
+        futures = client.create_topics(wanted, validate_only=True, request_timeout=seconds)
+        return frozenset(n for n, future in futures.items() if is_denied(client, future, seconds))
 
     def is_denied(client: Any, future: Any, seconds: float) -> bool:
         try:
-            client.answer(future, seconds)
+            client.await_result(future, seconds)
         except KafkaException as error:
-            if kind_of(error.args[0]) is Unreachable:
+            if get_error_class(error.args[0]) is Unreachable:
                 raise
             return error.args[0].code() in {*_DENIED, KafkaError._UNSUPPORTED_FEATURE}
         return False
 
-    return await admin.ask("validate topic creation", forbidden) if names else names
+    return await admin.run_request("validate topic creation", validate_creation) if names else names
 
 
-async def examine_change(
-    admin: Admin, existing: Collection[str], missing: Collection[str], config: Mapping[str, str]
+async def validate_config_change(
+    admin: KafkaAdmin,
+    existing: Collection[str],
+    missing: Collection[str],
+    config: Mapping[str, str],
 ) -> str | None:
-    """Return why topics cannot be given these settings; None if they can. This changes nothing."""
+    """Validate configs for topics without applying them; return the error, or None."""
     operation = AlterConfigOpType.SET
     entries = [ConfigEntry(n, v, incremental_operation=operation) for n, v in config.items()]
     changes = [ConfigResource(ResourceType.TOPIC, n, incremental_configs=entries) for n in existing]
     topics = [NewTopic(name, 1, config=dict(config)) for name in missing]
 
-    def refusal(client: Any, seconds: float) -> str | None:
+    def find_rejection(client: Any, seconds: float) -> str | None:
         options = {"validate_only": True, "request_timeout": seconds}
-        asked: dict[object, Any] = {}
+        futures: dict[object, Any] = {}
         if changes:
-            asked |= client.incremental_alter_configs(changes, **options)
+            futures |= client.incremental_alter_configs(changes, **options)
         if topics:
-            asked |= client.create_topics(topics, **options)
+            futures |= client.create_topics(topics, **options)
         try:
-            for future in asked.values():
-                client.answer(future, seconds)
+            for future in futures.values():
+                client.await_result(future, seconds)
         except KafkaException as error:
-            if kind_of(error.args[0]) is Unreachable:
+            if get_error_class(error.args[0]) is Unreachable:
                 raise
             return error.args[0].str()
         return None
 
-    return await admin.ask("validate topic settings", refusal)
+    return await admin.run_request("validate topic settings", find_rejection)
 
 
 _SUPPORT = re.compile(r"ApiKey \S+ \((\d+)\) Versions \d+\.\.(\d+)")
 
 
 _SUPPORT_QUIET_S = 0.3
-"""If no further line of an answer comes for so long, the answer is complete."""
+"""The time without a new log line after which the list of API versions is complete."""
 
 
-class _Support(logging.Handler):
-    """Collects which requests a broker understands, from librdkafka's log lines at connecting."""
+class _ApiVersionLogHandler(logging.Handler):
+    """Collects a broker's API versions from the lines that librdkafka logs on connect."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -235,21 +244,21 @@ class _Support(logging.Handler):
             self.versions[int(found[1])] = int(found[2])
 
 
-def supported_requests(config: ClientConfig, timeout_s: float) -> dict[int, int]:
-    """Highest version by number of each request that a broker understands. Blocks.
+def fetch_api_versions(config: ClientConfig, timeout_s: float) -> dict[int, int]:
+    """Return the highest version that a broker supports for each API key. Blocks.
 
-    Brokers do not report their version, and librdkafka reports only in its log which requests they
-    understand; so the result is empty if a later librdkafka words its log otherwise.
+    Brokers do not report their release, and librdkafka exposes the API versions only in its log. So
+    the result is empty if a later librdkafka changes the wording of that log.
 
     Source: the ApiVersions response in Kafka's protocol guide; the log line is that of
     ``rd_kafka_broker_set_api_versions`` (rdkafka_broker.c, librdkafka 2.16).
     """
-    heard = _Support()
+    handler = _ApiVersionLogHandler()
     logger = logging.getLogger("onceflow.support")
     logger.setLevel(logging.DEBUG)
     logger.propagate = False
-    logger.addHandler(heard)
-    settings: dict[str, Any] = admin_config(config) | {"debug": "feature", "logger": logger}
+    logger.addHandler(handler)
+    settings: dict[str, Any] = build_admin_config(config) | {"debug": "feature", "logger": logger}
     client: Any = env.kafka_client(AdminClient, settings)
     deadline_s = env.monotonic() + timeout_s
     # The lines of one answer come together, but are served one by one. The answer is complete when
@@ -257,19 +266,19 @@ def supported_requests(config: ClientConfig, timeout_s: float) -> dict[int, int]
     known, since_s = 0, env.monotonic()
     while env.monotonic() < deadline_s:
         client.poll(0.05)
-        if len(heard.versions) > known:
-            known, since_s = len(heard.versions), env.monotonic()
+        if len(handler.versions) > known:
+            known, since_s = len(handler.versions), env.monotonic()
         if known and env.monotonic() - since_s > _SUPPORT_QUIET_S:
             break
-    logger.removeHandler(heard)
-    return heard.versions
+    logger.removeHandler(handler)
+    return handler.versions
 
 
 PROBE_PREFIX = "onceflow-check-"
-"""How the names of probe topics begin."""
+"""The name prefix of probe topics."""
 
 
-class Step(Enum):
+class TransactionProbeStep(Enum):
     """Steps of a probe, in their order."""
 
     INIT = "init"
@@ -278,20 +287,20 @@ class Step(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class ProbeOutcome:
-    """How a probe went.
+class TransactionProbeResult:
+    """The result of a transaction probe.
 
     Attributes:
         failed_at: the step that failed; None if all succeeded.
-        took_s: seconds of each step that succeeded.
+        took_s: the duration of each step that succeeded.
         skew_s: how far the broker's clock is ahead of this machine's; None if no record was
             written.
-        skew_error_s: largest possible error of that: half of the time that the record took.
+        skew_error_s: the maximum error of ``skew_s``: half of the record's round trip.
     """
 
-    failed_at: Step | None
+    failed_at: TransactionProbeStep | None
     error: OnceflowError | None
-    took_s: dict[Step, float]
+    took_s: dict[TransactionProbeStep, float]
     skew_s: float | None = None
     skew_error_s: float = 0.0
 
@@ -302,21 +311,20 @@ def probe_transaction(
     transaction_timeout_ms: int,
     topic: str | None,
     timeout_s: float,
-) -> ProbeOutcome:
+) -> TransactionProbeResult:
     """Initialise a transactional producer, and commit one record if there is a topic. Blocks.
 
     Args:
         config: where Kafka is.
         transactional_id: used by the probe alone: any other producer with this id is fenced.
-        transaction_timeout_ms: as a worker asks for it.
-        topic: the broker sets its timestamps, which show its clock; None tries the initialisation
-            only.
-        timeout_s: bound on each step.
+        transaction_timeout_ms: the transaction timeout that a worker would request.
+        topic: a topic with broker-set timestamps, to measure clock skew; None only initialises.
+        timeout_s: the timeout of each step.
     """
-    return _Probe(config, transactional_id, transaction_timeout_ms, timeout_s).run(topic)
+    return _TransactionProbe(config, transactional_id, transaction_timeout_ms, timeout_s).run(topic)
 
 
-class _Probe:
+class _TransactionProbe:
     def __init__(
         self,
         config: ClientConfig,
@@ -324,44 +332,50 @@ class _Probe:
         transaction_timeout_ms: int,
         timeout_s: float,
     ) -> None:
-        self._connection = Connection()
-        hooks = Hooks(on_error=self._connection)
-        settings = producer_config(config, transactional_id, transaction_timeout_ms, hooks=hooks)
+        self._connection = ConnectionMonitor()
+        hooks = ClientHooks(on_error=self._connection)
+        settings = build_producer_config(
+            config, transactional_id, transaction_timeout_ms, hooks=hooks
+        )
         self._producer = env.kafka_client(Producer, settings | {"linger.ms": 0})
         self._timeout_s = timeout_s
-        self._took_s: dict[Step, float] = {}
+        self._took_s: dict[TransactionProbeStep, float] = {}
         self._skew_s: float | None = None
         self._skew_error_s = 0.0
 
-    def run(self, topic: str | None) -> ProbeOutcome:
-        producer, bound_s = self._producer, self._timeout_s
-        steps: list[tuple[Step, Callable[[], object]]] = [
-            (Step.INIT, lambda: producer.init_transactions(bound_s))
+    def run(self, topic: str | None) -> TransactionProbeResult:
+        producer, timeout_s = self._producer, self._timeout_s
+        steps: list[tuple[TransactionProbeStep, Callable[[], object]]] = [
+            (TransactionProbeStep.INIT, lambda: producer.init_transactions(timeout_s))
         ]
         if topic is not None:
             steps += [
-                (Step.PRODUCE, lambda: self._produce(topic)),
-                (Step.COMMIT, lambda: producer.commit_transaction(bound_s)),
+                (TransactionProbeStep.PRODUCE, lambda: self._produce(topic)),
+                (TransactionProbeStep.COMMIT, lambda: producer.commit_transaction(timeout_s)),
             ]
         for step, perform in steps:
             started_s = env.monotonic()
             try:
                 perform()
             except KafkaException as error:
-                return self._outcome(step, self._told(error, step))
+                return self._build_outcome(step, self._classify_error(error, step))
             except OnceflowError as error:
-                return self._outcome(step, error)
+                return self._build_outcome(step, error)
             self._took_s[step] = env.monotonic() - started_s
-        return self._outcome(None, None)
+        return self._build_outcome(None, None)
 
-    def _outcome(self, failed_at: Step | None, error: OnceflowError | None) -> ProbeOutcome:
-        return ProbeOutcome(failed_at, error, self._took_s, self._skew_s, self._skew_error_s)
+    def _build_outcome(
+        self, failed_at: TransactionProbeStep | None, error: OnceflowError | None
+    ) -> TransactionProbeResult:
+        return TransactionProbeResult(
+            failed_at, error, self._took_s, self._skew_s, self._skew_error_s
+        )
 
-    def _told(self, error: KafkaException, step: Step) -> OnceflowError:
+    def _classify_error(self, error: KafkaException, step: TransactionProbeStep) -> OnceflowError:
         raised = error.args[0]
-        if kind_of(raised) is Unreachable:
-            return self._connection.silence(f"probe, {step.value}", self._timeout_s)
-        return classify(raised, f"probe, {step.value}")
+        if get_error_class(raised) is Unreachable:
+            return self._connection.build_timeout_error(f"probe, {step.value}", self._timeout_s)
+        return classify_error(raised, f"probe, {step.value}")
 
     def _produce(self, topic: str) -> None:
         delivered: list[Any] = []
@@ -378,7 +392,7 @@ class _Probe:
             self._producer.poll(0.05)
         took_s = env.monotonic() - started_s
         if not delivered:
-            raise self._connection.silence("probe, produce", self._timeout_s)
+            raise self._connection.build_timeout_error("probe, produce", self._timeout_s)
         error, message = delivered[0]
         if error is not None:
             raise KafkaException(error)

@@ -1,4 +1,4 @@
-"""Reads given partitions from given positions to the high watermark, and on.
+"""Reads given partitions from given offsets to the high watermark, and optionally beyond.
 
 Decides when a restore has caught up: when the *position* of every partition has reached the high
 watermark that a read_uncommitted client saw at the start. Not the last stable offset, which an open
@@ -6,9 +6,9 @@ transaction holds back, and not a last record, since control records and compact
 the end. End-of-partition events give the position past offsets without a record.
 
 Used on a worker thread for changelogs, and to tail topics (GlobalTables, replies). Commands read
-logs to their end, and ask how long the next record of a partition has been waiting. Only a
-committed record at or above a position waits: markers of transactions and aborted records take
-offsets, but nobody waits for them.
+logs to their end, and ask how long the next record of a partition has been waiting. Only committed
+records at or above a position count as waiting; transaction markers and aborted records occupy
+offsets, but do not count.
 
 A new client needs six round trips for its first answer. Readers that follow one another therefore
 share their clients through a `ReaderPool`.
@@ -27,16 +27,21 @@ from onceflow import limits
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.blocking_requests import SharedClient, Watermarks, list_watermarks
-from onceflow.kafka.configuration import ClientConfig, Hooks, Isolation, reader_config
-from onceflow.kafka.errors import Connection, classified, classify
-from onceflow.kafka.records import Run, runs_of, size_of, split
+from onceflow.kafka.blocking_requests import LogOffsets, SharedAdminClient, list_watermarks
+from onceflow.kafka.configuration import ClientConfig, ClientHooks, Isolation, build_reader_config
+from onceflow.kafka.errors import ConnectionMonitor, classify_error, translate_kafka_errors
+from onceflow.kafka.records import (
+    RecordRun,
+    build_record_runs,
+    split_by_partition,
+    total_size_bytes,
+)
 
 LOG_START = -1
 """Start position: the log start offset."""
 
 LOG_END = -2
-"""Start position: the high watermark; only what comes later is read."""
+"""Start position: the high watermark, so that only later records are read."""
 
 _TOPIC_SCAN_S = 1.0
 """The interval at which librdkafka requests the metadata of topics that are new to a client."""
@@ -46,9 +51,9 @@ _REUSED_SILENCE_S = 2.0
 
 
 class LogStartJump(NamedTuple):
-    """A start position that the log has no more; reading began at the log start offset instead.
+    """Records that reading began at the log start offset, because the requested offset was lower.
 
-    In a compacted topic without deletion that is harmless; elsewhere records are missing.
+    This is harmless in a compacted topic without deletion; in any other topic, records are missing.
     """
 
     partition: Partition
@@ -56,20 +61,20 @@ class LogStartJump(NamedTuple):
     log_start: int
 
 
-def _new_consumer(config: ClientConfig, isolation: Isolation = "read_committed") -> Consumer:
-    with classified("changelog reader"):
-        settings = reader_config(config, hooks=Hooks(on_error=Connection()))
+def _create_consumer(config: ClientConfig, isolation: Isolation = "read_committed") -> Consumer:
+    with translate_kafka_errors("changelog reader"):
+        settings = build_reader_config(config, hooks=ClientHooks(on_error=ConnectionMonitor()))
         return env.kafka_client(Consumer, settings | {"isolation.level": isolation})
 
 
 class ReaderPool:
-    """Opens read_committed readers that share an admin client and reuse a consumer. Thread-safe.
+    """A thread-safe factory of read_committed readers that share and reuse their clients.
 
     A consumer belongs to one reader at a time. It is kept for the next reader only between
     `connect` and `close`.
     """
 
-    def __init__(self, config: ClientConfig, admin: SharedClient) -> None:
+    def __init__(self, config: ClientConfig, admin: SharedAdminClient) -> None:
         self.config = config
         self.admin = admin
         self._lock = env.lock()
@@ -80,12 +85,12 @@ class ReaderPool:
     def connect(self) -> None:
         """Create the consumer, which connects in the background."""
         self._is_connected = True
-        self.release(_new_consumer(self.config))
+        self.release(_create_consumer(self.config))
 
     def open(
         self,
         positions: Mapping[Partition, int],
-        watermarks: Mapping[Partition, Watermarks] | None = None,
+        watermarks: Mapping[Partition, LogOffsets] | None = None,
     ) -> ChangelogReader:
         """Return a reader. Blocks; arguments and errors are those of `ChangelogReader`."""
         return ChangelogReader(self.config, positions, pool=self, watermarks=watermarks)
@@ -96,7 +101,7 @@ class ReaderPool:
             idle, self._idle = self._idle, None
         return idle
 
-    def introduce(self, consumer: Consumer, topics: Iterable[str]) -> None:
+    def warm_topic_metadata(self, consumer: Consumer, topics: Iterable[str]) -> None:
         """Let a reused consumer look up the topics that it has not read before. Blocks.
 
         A connected client would otherwise wait for librdkafka's next periodic scan of its topics.
@@ -105,13 +110,13 @@ class ReaderPool:
         new = frozenset(topics) - known
         self._known = consumer, known | new
         until_s = env.monotonic() + _TOPIC_SCAN_S
-        with suppress(KafkaException):  # The read itself reports what is wrong.
+        with suppress(KafkaException):  # The read itself reports any error.
             for topic in sorted(new):
                 if env.monotonic() < until_s:
                     consumer.list_topics(topic, timeout=_TOPIC_SCAN_S)
 
     def release(self, consumer: Consumer) -> None:
-        """Keep a consumer without partitions for the next reader, or close it."""
+        """Cache an unassigned consumer for the next reader, or close it."""
         with self._lock:
             if self._is_connected and not self._is_closed and self._idle is None:
                 self._idle = consumer
@@ -127,10 +132,10 @@ class ReaderPool:
 
 
 @contextmanager
-def reader_pool(config: ClientConfig) -> Generator[ReaderPool]:
+def open_reader_pool(config: ClientConfig) -> Generator[ReaderPool]:
     """Provide a pool with clients of its own, for a command that reads several partitions."""
     with (
-        closing(SharedClient(config, Connection())) as admin,
+        closing(SharedAdminClient(config, ConnectionMonitor())) as admin,
         closing(ReaderPool(config, admin)) as pool,
     ):
         pool.connect()
@@ -144,21 +149,22 @@ class ChangelogReader:
     before an outage or of a deleted topic. So at its first error, or when it makes no progress, a
     new consumer continues at the same positions, and only the errors of that one are raised.
     A consumer is also replaced after a `ConfigError`: librdkafka reports a missing ACL only once,
-    so a caller that retries would otherwise take a lasting denial for an idle partition.
+    so a caller that retries would otherwise mistake a permanent denial for an idle partition.
 
     Args:
         config: shared settings.
         positions: where to start each partition: an offset, ``LOG_START`` or ``LOG_END``.
         isolation: whether records of open and aborted transactions are left out.
         pool: provides the clients of a read_committed reader; by default it has its own.
-        watermarks: of the partitions, if the caller has just asked for them.
+        watermarks: the partitions' log offsets, if the caller has just fetched them.
 
     Attributes:
-        high_watermarks: as a read_uncommitted client saw them at the start.
+        high_watermarks: the end offsets at the start, including open transactions.
         jumps: start positions that were below the log start.
 
     Raises:
-        DataAtRisk: a position is beyond the high watermark: the topic is not the one it is from.
+        DataAtRisk: a position is beyond the high watermark, so the topic was recreated or
+            truncated.
         Unreachable: the brokers did not answer in time.
     """
 
@@ -169,58 +175,66 @@ class ChangelogReader:
         *,
         isolation: Isolation = "read_committed",
         pool: ReaderPool | None = None,
-        watermarks: Mapping[Partition, Watermarks] | None = None,
+        watermarks: Mapping[Partition, LogOffsets] | None = None,
     ) -> None:
         self._config = config
         self._isolation: Isolation = isolation
         self._pool = pool if isolation == "read_committed" else None
-        marks = self._watermarks([*positions]) if watermarks is None else watermarks
+        marks = self._fetch_watermarks([*positions]) if watermarks is None else watermarks
         self.high_watermarks = {partition: marks[partition].high for partition in positions}
         self.jumps: list[LogStartJump] = []
-        self._position = {p: self._start(p, at, marks[p].low) for p, at in positions.items()}
+        self._position = {
+            p: self._resolve_start_offset(p, at, marks[p].low) for p, at in positions.items()
+        }
         self._consumer: Consumer | None = None
         self._failure: Exception | None = None
         self._is_reused = self._has_failed = self._is_denied = False
         self._progress_s = 0.0
         self._assigned_again = 0
 
-    def _watermarks(self, partitions: list[Partition]) -> dict[Partition, Watermarks]:
-        def ask(admin: SharedClient) -> dict[Partition, Watermarks]:
-            return admin.ask(
+    def _fetch_watermarks(self, partitions: list[Partition]) -> dict[Partition, LogOffsets]:
+        def fetch(admin: SharedAdminClient) -> dict[Partition, LogOffsets]:
+            return admin.run_request(
                 "list changelog offsets",
                 lambda client, s: list_watermarks(client, partitions, s),
                 limits.ADMIN_S_MAX,
             )
 
         if self._pool is not None:
-            return ask(self._pool.admin)
-        with closing(SharedClient(self._config, Connection())) as own:
-            return ask(own)
+            return fetch(self._pool.admin)
+        with closing(SharedAdminClient(self._config, ConnectionMonitor())) as own:
+            return fetch(own)
 
-    def _current_consumer(self) -> Consumer:
-        """Return the consumer to poll; take one at first, and replace one that is of no use."""
+    def _get_usable_consumer(self) -> Consumer:
+        """Return the consumer to poll, acquiring or replacing it as necessary."""
         if self._consumer is None:
             # Without anything left to read, silence would not reveal a broken consumer.
-            idle = self._pool.acquire() if self._pool is not None and self.remaining() else None
-            self._consumer = _new_consumer(self._config, self._isolation) if idle is None else idle
+            idle = (
+                self._pool.acquire() if self._pool is not None and self.count_remaining() else None
+            )
+            self._consumer = (
+                _create_consumer(self._config, self._isolation) if idle is None else idle
+            )
             if idle is not None and self._pool is not None:
-                self._pool.introduce(idle, {partition.topic for partition in self._position})
+                self._pool.warm_topic_metadata(
+                    idle, {partition.topic for partition in self._position}
+                )
             self._is_reused, self._progress_s = idle is not None, env.monotonic()
             self._assign(self._consumer)
         elif self._is_denied or (self._is_reused and (self._has_failed or self._is_stalled())):
-            former, self._consumer = self._consumer, _new_consumer(self._config, self._isolation)
+            former, self._consumer = self._consumer, _create_consumer(self._config, self._isolation)
             self._is_reused = self._has_failed = self._is_denied = False
             self._assign(self._consumer)
             former.close()
         return self._consumer
 
     def _is_stalled(self) -> bool:
-        return env.monotonic() - self._progress_s > _REUSED_SILENCE_S and self.remaining() > 0
+        return env.monotonic() - self._progress_s > _REUSED_SILENCE_S and self.count_remaining() > 0
 
     def _assign(self, consumer: Consumer) -> None:
         consumer.assign([TopicPartition(p.topic, p.number, o) for p, o in self._position.items()])
 
-    def _start(self, partition: Partition, wanted: int, low: int) -> int:
+    def _resolve_start_offset(self, partition: Partition, wanted: int, low: int) -> int:
         high = self.high_watermarks[partition]
         if wanted == LOG_END:
             return high
@@ -238,36 +252,36 @@ class ChangelogReader:
             return low
         return wanted
 
-    def poll(self, max_records: int, timeout_s: float) -> list[Run]:
-        """Read up to ``max_records``; empty if nothing came within ``timeout_s``.
+    def poll(self, max_records: int, timeout_s: float) -> list[RecordRun]:
+        """Read up to ``max_records``; return [] if none arrive within ``timeout_s``.
 
         An error that comes together with records is raised by the next call: the client does not
-        deliver these records again, so a caller that went on after the error would have a gap.
+        deliver these records again, so a caller that continued after the error would have a gap.
         """
-        self._raise_failure()
-        with classified("read changelog"):
-            consumer = self._current_consumer()
+        self._raise_deferred_error()
+        with translate_kafka_errors("read changelog"):
+            consumer = self._get_usable_consumer()
             messages = consumer.consume(max_records, 0.0) or consumer.consume(1, timeout_s)
         if not messages:
             return []
         self._progress_s = env.monotonic()
-        batch = split(messages)
-        runs: list[Run] = []
+        batch = split_by_partition(messages)
+        runs: list[RecordRun] = []
         for partition, group in batch.groups.items():
-            runs += runs_of(partition, group, 0, limits.RUN_RECORDS_MAX)
+            runs += build_record_runs(partition, group, 0, limits.RUN_RECORDS_MAX)
             self._position[partition] = runs[-1].offsets[-1] + 1
         for message in batch.errors:
-            self._event(consumer, message)
+            self._handle_consumer_event(consumer, message)
         if not runs:
-            self._raise_failure()
+            self._raise_deferred_error()
         return runs
 
-    def _raise_failure(self) -> None:
+    def _raise_deferred_error(self) -> None:
         failure, self._failure = self._failure, None
         if failure is not None:
             raise failure
 
-    def _event(self, consumer: Consumer, message: Message) -> None:
+    def _handle_consumer_event(self, consumer: Consumer, message: Message) -> None:
         error = message.error()
         if error is None:
             return
@@ -279,16 +293,18 @@ class ChangelogReader:
         self._has_failed = True
         if self._is_reused:
             return
-        if self._is_mistaken(error, partition, message.offset()):
+        if self._is_spurious_offset_reset(error, partition, message.offset()):
             self._assigned_again += 1
             self._assign(consumer)
             return
-        failure = classify(error, f"read {partition.topic}[{partition.number}]")
+        failure = classify_error(error, f"read {partition.topic}[{partition.number}]")
         self._is_denied |= isinstance(failure, ConfigError)
         self._failure = self._failure or failure
 
-    def _is_mistaken(self, error: KafkaError, partition: Partition, offset: int | None) -> bool:
-        """Whether an error is about a position that we did not ask for.
+    def _is_spurious_offset_reset(
+        self, error: KafkaError, partition: Partition, offset: int | None
+    ) -> bool:
+        """Return whether an offset reset error refers to a position that was not requested.
 
         After a broken connection librdkafka 2.16 may forget where a partition was assigned to start
         and complain of a missing committed offset.
@@ -296,60 +312,65 @@ class ChangelogReader:
         return (
             error.code() == KafkaError._AUTO_OFFSET_RESET
             and offset != self._position[partition]
-            and self._assigned_again < limits.SEEKS_AGAIN_MAX
+            and self._assigned_again < limits.SEEK_RETRIES_MAX
         )
 
     def position(self, partition: Partition) -> int:
-        """Next offset to read, control records included."""
+        """Return the next offset to read, which is past any control records already seen."""
         return self._position[partition]
 
-    def remaining(self) -> int:
-        """Offsets between the positions and the high watermarks; 0 means caught up."""
+    def count_remaining(self) -> int:
+        """Return the number of offsets up to the high watermarks; 0 means caught up."""
         return sum(
             max(0, high - self._position[partition])
             for partition, high in self.high_watermarks.items()
         )
 
     def close(self) -> None:
-        """Return the consumer to the pool if it has read everything without errors, or close it."""
+        """Return the consumer to the pool after a complete, clean read; otherwise close it."""
         consumer, self._consumer = self._consumer, None
         if consumer is None:
             return
-        if self._pool is None or self._has_failed or self.remaining():
+        if self._pool is None or self._has_failed or self.count_remaining():
             consumer.close()
         else:
             consumer.unassign()
             self._pool.release(consumer)
 
 
-class LogSilent(Unreachable):
-    """No record came for ``LOG_SILENCE_S``, although the end of the log is not reached."""
+class LogReadStalled(Unreachable):
+    """Raised if a read receives no record for ``LOG_IDLE_TIMEOUT_S`` before the end of the log."""
 
 
-def poll_on(reader: ChangelogReader, *, is_followed: bool = False) -> Iterator[list[Run]]:
-    """Yield the runs of each poll, up to the high watermarks or for ever. Blocks."""
-    heard_s, left = env.monotonic(), reader.remaining()
+def poll_until_end(
+    reader: ChangelogReader, *, is_followed: bool = False
+) -> Iterator[list[RecordRun]]:
+    """Poll until the high watermarks are reached, and yield the records of each poll.
+
+    If ``is_followed`` is true, continue forever. This function blocks.
+    """
+    progress_s, left = env.monotonic(), reader.count_remaining()
     while left or is_followed:
         runs = reader.poll(limits.RESTORE_POLL_RECORDS, limits.RESTORE_POLL_S)
-        if runs or reader.remaining() < left or not left:
-            heard_s = env.monotonic()
-        elif env.monotonic() - heard_s > limits.LOG_SILENCE_S:
+        if runs or reader.count_remaining() < left or not left:
+            progress_s = env.monotonic()
+        elif env.monotonic() - progress_s > limits.LOG_IDLE_TIMEOUT_S:
             waiting = {
                 p: end for p, end in reader.high_watermarks.items() if reader.position(p) < end
             }
             partition, end = next(iter(waiting.items()))
-            raise LogSilent(
+            raise LogReadStalled(
                 f"{partition.topic}[{partition.number}] returned no records for "
-                f"{limits.LOG_SILENCE_S:.0f} s at offset {reader.position(partition)} of {end}. "
-                "Nothing was changed. Check that the brokers are running. If they are, a hanging "
-                "transaction blocks this partition; end it with: onceflow txn end-forgotten "
-                "MODULE:APP"
+                f"{limits.LOG_IDLE_TIMEOUT_S:.0f} s at offset {reader.position(partition)} of "
+                f"{end}. Nothing was changed. Check that the brokers are running. If they are, a "
+                "hanging transaction blocks this partition; end it with: onceflow txn "
+                "end-forgotten MODULE:APP"
             )
         yield runs
-        left = reader.remaining()
+        left = reader.count_remaining()
 
 
-class Reading(NamedTuple):
+class ReadProgress(NamedTuple):
     """Progress of reading a partition: the end offset, and how many offsets are left."""
 
     end: int
@@ -362,8 +383,8 @@ def read_to_end(
     start: int = LOG_START,
     isolation: Isolation = "read_committed",
     until: int | None = None,
-) -> Generator[tuple[Sequence[Run], Reading]]:
-    """Yield the records of a partition up to its present end, or ``until`` an offset before it.
+) -> Generator[tuple[Sequence[RecordRun], ReadProgress]]:
+    """Yield a partition's records up to its current end, or to ``until`` if that is lower.
 
     Blocks. The first item has no runs.
 
@@ -376,14 +397,14 @@ def read_to_end(
         end = reader.high_watermarks[partition]
         if until is not None:
             end = reader.high_watermarks[partition] = min(until, end)
-        yield (), Reading(end, reader.remaining())
-        for runs in poll_on(reader):
-            yield before(runs, end), Reading(end, reader.remaining())
+        yield (), ReadProgress(end, reader.count_remaining())
+        for runs in poll_until_end(reader):
+            yield truncate_runs(runs, end), ReadProgress(end, reader.count_remaining())
 
 
-def before(runs: Sequence[Run], end: int) -> list[Run]:
+def truncate_runs(runs: Sequence[RecordRun], end: int) -> list[RecordRun]:
     """Return the records of ``runs`` with offsets below ``end``."""
-    found: list[Run] = []
+    found: list[RecordRun] = []
     for run in runs:
         count = bisect_left(run.offsets, end)
         if count == len(run):
@@ -391,67 +412,72 @@ def before(runs: Sequence[Run], end: int) -> list[Run]:
         elif count:
             keys, values = run.keys[:count], run.values[:count]
             headers = None if run.headers is None else run.headers[:count]
-            size_bytes = size_of(keys, values, headers)
-            offsets, stamps = run.offsets[:count], run.kafka_timestamps[:count]
+            size_bytes = total_size_bytes(keys, values, headers)
+            offsets, timestamps = run.offsets[:count], run.kafka_timestamps[:count]
             found.append(
-                Run(run.partition, offsets, keys, values, stamps, headers, size_bytes, run.fetch)
+                RecordRun(
+                    run.partition, offsets, keys, values, timestamps, headers, size_bytes, run.fetch
+                )
             )
     return found
 
 
 _FETCH_BYTES = 65_536
-"""Bytes fetched of each partition at once; only the first record is needed."""
+"""The fetch size per partition; small, because only the first record is needed."""
 
 _CHUNK = 500
 
-_NOTHING_THERE = {
+_NO_RECORD_CODES = {
     KafkaError._PARTITION_EOF,
     KafkaError._AUTO_OFFSET_RESET,
 }
-"""The second one: the position was read before a worker moved on and deleted the records that it
-had read, as workers do in repartition topics."""
+"""The error codes that mean no record follows a position. An offset reset occurs if a worker has
+since processed and deleted the records, as it does in repartition topics.
+"""
 
 
-def next_timestamps(
+def fetch_next_timestamps(
     config: ClientConfig, positions: Mapping[Partition, int], timeout_s: float
 ) -> dict[Partition, int | None]:
-    """Timestamps in ms of the first committed records at or above these positions. Blocks.
+    """Return the timestamp in ms of the first committed record from each position. Blocks.
 
-    Returns:
-        None for a partition without such a record. Partitions for which there was no answer in time
-        are left out.
+    The value is None for a partition without such a record. Partitions that time out are left out.
     """
     if not positions:
         return {}
-    connection = Connection()
-    settings = reader_config(config, hooks=Hooks(on_error=connection)) | {
+    connection = ConnectionMonitor()
+    settings = build_reader_config(config, hooks=ClientHooks(on_error=connection)) | {
         "queued.min.messages": 1,
         "max.partition.fetch.bytes": _FETCH_BYTES,
     }
     found: dict[Partition, int | None] = {}
     deadline_s = env.monotonic() + timeout_s
     consumer = env.kafka_client(Consumer, settings)
-    with closing(consumer), classified("read the next records"):
+    with closing(consumer), translate_kafka_errors("read the next records"):
         consumer.assign([TopicPartition(p.topic, p.number, at) for p, at in positions.items()])
         while len(found) < len(positions) and env.monotonic() < deadline_s:
             for message in consumer.consume(_CHUNK, 0.1):
-                _take(message, consumer, found)
-            refused = connection.refusal("read the next records")
-            if refused is not None:
-                raise refused
+                _record_next_timestamp(message, consumer, found)
+            auth_error = connection.get_auth_error("read the next records")
+            if auth_error is not None:
+                raise auth_error
     return found
 
 
-def _take(message: Message, consumer: Consumer, found: dict[Partition, int | None]) -> None:
-    """Record what a message shows about its partition, and stop reading that partition."""
+def _record_next_timestamp(
+    message: Message, consumer: Consumer, found: dict[Partition, int | None]
+) -> None:
+    """Store the timestamp of a partition's first message in ``found``, and pause the partition.
+    Store None if the partition has no next record.
+    """
     partition = Partition(message.topic() or "", message.partition() or 0)
     if partition in found:
         return
     error = message.error()
     if error is None:
         found[partition] = message.timestamp()[1]
-    elif error.code() in _NOTHING_THERE:
+    elif error.code() in _NO_RECORD_CODES:
         found[partition] = None
     else:
-        raise classify(error, f"read {partition.topic}[{partition.number}]")
+        raise classify_error(error, f"read {partition.topic}[{partition.number}]")
     consumer.pause([TopicPartition(*partition)])

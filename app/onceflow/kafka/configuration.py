@@ -1,4 +1,4 @@
-"""Which librdkafka settings each client gets.
+"""Builds the librdkafka settings of each kind of client.
 
 Decides the settings that exactly-once depends on, the ones that make it fast, and which of the
 user's options would break it. Everything else of librdkafka's CONFIGURATION.md, SASL and TLS
@@ -17,7 +17,7 @@ from confluent_kafka import libversion
 
 from onceflow.errors import ConfigError
 from onceflow.ids import GroupProtocol
-from onceflow.kafka.authentication import Authentication, authentication_for
+from onceflow.kafka.authentication import AuthenticationState, get_authentication_state
 from onceflow.limits import BATCH_BYTES
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -25,10 +25,10 @@ from onceflow.observe.logs import EventLogger
 log = EventLogger(__name__)
 
 Isolation = Literal["read_committed", "read_uncommitted"]
-"""How a read treats open transactions, as librdkafka calls it."""
+"""The values of librdkafka's ``isolation.level``."""
 
 Settings = dict[str, Any]
-"""A finished configuration of one librdkafka client. It may hold secrets: never log it."""
+"""The complete configuration of one librdkafka client. It may hold secrets: never log it."""
 
 
 _OURS = "onceflow commits offsets inside its transactions"
@@ -122,7 +122,7 @@ _PRODUCER_ONLY = frozenset(
 
 _READING: Settings = {
     # The default of 1,000 stops a partition's fetches for a second whenever the local queue is
-    # full; four partitions then end at some 267,000 records/s whatever the CPU does.
+    # full; four partitions are then limited to about 267,000 records/s, whatever the CPU.
     "fetch.queue.backoff.ms": 5,
     "queued.min.messages": 200_000,
     "queued.max.messages.kbytes": 65_536,
@@ -132,7 +132,7 @@ _READING: Settings = {
     "isolation.level": "read_committed",
     "allow.auto.create.topics": False,
 }
-"""What every consumer needs, for exactness and for speed."""
+"""The settings that every consumer needs for exactly-once processing and throughput."""
 
 
 @dataclass(frozen=True)
@@ -143,9 +143,9 @@ class ClientConfig:
         bootstrap_servers: ``host:port`` with commas between several.
         options: librdkafka's settings as the user gave them, checked at construction.
         client_id: shown in the brokers' logs and quotas.
-        group: the application's id. Clients that only read name it as well, though they neither
-            join the group nor ask for its offsets: librdkafka looks for a group's coordinator all
-            the same, so any other name would need a right of its own.
+        group: the application's id. Readers use it too, although they neither join the group nor
+            fetch its offsets: librdkafka looks up the group's coordinator anyway, so any other name
+            would need its own ACL.
         logger: receives librdkafka's own log lines.
 
     Raises:
@@ -178,9 +178,9 @@ class ClientConfig:
             _warn_of_plaintext(unused)
 
     @property
-    def authentication(self) -> Authentication:
+    def authentication(self) -> AuthenticationState:
         """The token cache and login state of this process for these brokers and credentials."""
-        return authentication_for(self.bootstrap_servers, self.options)
+        return get_authentication_state(self.bootstrap_servers, self.options)
 
     def __repr__(self) -> str:
         named = ", ".join(sorted(self.options))
@@ -189,7 +189,7 @@ class ClientConfig:
 
 @cache
 def _warn_of_plaintext(option: str) -> None:
-    """Warn once per process. No secret is exposed, because SASL also needs a protocol."""
+    """Warn once that TLS options are unused; SASL is off too, so no secret is exposed."""
     log.warning(
         LogEvent.TLS_NOT_USED,
         option=option,
@@ -198,7 +198,7 @@ def _warn_of_plaintext(option: str) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Hooks:
+class ClientHooks:
     """Callbacks of a client; they run on the thread that polls it.
 
     Attributes:
@@ -212,10 +212,10 @@ class Hooks:
     statistics_interval_ms: int = 0
 
 
-NO_HOOKS = Hooks()
+NO_HOOKS = ClientHooks()
 
 
-def consumer_config(
+def build_consumer_config(
     config: ClientConfig,
     group: str,
     *,
@@ -223,27 +223,27 @@ def consumer_config(
     protocol: GroupProtocol = GroupProtocol.CLASSIC,
     session_timeout_ms: int = 10_000,
     max_poll_interval_ms: int = 300_000,
-    hooks: Hooks = NO_HOOKS,
+    hooks: ClientHooks = NO_HOOKS,
 ) -> Settings:
-    """Settings of the consumer that owns the input partitions.
+    """Return the settings of the consumer that owns the input partitions.
 
     Args:
-        config: shared part.
+        config: the settings that all clients share.
         group: the application's id.
         worker_id: makes the member static (``group.instance.id``): a restart within the session
             timeout keeps its partitions.
         protocol: classic, or KIP-848, whose session timeout is set on the broker.
         session_timeout_ms: how long a dead worker keeps its partitions; classic only.
-        max_poll_interval_ms: how long a worker may be silent; at least the session timeout.
+        max_poll_interval_ms: the longest time between two polls; at least the session timeout.
         hooks: callbacks.
     """
     settings: Settings = {
-        # Brokers answer at once when a record comes. Asking ten times a second costs an idle worker
-        # with 1,000 partitions 1.3 % of a core; a partition that is positioned waits so long.
+        # Brokers respond as soon as a record arrives. Ten fetches a second cost an idle worker with
+        # 1,000 partitions 1.3 % of a core; a partition waits this long after a seek.
         "fetch.wait.max.ms": 200,
         "max.poll.interval.ms": max_poll_interval_ms,
         **_READING,
-        **_shared(config, hooks, _PRODUCER_ONLY),
+        **_build_common_config(config, hooks, _PRODUCER_ONLY),
         "group.id": group,
         "group.protocol": protocol.value,
         "enable.partition.eof": False,
@@ -262,23 +262,23 @@ def consumer_config(
     return settings
 
 
-def reader_config(config: ClientConfig, *, hooks: Hooks = NO_HOOKS) -> Settings:
-    """Settings of a read_committed consumer that assigns itself: changelogs, reply topics."""
+def build_reader_config(config: ClientConfig, *, hooks: ClientHooks = NO_HOOKS) -> Settings:
+    """Return the settings of a manually assigned read_committed consumer."""
     return {
         "fetch.wait.max.ms": 20,
         **_READING,
-        **_shared(config, hooks, _PRODUCER_ONLY),
+        **_build_common_config(config, hooks, _PRODUCER_ONLY),
         "group.id": config.group,
         "enable.partition.eof": True,
     }
 
 
-def offsets_config(
-    config: ClientConfig, group: str, isolation: Isolation, *, hooks: Hooks = NO_HOOKS
+def build_offsets_config(
+    config: ClientConfig, group: str, isolation: Isolation, *, hooks: ClientHooks = NO_HOOKS
 ) -> Settings:
-    """Settings of a consumer that only asks for committed offsets, and never joins its group."""
+    """Return the settings of a consumer that fetches offsets without joining its group."""
     return {
-        **_shared(config, hooks, _PRODUCER_ONLY | _CONSUMER_ONLY),
+        **_build_common_config(config, hooks, _PRODUCER_ONLY | _CONSUMER_ONLY),
         "group.id": group,
         "enable.auto.commit": False,
         "isolation.level": isolation,
@@ -286,33 +286,33 @@ def offsets_config(
         # How soon the offsets of an ended transaction are noticed; by default up to a second.
         "retry.backoff.ms": 5,
         "retry.backoff.max.ms": 20,
-        # A request may miss its own time limit, and wait until a connection changes. By itself none
-        # does before the broker closes it, after ten minutes.
+        # A request may miss its timeout and wait until a connection changes state. By default that
+        # happens only when the broker closes the connection, after ten minutes.
         "connections.max.idle.ms": 5_000,
     }
 
 
-def producer_config(
+def build_producer_config(
     config: ClientConfig,
     transactional_id: str | None,
     transaction_timeout_ms: int = 30_000,
     *,
-    hooks: Hooks = NO_HOOKS,
+    hooks: ClientHooks = NO_HOOKS,
 ) -> Settings:
-    """Settings of a transactional producer; without an id, of a plain idempotent one."""
+    """Return the settings of a transactional producer; idempotent only if the id is None."""
     settings: Settings = {
-        # Records of a transaction are read after its commit, which sends at once all that waits.
-        # Sent sooner, in many small requests, they keep librdkafka's thread busy: while five of
-        # them wait for an answer, it polls without a pause.
+        # A transaction's records are readable only after its commit, which flushes them. Sending
+        # them sooner, in many small requests, keeps librdkafka's thread busy: it spins while five
+        # requests are in flight.
         "linger.ms": 5 if transactional_id is None else 100,
         "batch.size": BATCH_BYTES,
         "compression.type": "lz4",
         "queue.buffering.max.messages": 2_000_000,
         "queue.buffering.max.kbytes": 1_000_000,
-        **_shared(config, hooks, _CONSUMER_ONLY),
+        **_build_common_config(config, hooks, _CONSUMER_ONLY),
         "enable.idempotence": True,
-        # With more than one, records may count as delivered that were refused. Transactions notice
-        # it (`OnlyLogged.doubt`), and take less time with five where the network is slow.
+        # With more than one, rejected records may be reported as delivered. Transactions detect
+        # that (`ProducerLogMonitor.doubt`), and take less time with five where the network is slow.
         "max.in.flight": 1 if transactional_id is None else 5,
         "acks": "all",
         "partitioner": "murmur2_random",
@@ -326,12 +326,14 @@ def producer_config(
     return settings
 
 
-def admin_config(config: ClientConfig, *, hooks: Hooks = NO_HOOKS) -> Settings:
-    return _shared(config, hooks, _PRODUCER_ONLY | _CONSUMER_ONLY)
+def build_admin_config(config: ClientConfig, *, hooks: ClientHooks = NO_HOOKS) -> Settings:
+    return _build_common_config(config, hooks, _PRODUCER_ONLY | _CONSUMER_ONLY)
 
 
-def _shared(config: ClientConfig, hooks: Hooks, without: frozenset[str]) -> Settings:
-    """The user's options that fit this kind of client, the address and the callbacks."""
+def _build_common_config(
+    config: ClientConfig, hooks: ClientHooks, without: frozenset[str]
+) -> Settings:
+    """Return the applicable user options, with the broker address and the callbacks."""
     settings: Settings = {k: v for k, v in config.options.items() if k not in without}
     settings["bootstrap.servers"] = config.bootstrap_servers
     # By default a client whose connections all broke forgets its brokers and begins with the
@@ -347,10 +349,10 @@ def _shared(config: ClientConfig, hooks: Hooks, without: frozenset[str]) -> Sett
     if hooks.on_statistics is not None and hooks.statistics_interval_ms > 0:
         settings["stats_cb"] = hooks.on_statistics
         settings["statistics.interval.ms"] = hooks.statistics_interval_ms
-    config.authentication.configure(settings)
+    config.authentication.configure_client(settings)
     return settings
 
 
 def librdkafka_version() -> str:
-    """Version of the client library in use, for build information."""
+    """Return the version of the librdkafka library in use."""
     return libversion()[0]

@@ -1,14 +1,15 @@
-"""What an error of librdkafka means here: one table from error codes to reactions.
+"""Maps librdkafka's error codes to the onceflow errors that determine the reaction.
 
-``classify`` is the only place where a ``KafkaError`` is read; nothing above this room sees one. It
-looks, in this order, for a record or a setting that is to blame (the error comes again at every
-replay), for a fence, then at librdkafka's own verdict (``txn_requires_abort``, ``fatal``), at the
-code, and at ``retriable``. An error that no rule knows is an unknown outcome, the careful answer.
+``classify_error`` is the only place where a ``KafkaError`` is interpreted; nothing above this
+package sees one. It checks, in this order, whether a record or a setting is the cause (the error
+would recur on every retry), whether the producer is fenced, librdkafka's own flags
+(``txn_requires_abort``, ``fatal``), the code, and ``retriable``. An error that matches no rule is
+conservatively treated as an unknown outcome.
 
-librdkafka silently repeats requests until their bound, and reports only to its error callback why
-no broker answers. ``Connection`` is that callback, and puts these errors into the message of a
-timeout. It receives a rejected login only if `authentication` considers the credentials wrong. A
-request that fails together with its connection says nothing about them, and can be repeated.
+librdkafka silently retries requests until they time out, and reports why no broker responds only to
+its error callback. ``ConnectionMonitor`` is that callback, and adds these errors to timeout
+messages. It receives a rejected login only if `authentication` considers the credentials wrong. A
+request that fails together with its connection says nothing about them, and can be retried.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from onceflow.limits import MARKER_BYTES_MAX
 
 
 class OffsetOutOfRange(DataAtRisk):
-    """A partition no longer has the offset at which the consumer reads."""
+    """The consumer's offset is no longer in the partition's log."""
 
     def __init__(self, message: str, partition: Partition, offset: int) -> None:
         super().__init__(message)
@@ -54,21 +55,21 @@ class ProducerFull(OnceflowError):  # noqa: N818 - it says what to do, not that 
 _K = KafkaError
 
 
-def _by_code(
+def _index_by_code(
     kinds: dict[type[OnceflowError], tuple[int, ...]],
 ) -> dict[int, type[OnceflowError]]:
     return {code: kind for kind, codes in kinds.items() for code in codes}
 
 
-_BLAME = _by_code(
+_PERMANENT_ERRORS = _index_by_code(
     {
-        # The record: it is refused again at every replay.
+        # The record is the cause: it would be rejected on every retry.
         SerializationError: (
             *(_K.MSG_SIZE_TOO_LARGE, _K.RECORD_LIST_TOO_LARGE, _K.INVALID_MSG_SIZE),
             *(_K.INVALID_TIMESTAMP, _K.INVALID_RECORD),
-            _K.INVALID_MSG,  # damaged on its way: the replay is taken
+            _K.INVALID_MSG,  # corrupted in transit: accepted when it is reprocessed
         ),
-        # Settings and rights: nothing helps but correcting them.
+        # Settings and ACLs: only fixing them helps.
         ConfigError: (
             *(_K.TOPIC_AUTHORIZATION_FAILED, _K.GROUP_AUTHORIZATION_FAILED),
             *(_K.CLUSTER_AUTHORIZATION_FAILED, _K.TRANSACTIONAL_ID_AUTHORIZATION_FAILED),
@@ -98,7 +99,7 @@ _BLAME = _by_code(
     }
 )
 
-_MAY_PASS: frozenset[int] = frozenset(
+_POSSIBLY_TRANSIENT: frozenset[int] = frozenset(
     {
         # ACLs are being replaced, or an external authorizer is unavailable.
         *(_K.TOPIC_AUTHORIZATION_FAILED, _K.GROUP_AUTHORIZATION_FAILED),
@@ -112,8 +113,9 @@ _MAY_PASS: frozenset[int] = frozenset(
 """Configuration errors that a correctly configured cluster may also report for a short time."""
 
 _END_FAILED = re.compile("EndTxn|Failed to end transaction")
-"""librdkafka's texts for a failed EndTxn. It reports most of these errors as abortable, although an
-earlier attempt at the same request may have committed the transaction."""
+"""Matches librdkafka's messages for a failed EndTxn request. librdkafka reports most of these
+errors as abortable. But an earlier attempt may already have committed the transaction.
+"""
 
 _FENCED: frozenset[int] = frozenset(
     {
@@ -125,7 +127,7 @@ _FENCED: frozenset[int] = frozenset(
     }
 )
 
-_REACTION = _by_code(
+_REACTION = _index_by_code(
     {
         # Our membership or our transaction is gone: abort and replay under the next assignment.
         TransactionAborted: (
@@ -215,7 +217,7 @@ _MEANING_OF_CODE: dict[int, str] = {
         "number of brokers. If it is not set, the brokers' default applies"
     ),
 }
-"""For codes whose reaction alone would not say what to do."""
+"""Specific explanations for error codes whose error class alone gives no useful advice."""
 
 
 _HINT: dict[int, str] = {
@@ -251,14 +253,14 @@ _CONSUMER_FATAL: dict[str, int] = {
         _K.INVALID_GROUP_ID,
     )
 }
-"""Errors that can end a consumer for good, by librdkafka's text for them."""
+"""Errors that are fatal for a consumer, by librdkafka's text for them."""
 
 
-def _cause(error: KafkaError) -> KafkaError:
+def _unwrap_fatal_error(error: KafkaError) -> KafkaError:
     """Return the error behind a consumer's bare ``_FATAL``.
 
-    The binding delivers it among the records without its code; only librdkafka's text identifies
-    the code. Producers keep theirs.
+    The binding delivers it among the records without its original code, so only librdkafka's
+    message identifies it. Producer errors keep their codes.
     """
     if error.code() == _K._FATAL:
         for text, code in _CONSUMER_FATAL.items():
@@ -267,25 +269,25 @@ def _cause(error: KafkaError) -> KafkaError:
     return error
 
 
-def is_name_held(error: KafkaError) -> bool:
-    """Return whether the group still counts a former process of this worker id as alive."""
-    return _cause(error).code() == _K.UNRELEASED_INSTANCE_ID
+def is_instance_id_unreleased(error: KafkaError) -> bool:
+    """Return whether an error says that a former process still holds this worker id."""
+    return _unwrap_fatal_error(error).code() == _K.UNRELEASED_INSTANCE_ID
 
 
-def is_name_taken(error: KafkaError) -> bool:
-    """Return whether the group has given this worker id to a member with another id."""
-    return _cause(error).code() == _K.FENCED_INSTANCE_ID
+def is_instance_id_fenced(error: KafkaError) -> bool:
+    """Return whether an error says that another group member took over this worker id."""
+    return _unwrap_fatal_error(error).code() == _K.FENCED_INSTANCE_ID
 
 
-def kind_of(error: KafkaError) -> type[OnceflowError]:
-    """Return the class of ``classify(error)``, without building the message."""
-    error = _cause(error)
+def get_error_class(error: KafkaError) -> type[OnceflowError]:
+    """Return the class of the error that `classify_error` would create."""
+    error = _unwrap_fatal_error(error)
     code = error.code()
     if error.txn_requires_abort() and _END_FAILED.search(error.str()):
         return OutcomeUnknown
-    if code in _BLAME:
+    if code in _PERMANENT_ERRORS:
         is_outage = code == _K.INVALID_REPLICATION_FACTOR and "currently fenced" in error.str()
-        return Unreachable if is_outage else _BLAME[code]
+        return Unreachable if is_outage else _PERMANENT_ERRORS[code]
     if code in _FENCED or (code == _K.FENCED_INSTANCE_ID and error.fatal()):
         return Fenced
     if error.txn_requires_abort():
@@ -295,34 +297,35 @@ def kind_of(error: KafkaError) -> type[OnceflowError]:
     return _REACTION.get(code, Unreachable if error.retriable() else OutcomeUnknown)
 
 
-def classify(error: KafkaError, doing: str = "") -> OnceflowError:
-    """Turn an error of librdkafka into ours, by the reaction that is expected."""
-    error = _cause(error)
-    kind = kind_of(error)
+def classify_error(error: KafkaError, operation: str = "") -> OnceflowError:
+    """Convert a librdkafka error into the onceflow error whose class determines the reaction."""
+    error = _unwrap_fatal_error(error)
+    kind = get_error_class(error)
     meaning = _MEANING_OF_CODE.get(error.code(), _MEANING[kind])
     hint = _HINT.get(error.code(), "")
-    failure = kind(f"{doing or 'Kafka'}: {error.name()}: {error.str()}: {meaning}{hint}")
+    failure = kind(f"{operation or 'Kafka'}: {error.name()}: {error.str()}: {meaning}{hint}")
     if isinstance(failure, ConfigError):
-        failure.is_lasting = error.code() not in _MAY_PASS
+        failure.is_lasting = error.code() not in _POSSIBLY_TRANSIENT
     return failure
 
 
 @contextmanager
-def classified(doing: str) -> Generator[None]:
-    """Raise the errors of librdkafka as ours, see ``classify``."""
+def translate_kafka_errors(operation: str) -> Generator[None]:
+    """Re-raise a KafkaException as an onceflow error; see ``classify_error``."""
     try:
         yield
     except KafkaException as error:
-        raise classify(error.args[0], doing) from error
+        raise classify_error(error.args[0], operation) from error
 
 
 @contextmanager
-def unmasked() -> Generator[None]:
-    """Let the fatal error of a client come out of any call that serves its callbacks.
+def unwrap_kafka_error_from_system_error() -> Generator[None]:
+    """Re-raise the KafkaException that confluent-kafka has hidden behind a SystemError.
 
-    The binding sets a fatal error as Python's exception in the middle of serving, and goes on: a
-    log line that is served next fails with ``SystemError``, of which the error is the cause (seen
-    with confluent-kafka 2.16, when Kafka had aborted a transaction under a stalled process).
+    The binding sets a fatal error as Python's exception in the middle of serving callbacks, and
+    continues: a log line that is served next fails with ``SystemError``, of which the error is the
+    cause (seen with confluent-kafka 2.16, when Kafka had aborted a transaction under a stalled
+    process).
 
     Callbacks that call the client need it too: before Python 3.12, the binding raises what its own
     calls raised there as ``SystemError: ... is not a BaseException subclass``.
@@ -335,7 +338,7 @@ def unmasked() -> Generator[None]:
         raise
 
 
-_REFUSED: frozenset[int] = frozenset(
+_LOGIN_REJECTED_CODES: frozenset[int] = frozenset(
     {
         KafkaError._AUTHENTICATION,
         KafkaError.SASL_AUTHENTICATION_FAILED,
@@ -343,22 +346,25 @@ _REFUSED: frozenset[int] = frozenset(
     }
 )
 _CERTIFICATE_REFUSED = re.compile("alert (certificate required|bad certificate)")
-"""Errors of brokers, by OpenSSL, for a client without a certificate, or with an unknown one."""
+"""Matches OpenSSL's alerts for a client certificate that is missing or untrusted."""
 
 
 def is_rejected_login(error: KafkaError) -> bool:
-    """Return whether an error of the error callback reports a failed SASL or TLS authentication."""
+    """Return whether a client error reports a failed SASL or TLS authentication."""
     if error.code() == _K._RETRY:  # `authentication` has decided that it may yet succeed.
         return False
-    return error.code() in _REFUSED or _CERTIFICATE_REFUSED.search(error.str()) is not None
+    return (
+        error.code() in _LOGIN_REJECTED_CODES
+        or _CERTIFICATE_REFUSED.search(error.str()) is not None
+    )
 
 
 _LOCAL_HOSTS = frozenset({"localhost", "127.0.0.1", "[::1]"})
 _REFUSAL_S = 2.0
 
 
-def advice_for(bootstrap_servers: str) -> str:
-    """Return how to get a Kafka at an address of this machine, as a sentence; "" for others."""
+def get_local_broker_hint(bootstrap_servers: str) -> str:
+    """Return a hint on starting a local broker if all addresses are local; otherwise ""."""
     servers = [each.rpartition(":") for each in bootstrap_servers.split(",")]
     if not all(host in _LOCAL_HOSTS for host, _, _ in servers):
         return ""
@@ -370,9 +376,9 @@ def advice_for(bootstrap_servers: str) -> str:
     )
 
 
-def require_listener(bootstrap_servers: str) -> None:
-    """Find out at once that no Kafka runs on this machine, instead of waiting for an answer."""
-    advice = advice_for(bootstrap_servers)
+def check_local_broker_listens(bootstrap_servers: str) -> None:
+    """Fail fast if all bootstrap servers are local and refuse connections."""
+    advice = get_local_broker_hint(bootstrap_servers)
     if not advice:
         return
     for server in bootstrap_servers.split(","):
@@ -389,7 +395,7 @@ def require_listener(bootstrap_servers: str) -> None:
     )
 
 
-class DisconnectLog:
+class DisconnectTrackingLogger:
     """A client's logger, which also tracks the connections that the client has lost.
 
     librdkafka calls the error callback only when all brokers are down. The loss of a single
@@ -409,10 +415,14 @@ class DisconnectLog:
         self.disconnects = 0
         self.last_disconnect_s = float("-inf")
         self._logger: logging.Logger = settings["logger"]
-        level = int(settings.get("log_level", _LOGGED))
+        level = int(settings.get("log_level", _DEFAULT_LOG_LEVEL))
         self._level = _LEVELS[level] if settings.get("debug") else max(_LEVELS[level], logging.INFO)
-        self._is_shown = str(settings.get("log.connection.close", True)).lower() != "false"
-        settings |= {"logger": self, "log_level": max(level, _LOGGED), "log.connection.close": True}
+        self._logs_disconnects = str(settings.get("log.connection.close", True)).lower() != "false"
+        settings |= {
+            "logger": self,
+            "log_level": max(level, _DEFAULT_LOG_LEVEL),
+            "log.connection.close": True,
+        }
 
     def log(self, level: int, text: str, facility: str, *names: str) -> None:
         """Handle a log line; librdkafka calls this on the thread that polls."""
@@ -421,12 +431,12 @@ class DisconnectLog:
         if is_disconnect:
             self.disconnects += 1
             self.last_disconnect_s = env.monotonic()
-        if level >= self._level and (self._is_shown or not is_disconnect):
+        if level >= self._level and (self._logs_disconnects or not is_disconnect):
             self._logger.log(level, text, facility, *names)
 
 
-class OnlyLogged(DisconnectLog):
-    """A producer's logger, which also detects acknowledgements that cannot be trusted.
+class ProducerLogMonitor(DisconnectTrackingLogger):
+    """Watches a producer's log for delivery acknowledgements that cannot be trusted.
 
     Attributes:
         doubt: why the open transaction must not commit: it may lack records. A broker may reject
@@ -451,76 +461,79 @@ class OnlyLogged(DisconnectLog):
         super().log(level, text, facility, *names)
 
 
-_LOGGED = 6
-"""What librdkafka logs by default, as syslog counts."""
+_DEFAULT_LOG_LEVEL = 6
+"""librdkafka's default log level, as a syslog level."""
 
 _LEVELS = (*[logging.CRITICAL] * 3, logging.ERROR, logging.WARNING, *[logging.INFO] * 2, 0)
-"""Python's levels for those of syslog."""
+"""Python's logging level for each syslog level."""
 
 
-class Connection:
-    """Error callback of one client.
+class ConnectionMonitor:
+    """A client's error callback, which remembers the errors for later messages.
 
     Attributes:
         count: errors reported so far; only the thread that polls the client changes it.
-        last: the latest of them. When brokers refuse us, an error that all brokers are down
-            follows; it explains nothing, and is not kept here.
+        last: the latest error, except for the "all brokers down" that follows a rejected login.
         last_s: when the latest one was reported (monotonic clock).
     """
 
-    def __init__(self, then: Callable[[KafkaError], object] | None = None) -> None:
+    def __init__(self, forward: Callable[[KafkaError], object] | None = None) -> None:
         self.count = 0
         self.last: KafkaError | None = None
         self.last_s = float("-inf")
-        self._then = then
+        self._forward = forward
 
     def __call__(self, error: KafkaError) -> None:
-        """Take one error; librdkafka calls this."""
+        """Record an error; librdkafka calls this."""
         self.count += 1
         self.last_s = env.monotonic()
-        is_login = self._is_refused or (self.last is not None and self.last.code() == _K._RETRY)
+        is_login = self._is_login_rejected or (
+            self.last is not None and self.last.code() == _K._RETRY
+        )
         if error.code() != KafkaError._ALL_BROKERS_DOWN or not is_login:
             self.last = error
-        if self._then is not None:
-            self._then(error)
+        if self._forward is not None:
+            self._forward(error)
 
     @property
-    def _is_refused(self) -> bool:
+    def _is_login_rejected(self) -> bool:
         return self.last is not None and is_rejected_login(self.last)
 
-    def refusal(self, doing: str) -> OnceflowError | None:
-        """Return the error of refused credentials; None if repeating makes sense."""
-        if self.last is None or not self._is_refused:
+    def get_auth_error(self, operation: str) -> OnceflowError | None:
+        """Return the error for rejected credentials; None if a retry may succeed."""
+        if self.last is None or not self._is_login_rejected:
             return None
         if _CERTIFICATE_REFUSED.search(self.last.str()):
             return ConfigError(
-                f"{doing}: the brokers require a client certificate that they trust "
+                f"{operation}: the brokers require a client certificate that they trust "
                 f"({self.last.str()}). Nothing was committed. Set kafka.ssl.certificate.location "
                 "and kafka.ssl.key.location; onceflow cannot extract them from an SSL context. "
                 "See app/docs/security.md."
             )
         return ConfigError(
-            f"{doing}: {self.last.name()}: {self.last.str()}: nothing was committed. Check "
+            f"{operation}: {self.last.name()}: {self.last.str()}: nothing was committed. Check "
             "sasl.mechanism and the credentials, such as sasl.username and sasl.password. See "
             "app/docs/security.md."
         )
 
-    def forget_refusal(self) -> bool:
-        """Forget a refusal, so that it explains no later failure; return whether there was one."""
-        refused = self._is_refused
+    def clear_auth_error(self) -> bool:
+        """Forget a rejected login, so that later errors do not cite it. Return whether a login had
+        been rejected.
+        """
+        refused = self._is_login_rejected
         if refused:
             self.last = None
         return refused
 
-    def silence(self, doing: str, bound_s: float) -> OnceflowError:
-        """Make the error for an answer that did not come within ``bound_s``."""
-        refused = self.refusal(doing)
-        if refused is not None:
-            return refused
-        said = f" Last client error: {self.last.str()}." if self.last is not None else ""
+    def build_timeout_error(self, operation: str, timeout_s: float) -> OnceflowError:
+        """Return the error for a request that got no response within ``timeout_s``."""
+        auth_error = self.get_auth_error(operation)
+        if auth_error is not None:
+            return auth_error
+        detail = f" Last client error: {self.last.str()}." if self.last is not None else ""
         return Unreachable(
-            f"{doing}: no response within {bound_s:g} s. No data is lost, but processing waits "
-            f"for Kafka.{said} Check that the brokers are running, that their bootstrap and "
-            "advertised addresses are reachable from this host, and that security.protocol "
+            f"{operation}: no response within {timeout_s:g} s. No data is lost, but processing "
+            f"waits for Kafka.{detail} Check that the brokers are running, that their bootstrap "
+            "and advertised addresses are reachable from this host, and that security.protocol "
             "matches their listener"
         )

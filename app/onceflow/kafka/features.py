@@ -12,7 +12,7 @@ from enum import Enum
 from typing import NamedTuple
 
 
-class Request(NamedTuple):
+class ProtocolRequest(NamedTuple):
     """A request of Kafka's protocol, with the lowest version that provides a feature."""
 
     name: str
@@ -20,7 +20,7 @@ class Request(NamedTuple):
     version: int = 0
 
 
-class Feature(Enum):
+class BrokerFeature(Enum):
     """A feature that a Kafka-compatible service may lack, or that an ACL may deny.
 
     Attributes:
@@ -31,7 +31,7 @@ class Feature(Enum):
     """
 
     TOPIC_IDS = (
-        Request("Metadata", 3, 10),
+        ProtocolRequest("Metadata", 3, 10),
         None,
         (
             "a topic that is deleted and recreated may go unnoticed, and records or state would "
@@ -43,7 +43,7 @@ class Feature(Enum):
         ),
     )
     DELETE_RECORDS = (
-        Request("DeleteRecords", 21),
+        ProtocolRequest("DeleteRecords", 21),
         "DELETE",
         (
             "processed records stay in outbox and repartition topics, which grow without limit; "
@@ -55,7 +55,7 @@ class Feature(Enum):
         ),
     )
     DESCRIBE_CONFIGS = (
-        Request("DescribeConfigs", 32),
+        ProtocolRequest("DescribeConfigs", 32),
         "DESCRIBE_CONFIGS",
         (
             "workers cannot verify that retention and compaction keep the data of internal topics, "
@@ -67,7 +67,7 @@ class Feature(Enum):
         ),
     )
     ALTER_CONFIGS = (
-        Request("IncrementalAlterConfigs", 44),
+        ProtocolRequest("IncrementalAlterConfigs", 44),
         "ALTER_CONFIGS",
         (
             "the setting state_history has no effect, so there is no state history for "
@@ -80,7 +80,7 @@ class Feature(Enum):
         ),
     )
     DESCRIBE_GROUPS = (
-        Request("DescribeGroups", 15),
+        ProtocolRequest("DescribeGroups", 15),
         None,
         (
             "workers do not detect another program that runs with the same application id, the "
@@ -92,20 +92,20 @@ class Feature(Enum):
         ),
     )
     CREATE_TOPICS = (
-        Request("CreateTopics", 19),
+        ProtocolRequest("CreateTopics", 19),
         None,
         "workers cannot create missing topics",
         "create the topics that 'onceflow topology MODULE:APP -o commands' prints",
     )
     CREATE_PARTITIONS = (
-        Request("CreatePartitions", 37),
+        ProtocolRequest("CreatePartitions", 37),
         None,
         "'onceflow rescale' cannot add partitions",
         "create the topics with enough partitions",
     )
 
     def __init__(
-        self, request: Request, operation: str | None, consequence: str, action: str
+        self, request: ProtocolRequest, operation: str | None, consequence: str, action: str
     ) -> None:
         self.request = request
         self.operation = operation
@@ -113,7 +113,7 @@ class Feature(Enum):
         self.action = action
 
     def is_missing(self, versions: Mapping[int, int]) -> bool:
-        """Return whether brokers lack the feature, given their highest version of each request."""
+        """Return whether the feature is missing, given the brokers' highest API versions."""
         return bool(versions) and versions.get(self.request.api_key, -1) < self.request.version
 
 

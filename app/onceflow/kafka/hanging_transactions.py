@@ -5,7 +5,7 @@ partition that has no leader at that moment, and considers the transaction compl
 there stay invisible until the same producer ends another transaction in the partition, and then
 share that transaction's outcome.
 
-Each step of the search costs more than the one before it, and runs only on what that one found:
+Each step of the search costs more than the one before it, and examines only that step's findings:
 
 1. The partition's leader epoch has changed, so it may have been without a leader.
 2. Its last stable offset does not advance. These two steps need no additional ACL.
@@ -31,47 +31,55 @@ from confluent_kafka import KafkaError, KafkaException, TopicCollection, TopicPa
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError, Unreachable
-from onceflow.ids import Address, Partition
-from onceflow.kafka.admin import Admin
-from onceflow.kafka.blocking_requests import LATEST, OFFSETS, operation_names
+from onceflow.ids import ListenerAddress, Partition
+from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC, LATEST, parse_acl_operations
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.transaction_admin import OpenProducer, TransactionAdmin, parse_logged
+from onceflow.kafka.transaction_admin import (
+    ProducerWithOpenTxn,
+    TransactionAdmin,
+    parse_txn_log_record,
+)
 
 TRANSACTION_LOG: Final = "__transaction_state"
 
 _IS_COMMIT: Final = {2: True, 3: False}
-"""The decisions among the states in the log: PrepareCommit and PrepareAbort."""
+"""Whether a state in Kafka's transaction log means a commit. The keys are the codes of
+PrepareCommit and PrepareAbort.
+"""
 
 _BLOCKED_S: Final = 1.0
-"""How long a last stable offset may lag. The transactions of running workers end sooner."""
+"""How long a last stable offset may lag before its partition counts as blocked."""
 
 _POLL_S: Final = 0.05
 """The pause between two requests for last stable offsets."""
 
 _FIRST_TAIL_RECORDS: Final = 64
-"""How many records at the end of the log are searched first; four times as many each next time."""
+"""The number of records searched first at the end of the log; quadrupled on each retry."""
 
 
 class BlockedPartition(NamedTuple):
     """A partition in which a transaction stays open after a change of its leader."""
 
-    broker: Address
+    broker: ListenerAddress
     leader_epoch: int
     in_sync_replicas: int
 
 
-class Survey(NamedTuple):
-    """The result of `find_blocked`. ``leaderless`` and ``denied`` could not be examined."""
+class BlockedPartitionsReport(NamedTuple):
+    """The partitions in which a transaction may hang. ``leaderless`` and ``denied`` list the
+    partitions and topics that could not be checked.
+    """
 
     blocked: Mapping[Partition, BlockedPartition] = {}
     leaderless: Collection[Partition] = ()
     denied: Collection[str] = ()
 
 
-async def find_blocked(
-    admin: Admin, group: str, topics: Collection[str], cleared: dict[Partition, int]
-) -> Survey:
+async def find_blocked_partitions(
+    admin: KafkaAdmin, group: str, topics: Collection[str], cleared: dict[Partition, int]
+) -> BlockedPartitionsReport:
     """Return the partitions in which a transaction may hang.
 
     Args:
@@ -81,15 +89,20 @@ async def find_blocked(
         cleared: For each partition, the last leader epoch in which nothing was hanging; 0 if it is
             missing. Partitions that are still in that epoch are skipped. It is updated.
     """
-    described, denied = await admin.ask("describe topics", partial(_describe, sorted(topics)))
+    described, denied = await admin.run_request(
+        "describe topics", partial(_describe_topics, sorted(topics))
+    )
     replicas = {
         Partition(name, each.id): each
         for name, topic in described.items()
         for each in topic.partitions
-        if name != OFFSETS or each.id == home(group, len(topic.partitions))
+        if name != CONSUMER_OFFSETS_TOPIC
+        or each.id == coordinator_partition_for(group, len(topic.partitions))
     }
     leaderless = {p for p, each in replicas.items() if each.leader is None or each.leader.id < 0}
-    ends = await admin.ask("list offsets", partial(_ends, sorted(replicas.keys() - leaderless)))
+    ends = await admin.run_request(
+        "list offsets", partial(_fetch_log_ends, sorted(replicas.keys() - leaderless))
+    )
     lagging = [p for p, end in ends.items() if end.leader_epoch != cleared.get(p, 0)]
     deadline_s = env.monotonic() + _BLOCKED_S
     while lagging:
@@ -101,28 +114,32 @@ async def find_blocked(
         await asyncio.sleep(_POLL_S)
     blocked = {
         p: BlockedPartition(
-            _address(replicas[p].leader), ends[p].leader_epoch, len(replicas[p].isr)
+            _get_broker_address(replicas[p].leader), ends[p].leader_epoch, len(replicas[p].isr)
         )
         for p in lagging
     }
-    return Survey(blocked, leaderless, denied)
+    return BlockedPartitionsReport(blocked, leaderless, denied)
 
 
-async def has_transaction_log(admin: Admin) -> bool:
+async def has_transaction_log(admin: KafkaAdmin) -> bool:
     """Return whether the brokers may have ``__transaction_state``; Redpanda does not."""
-    return any(await admin.ask("describe topics", partial(_describe, [TRANSACTION_LOG])))
+    return any(
+        await admin.run_request("describe topics", partial(_describe_topics, [TRANSACTION_LOG]))
+    )
 
 
-def _describe(names: list[str], client: Any, timeout_s: float) -> tuple[dict[str, Any], list[str]]:
+def _describe_topics(
+    names: list[str], client: Any, timeout_s: float
+) -> tuple[dict[str, Any], list[str]]:
     """Return the descriptions of the topics that exist, and the names that the ACLs hide."""
     described: dict[str, Any] = {}
     denied: list[str] = []
-    asked = client.describe_topics(
+    futures = client.describe_topics(
         TopicCollection(names), include_authorized_operations=True, request_timeout=timeout_s
     )
-    for name, future in asked.items():
+    for name, future in futures.items():
         try:
-            described[name] = client.answer(future, timeout_s)
+            described[name] = client.await_result(future, timeout_s)
         except KafkaException as error:
             if error.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                 denied.append(name)
@@ -131,13 +148,15 @@ def _describe(names: list[str], client: Any, timeout_s: float) -> tuple[dict[str
     return described, denied
 
 
-def _ends(partitions: list[Partition], client: Any, timeout_s: float) -> dict[Partition, Any]:
+def _fetch_log_ends(
+    partitions: list[Partition], client: Any, timeout_s: float
+) -> dict[Partition, Any]:
     """Return the high watermark and the leader epoch of each partition."""
     if not partitions:
         return {}
     specs = {TopicPartition(*each): LATEST for each in partitions}
     ends = {
-        Partition(row.topic, row.partition): client.answer(future, timeout_s)
+        Partition(row.topic, row.partition): client.await_result(future, timeout_s)
         for row, future in client.list_offsets(specs, request_timeout=timeout_s).items()
     }
     if any(each.offset < 0 for each in ends.values()):
@@ -145,11 +164,11 @@ def _ends(partitions: list[Partition], client: Any, timeout_s: float) -> dict[Pa
     return ends
 
 
-def _address(broker: Any) -> Address:
-    return Address(broker.host, broker.port)
+def _get_broker_address(broker: Any) -> ListenerAddress:
+    return ListenerAddress(broker.host, broker.port)
 
 
-def home(name: str, partition_count: int) -> int:
+def coordinator_partition_for(name: str, partition_count: int) -> int:
     """Return the partition of an internal topic that holds a transactional id or a group."""
     found = 0
     for each in memoryview(name.encode("utf-16-le")).cast("H"):
@@ -158,15 +177,15 @@ def home(name: str, partition_count: int) -> int:
     return (min(found, 2**32 - found) & 0x7FFFFFFF) % partition_count
 
 
-class Budget(NamedTuple):
-    """The limits of one repair: its duration, and the bytes that it reads from the log per id."""
+class RepairBudget(NamedTuple):
+    """The limits of one repair: its duration, and the log bytes read per transactional id."""
 
     time_s: float
     log_bytes: int
 
 
 @dataclass
-class Repair:
+class HangingTxnRepair:
     """One attempt to complete hanging transactions.
 
     Attributes:
@@ -176,10 +195,10 @@ class Repair:
         failures: Why partitions were not examined or not repaired.
     """
 
-    admin: Admin
+    admin: KafkaAdmin
     config: ClientConfig
     ids: re.Pattern[str]
-    budget: Budget
+    budget: RepairBudget
     hanging: set[Partition] = field(default_factory=set[Partition])
     ended: dict[Partition, bool] = field(default_factory=dict[Partition, bool])
     failures: list[OnceflowError] = field(default_factory=list[OnceflowError])
@@ -192,7 +211,7 @@ class Repair:
             async with asyncio.timeout(self.budget.time_s):
                 if await has_transaction_log(self.admin):
                     with closing(TransactionAdmin(self.config)) as brokers:
-                        await self._complete(brokers, blocked)
+                        await self._complete_transactions(brokers, blocked)
         except OnceflowError as error:
             self.failures.append(error)
         except Exception as error:  # noqa: BLE001 - a failed repair must never end a worker
@@ -200,95 +219,103 @@ class Repair:
                 Unreachable(f"The repair of hanging transactions failed: {error!r}")
             )
 
-    async def _complete(
+    async def _complete_transactions(
         self, brokers: TransactionAdmin, blocked: Mapping[Partition, BlockedPartition]
     ) -> None:
         leaders = {partition: each.broker for partition, each in blocked.items()}
-        suspects = await self._suspects(brokers, leaders)
+        suspects = await self._find_suspect_producers(brokers, leaders)
         # A transaction that ended between the two requests for a suspect is no longer open now.
-        hanging = await self._confirmed(brokers, suspects)
+        hanging = await self._recheck_suspect_producers(brokers, suspects)
         self.hanging = {each.partition for each in hanging}
         for name in sorted(set(hanging.values())):
             producers = {each: name for each in hanging if hanging[each] == name}
-            decisions = await self._decisions(name, producers)
+            decisions = await self._read_commit_decisions(name, producers)
             for producer in producers:
                 # A running worker may have written to the partition again in the meantime.
-                if not await self._confirmed(brokers, {producer: name}):
+                if not await self._recheck_suspect_producers(brokers, {producer: name}):
                     continue
                 if producer not in decisions:
-                    self.failures.append(self._undecided(name, producer.partition))
+                    self.failures.append(self._build_undecided_error(name, producer.partition))
                     continue
-                await brokers.write_marker(producer, is_commit=decisions[producer])
+                await brokers.write_transaction_marker(producer, is_commit=decisions[producer])
                 self.ended[producer.partition] = decisions[producer]
 
-    async def _suspects(
-        self, brokers: TransactionAdmin, leaders: Mapping[Partition, Address]
-    ) -> dict[OpenProducer, str]:
-        """Return our producers that are open in a partition outside their current transaction."""
-        producers: list[OpenProducer] = []
+    async def _find_suspect_producers(
+        self, brokers: TransactionAdmin, leaders: Mapping[Partition, ListenerAddress]
+    ) -> dict[ProducerWithOpenTxn, str]:
+        """Find this application's producers whose transactions may hang. Such a producer is still
+        open in a partition that its current transaction does not include.
+        """
+        producers: list[ProducerWithOpenTxn] = []
         for partition, broker in leaders.items():
             try:
-                producers += await brokers.open_producers(partition, broker)
+                producers += await brokers.fetch_open_producers(partition, broker)
             except ConfigError as error:
                 self.failures.append(error)
         if not producers:
             return {}
-        cluster = await self.admin.ask(
-            "list brokers", lambda client, s: client.metadata(OFFSETS, s)
+        cluster = await self.admin.run_request(
+            "list brokers", lambda client, s: client.metadata(CONSUMER_OFFSETS_TOPIC, s)
         )
         producer_ids = {each.producer_id for each in producers}
-        suspects: dict[OpenProducer, str] = {}
+        suspects: dict[ProducerWithOpenTxn, str] = {}
         for broker in cluster.brokers.values():
-            current = await brokers.transactions(_address(broker), producer_ids, self.ids)
+            current = await brokers.fetch_transactions(
+                _get_broker_address(broker), producer_ids, self.ids
+            )
             for each in producers:
                 transaction = current.get(each.producer_id)
                 if transaction is not None and each.partition not in transaction.partitions:
                     suspects[each] = transaction.transactional_id
         return suspects
 
-    async def _confirmed(
-        self, brokers: TransactionAdmin, suspects: Mapping[OpenProducer, str]
-    ) -> dict[OpenProducer, str]:
-        again = await self._suspects(brokers, {each.partition: each.broker for each in suspects})
+    async def _recheck_suspect_producers(
+        self, brokers: TransactionAdmin, suspects: Mapping[ProducerWithOpenTxn, str]
+    ) -> dict[ProducerWithOpenTxn, str]:
+        again = await self._find_suspect_producers(
+            brokers, {each.partition: each.broker for each in suspects}
+        )
         return {each: name for each, name in again.items() if each in suspects}
 
-    async def _decisions(
-        self, name: str, producers: Collection[OpenProducer]
-    ) -> dict[OpenProducer, bool]:
-        """Return whether the last transaction of an id in each partition was committed."""
-        described, _ = await self.admin.ask(
-            "describe topics", partial(_describe, [TRANSACTION_LOG])
+    async def _read_commit_decisions(
+        self, name: str, producers: Collection[ProducerWithOpenTxn]
+    ) -> dict[ProducerWithOpenTxn, bool]:
+        """Return whether this id's last transaction in each partition was committed."""
+        described, _ = await self.admin.run_request(
+            "describe topics", partial(_describe_topics, [TRANSACTION_LOG])
         )
         topic = described.get(TRANSACTION_LOG)
         if topic is None or "READ" not in (
-            operation_names(topic.authorized_operations) or {"READ"}
+            parse_acl_operations(topic.authorized_operations) or {"READ"}
         ):
             raise ConfigError(
                 f"A transaction of {name} is hanging. Finding out whether it was committed needs "
                 f"the Read ACL on {TRANSACTION_LOG}."
             )
-        log = Partition(TRANSACTION_LOG, home(name, len(topic.partitions)))
-        low, high = (await self.admin.watermarks([log]))[log]
+        log = Partition(TRANSACTION_LOG, coordinator_partition_for(name, len(topic.partitions)))
+        low, high = (await self.admin.fetch_watermarks([log]))[log]
         count, left_bytes = _FIRST_TAIL_RECORDS, self.budget.log_bytes
         while True:
             start = max(low, high - count)
             states, left_bytes = await asyncio.to_thread(
-                self._last_states, log, start, name, producers, left_bytes
+                self._scan_transaction_log, log, start, name, producers, left_bytes
             )
             if len(states) == len(producers) or start == low or left_bytes < 0:
                 return {p: _IS_COMMIT[state] for p, state in states.items() if state in _IS_COMMIT}
             count *= 4
 
-    def _last_states(
+    def _scan_transaction_log(
         self,
         log: Partition,
         start: int,
         name: str,
-        producers: Collection[OpenProducer],
+        producers: Collection[ProducerWithOpenTxn],
         left_bytes: int,
-    ) -> tuple[dict[OpenProducer, int], int]:
-        """Read the log from ``start`` to its end; return the states and the remaining budget."""
-        states: dict[OpenProducer, int] = {}
+    ) -> tuple[dict[ProducerWithOpenTxn, int], int]:
+        """Read Kafka's transaction log from ``start`` to its end. Return each producer's last
+        state, and how many more bytes may be read.
+        """
+        states: dict[ProducerWithOpenTxn, int] = {}
         wanted = name.encode()
         for runs, _ in read_to_end(self.config, log, start, "read_uncommitted"):
             for run in runs:
@@ -296,7 +323,7 @@ class Repair:
                 for key, value in zip(run.keys, run.values, strict=True):
                     # A key is a version and a length, followed by the transactional id.
                     if key is not None and value is not None and key[4:] == wanted:
-                        producer_id, state, partitions = parse_logged(value)
+                        producer_id, state, partitions = parse_txn_log_record(value)
                         states |= {
                             each: state
                             for each in producers
@@ -306,7 +333,7 @@ class Repair:
                 return {}, left_bytes  # A later record might supersede what was found.
         return states, left_bytes
 
-    def _undecided(self, name: str, partition: Partition) -> ConfigError:
+    def _build_undecided_error(self, name: str, partition: Partition) -> ConfigError:
         return ConfigError(
             f"A transaction of {name} is hanging in {partition.topic}-{partition.number}, but its "
             f"outcome was not found within {self.budget.log_bytes >> 20} MiB of {TRANSACTION_LOG}, "

@@ -1,4 +1,4 @@
-"""An idempotent producer without transactions, for what is delivered at least once.
+"""An idempotent, non-transactional producer for at-least-once sends.
 
 Decides how sends outside an epoch reach Kafka: ``delivery="at_least_once"`` and processes that are
 only clients. Its records are visible at once and survive an abort. If the process crashes after a
@@ -17,14 +17,14 @@ from confluent_kafka._types import HeadersType
 
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
-from onceflow.kafka.configuration import ClientConfig, producer_config
-from onceflow.kafka.errors import ProducerFull, classified, classify
+from onceflow.kafka.configuration import ClientConfig, build_producer_config
+from onceflow.kafka.errors import ProducerFull, classify_error, translate_kafka_errors
 from onceflow.kafka.records import Headers
-from onceflow.observe.logs import keeping_keys
+from onceflow.observe.logs import with_current_log_keys
 
 
-class Delivery(NamedTuple):
-    """Where a record landed: topic, partition number, offset, timestamp in milliseconds."""
+class DeliveryReport(NamedTuple):
+    """The topic, partition, offset and timestamp of a delivered record."""
 
     topic: str
     number: int
@@ -32,7 +32,7 @@ class Delivery(NamedTuple):
     timestamp_ms: int
 
 
-def enqueue(
+def enqueue_record(
     client: Producer,
     topic: str,
     value: bytes | None,
@@ -42,17 +42,17 @@ def enqueue(
     headers: Headers | None,
     on_delivery: Callable[[KafkaError | None, Message], None] | None,
 ) -> None:
-    """Put one record into the queue of a client of either kind; librdkafka copies it."""
+    """Queue a record in a transactional or plain producer; librdkafka copies the data."""
     try:
         client.produce(
             topic,
             value,
             key,
-            # By place: names double the cost of a call.
+            # Positional: keywords double the cost of a call.
             -1 if partition is None else partition,
             on_delivery,
             None,
-            # librdkafka takes 0 for the present.
+            # librdkafka treats 0 as the current time.
             0 if timestamp_ms is None else timestamp_ms or 1,
             cast("HeadersType | None", headers),
         )
@@ -63,30 +63,30 @@ def enqueue(
             "available"
         ) from error
     except KafkaException as error:
-        raise classify(error.args[0], f"produce to {topic}") from error
+        raise classify_error(error.args[0], f"produce to {topic}") from error
 
 
-_Reports = deque[tuple[asyncio.Future[Delivery], Delivery | Exception]]
+_Reports = deque[tuple[asyncio.Future[DeliveryReport], DeliveryReport | Exception]]
 
 
 class PlainProducer:
-    """A thread of its own waits for delivery reports.
+    """A non-transactional producer, with a thread that waits for delivery reports.
 
     Any event loop may use it, because some web servers have one for each request.
     """
 
     def __init__(self, config: ClientConfig) -> None:
-        with classified("producer"):
-            self._producer = env.kafka_client(Producer, producer_config(config, None))
+        with translate_kafka_errors("producer"):
+            self._producer = env.kafka_client(Producer, build_producer_config(config, None))
         self._stopping = False
         self._failure: OnceflowError | None = None
         # Filled by whichever thread serves reports, emptied on each loop.
         self._delivered: dict[asyncio.AbstractEventLoop, _Reports] = {}
-        self._thread = env.start_thread(keeping_keys(self._main), "onceflow-plain")
+        self._thread = env.start_thread(with_current_log_keys(self._poll_loop), "onceflow-plain")
 
     @property
     def queued(self) -> int:
-        """Records and requests that wait for the brokers."""
+        """The number of records and requests that are waiting for the brokers."""
         return len(self._producer)
 
     def send(
@@ -97,31 +97,35 @@ class PlainProducer:
         partition: int | None = None,
         timestamp_ms: int | None = None,
         headers: Headers | None = None,
-    ) -> asyncio.Future[Delivery]:
-        """Send one record; the future ends with its place, or with the reason it failed.
+    ) -> asyncio.Future[DeliveryReport]:
+        """Send one record; the future resolves to its delivery report, or raises the error.
 
         Raises:
             ProducerFull: wait, and produce this record again.
             SerializationError: the record is too large.
-            OutcomeUnknown, Fenced: this producer has failed for good; make a new one.
+            OutcomeUnknown, Fenced: this producer has failed permanently; create a new one.
         """
         if self._failure is not None:
             raise self._failure
         loop = asyncio.get_running_loop()
-        future: asyncio.Future[Delivery] = loop.create_future()
+        future: asyncio.Future[DeliveryReport] = loop.create_future()
 
         def delivered(error: KafkaError | None, message: Message) -> None:
-            self._delivered.setdefault(loop, deque()).append((future, _outcome(error, message)))
+            self._delivered.setdefault(loop, deque()).append(
+                (future, _parse_delivery_report(error, message))
+            )
 
-        enqueue(self._producer, topic, value, key, partition, timestamp_ms, headers, delivered)
+        enqueue_record(
+            self._producer, topic, value, key, partition, timestamp_ms, headers, delivered
+        )
         return future
 
     async def flush(self, timeout_s: float) -> None:
         """Wait until everything sent is delivered or has failed."""
-        with classified("flush"):
+        with translate_kafka_errors("flush"):
             left = await asyncio.to_thread(self._producer.flush, timeout_s)
         # The reports served by the flush itself are handed over like all others.
-        self._hand_over()
+        self._complete_futures()
         if left:
             raise Unreachable(
                 f"Kafka did not acknowledge all records within {timeout_s} s ({left} "
@@ -130,46 +134,48 @@ class PlainProducer:
             )
 
     async def stop(self, timeout_s: float = 10.0) -> None:
-        """Flush and end the thread."""
+        """Flush the queued records and stop the polling thread."""
         try:
             await self.flush(timeout_s)
         finally:
             self._stopping = True
             await asyncio.to_thread(self._thread.join, 5.0)
-            self._hand_over()
+            self._complete_futures()
 
-    def _main(self) -> None:
+    def _poll_loop(self) -> None:
         while not self._stopping:
             try:
                 self._producer.poll(0.1)
             except KafkaException as error:
-                # The binding raises a fatal error once; what is queued fails with its own report,
-                # and what is sent later is refused.
-                self._failure = classify(error.args[0], "at-least-once producer")
+                # The binding raises a fatal error once; queued records fail with their own reports,
+                # and later sends raise this error.
+                self._failure = classify_error(error.args[0], "at-least-once producer")
             for loop, reports in [*self._delivered.items()]:
                 try:
                     if reports:
-                        loop.call_soon_threadsafe(self._hand_over, loop)
+                        loop.call_soon_threadsafe(self._complete_futures, loop)
                 except RuntimeError:  # it is closed, and nobody waits there
                     del self._delivered[loop]
 
-    def _hand_over(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
-        """Complete the futures of the running loop. One wake-up serves all reports of a poll."""
+    def _complete_futures(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        """Complete the running loop's futures; one wake-up handles all reports of a poll."""
         reports = self._delivered.get(loop or asyncio.get_running_loop(), deque())
         while reports:
             future, outcome = reports.popleft()
             if future.done():
                 continue
-            if isinstance(outcome, Delivery):
+            if isinstance(outcome, DeliveryReport):
                 future.set_result(outcome)
             else:
                 future.set_exception(outcome)
 
 
-def _outcome(error: KafkaError | None, message: Message) -> Delivery | Exception:
+def _parse_delivery_report(
+    error: KafkaError | None, message: Message
+) -> DeliveryReport | Exception:
     if error is not None:
-        return classify(error, f"deliver to {message.topic()}")
-    return Delivery(
+        return classify_error(error, f"deliver to {message.topic()}")
+    return DeliveryReport(
         message.topic() or "",
         message.partition() or 0,
         message.offset() or 0,

@@ -1,8 +1,8 @@
-"""What the consumer group gives a member, and remedies for gaps of KIP-848's protocol.
+"""Partition assignments, and workarounds for gaps in the KIP-848 group protocol.
 
-Under that protocol the client calls nobody for an empty assignment. If a worker was killed, the
-group refuses its name until the old session ends. And before Kafka 4.3 it refuses the commits of
-members whose partitions a rebalance did not change.
+Under that protocol the client invokes no callback for an empty assignment. If a worker was killed,
+the group rejects its instance id until the old session ends. And before Kafka 4.3 it rejects the
+commits of members whose partitions a rebalance did not change.
 """
 
 from __future__ import annotations
@@ -17,30 +17,35 @@ if TYPE_CHECKING:
     from confluent_kafka import TopicPartition
 
 IDLE_S = 2.0
-"""How long a member without partitions waits for some before it reports that it has none. They come
-with the answer to joining, unless others have to give them up first."""
+"""How long a member waits for partitions before it reports an empty assignment. They arrive with
+the join response, unless other members must release them first.
+"""
 
 JOIN_AGAIN_S = 2.0
-"""Wait before a refused name is tried again; sessions last 45 s by default."""
+"""The delay before a worker rejoins after the group rejected its instance id. The old session lasts
+45 s by default.
+"""
 
 _DESCRIBE_LOG_DIRS = 35
 _SINCE_4_3 = 5
-"""Brokers do not report their version. But this request has this version since Kafka 4.3, unlike
-the requests of groups (compared with the answers of 4.2.2)."""
+"""The DescribeLogDirs API version that identifies Kafka 4.3 or later.
+
+Brokers do not report their release, and the group APIs have the same versions as in 4.2.2.
+"""
 
 _MEMBERSHIP = slice(7, 11)
 
 
-class Assignment(NamedTuple):
-    """What this member owns, with the group metadata that belongs to exactly this assignment.
+class PartitionAssignment(NamedTuple):
+    """This member's partitions, with the group metadata of exactly this assignment.
 
     Attributes:
-        number: grows with every assignment of this thread.
-        added: those of them that were not assigned before; they deliver after ``start_at``.
-        group_metadata: for ``send_offsets``; taken once, because *fresh* metadata would let a
-            commit of partitions that were revoked meanwhile through.
-        member_id: the group's id of this member.
-        subscribed: the topics that the member had subscribed to. By now there may be others.
+        number: increases with every assignment of this poll thread.
+        added: the newly assigned partitions; they deliver records only after ``start_at``.
+        group_metadata: for ``send_offsets``. It is captured once, because *fresh* metadata would
+            allow a commit for partitions that were revoked in the meantime.
+        member_id: the id that the group assigned to this member.
+        subscribed: the member's subscription at the time of this assignment.
     """
 
     number: int
@@ -51,13 +56,13 @@ class Assignment(NamedTuple):
     subscribed: Collection[str] = ()
 
 
-def partitions_of(partitions: Iterable[TopicPartition]) -> frozenset[Partition]:
-    """Convert librdkafka's partitions to ours."""
+def from_topic_partitions(partitions: Iterable[TopicPartition]) -> frozenset[Partition]:
+    """Convert confluent-kafka's `TopicPartition` objects to `Partition` objects."""
     return frozenset(Partition(p.topic, p.partition) for p in partitions)
 
 
-class IdleMember:
-    """Notices that a member has joined and got no partitions."""
+class EmptyAssignmentDetector:
+    """Detects that a member has joined the group but received no partitions."""
 
     def __init__(self) -> None:
         self._since_s: float | None = None
@@ -66,8 +71,8 @@ class IdleMember:
         """Return whether the member has been without partitions for long enough.
 
         Args:
-            group_metadata: as ``consumer_group_metadata`` gives it. The number of the membership
-                stands behind its first seven bytes, and is above 0 from the joining on (source:
+            group_metadata: as ``consumer_group_metadata`` gives it. The member epoch follows its
+                first seven bytes, and is positive once the member has joined (source:
                 ``rd_kafka_consumer_group_metadata_write``, librdkafka 2.16).
             now_s: the time, in seconds.
         """
@@ -77,24 +82,24 @@ class IdleMember:
             self._since_s = now_s
         return self._since_s is not None and now_s - self._since_s >= IDLE_S
 
-    def busy(self) -> None:
+    def reset(self) -> None:
         """Record that the member has partitions, or has reported that it has none."""
         self._since_s = None
 
 
-def lets_others_join(versions: Mapping[int, int]) -> bool:
+def supports_consumer_protocol(versions: Mapping[int, int]) -> bool:
     """Return whether ``group_protocol=consumer`` works with these brokers.
 
     Args:
-        versions: highest version by number of each request. If the request that shows it is
-            missing, as in some managed services, the answer is yes.
+        versions: the highest version of each API key. If DescribeLogDirs is missing, as on some
+            managed services, support is assumed.
     """
     return versions.get(_DESCRIBE_LOG_DIRS, _SINCE_4_3) >= _SINCE_4_3
 
 
-def require_protocol(versions: Mapping[int, int]) -> None:
-    """Refuse brokers with which a worker could commit nothing after others join."""
-    if not lets_others_join(versions):
+def check_consumer_protocol(versions: Mapping[int, int]) -> None:
+    """Raise a ConfigError if the brokers are too old for ``group_protocol=consumer``."""
+    if not supports_consumer_protocol(versions):
         raise ConfigError(TOO_OLD + ". No records were processed. " + TOO_OLD_ACTION)
 
 

@@ -2,7 +2,8 @@
 
 librdkafka would call a token callback once per client, on the thread that also completes the
 client's admin requests, and confluent-kafka discards the callback's exceptions. Clients therefore
-call only `TokenCache.lease`, which never blocks or fails. The cache fetches on its own threads.
+call only `TokenCache.lease_token`, which never blocks or fails. The cache fetches on its own
+threads.
 """
 
 from __future__ import annotations
@@ -30,26 +31,30 @@ FETCH_S_MAX = 10.0
 """Time after which a fetch counts as failed. Its token is still used if it arrives later."""
 
 RETRY_S = 1.0
-"""Pause after the first failed fetch, doubled each time; also the least time between fetches."""
+"""The initial backoff after a failed fetch; also the minimum time between fetches."""
 
 RETRY_S_MAX = 10.0
-"""Longest pause after a failed fetch, as in librdkafka."""
+"""The maximum backoff after a failed fetch, as in librdkafka."""
 
 HUNG_RETRY_S_MAX = 300.0
-"""Longest pause after a fetch that does not return. Each such fetch occupies a thread."""
+"""The maximum backoff after a fetch that hangs; each such fetch occupies a thread."""
 
 LEASE_S_MIN = 3.0
-"""Shortest lease. librdkafka rejects a token that has expired by the time it is stored."""
+"""The shortest token lifetime that is reported to a client. librdkafka rejects a token that expires
+before it is stored.
+"""
 
 LEASE_S_MAX = 30.0
-"""Longest lease, and so the longest time for which a client keeps a token that was replaced."""
+"""The longest token lifetime that is reported to a client. It limits how long a client keeps a
+replaced token.
+"""
 
 _PRINTABLE = re.compile(r"[\x20-\x7e\t\r\n]*")
 _EXTENSION_NAME = re.compile(r"(?!auth$)[A-Za-z]+")
-"""The syntax of RFC 7628, which librdkafka enforces."""
+"""The syntax of SASL extension names in RFC 7628, which librdkafka enforces."""
 
 
-class Token(msgspec.Struct, frozen=True, array_like=True):
+class OAuthToken(msgspec.Struct, frozen=True, array_like=True):
     """A bearer token, with the fields in the order in which ``oauth_cb`` returns them."""
 
     value: str
@@ -61,8 +66,8 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
         return f"Token(expiry_unix_s={self.expiry_unix_s})"
 
 
-_NO_TOKEN = Token("unavailable", 0.0)
-"""Stands in until the first token arrives, because a client cannot be created without one."""
+_NO_TOKEN = OAuthToken("unavailable", 0.0)
+"""A placeholder until the first token arrives; a client cannot be created without one."""
 
 
 class TokenCache:
@@ -93,15 +98,17 @@ class TokenCache:
         # Tokens expire by the wall clock, which also runs while the machine is suspended.
         self._begun_unix_s = self._due_unix_s = -math.inf
 
-    def get(self) -> Token:
-        """Return the token. Wait for a fetch if it has expired, unless the source is failing."""
+    def get_token(self) -> OAuthToken:
+        """Return the current token. If it has expired, first wait for a new one, unless the last
+        fetch failed.
+        """
         self._refresh_if_due()
         if self._token.expiry_unix_s <= env.time() and self.failure is None:
             self._fetch_finished.wait(FETCH_S_MAX)
             self._refresh_if_due()
         return self._token
 
-    def lease(self, _config: str | None) -> tuple[str, float, str, dict[str, str]]:
+    def lease_token(self, _config: str | None) -> tuple[str, float, str, dict[str, str]]:
         """Return the token to a client, as its ``oauth_cb``.
 
         The expiry time in the result only determines when the client asks again.
@@ -112,8 +119,8 @@ class TokenCache:
         lease_s = min(max(left_s, LEASE_S_MIN), LEASE_S_MAX)
         return token.value, now_s + lease_s, token.principal, token.extensions
 
-    def rejected(self) -> None:
-        """Refresh the token early, because a broker has rejected it. It may have been revoked."""
+    def on_token_rejected(self) -> None:
+        """Refresh the token early after a broker rejected it; it may have been revoked."""
         with self._lock:
             if not self._is_fetching:
                 self._due_unix_s = min(self._due_unix_s, self._begun_unix_s + RETRY_S_MAX)
@@ -138,10 +145,10 @@ class TokenCache:
             env.start_thread(partial(self._refresh, now_s), "onceflow-token")
 
     def _refresh(self, begun_unix_s: float) -> None:
-        """Fetch a token; the root of a thread."""
+        """Fetch a token and store the result; runs on its own thread."""
         try:
             result = self._fetch()
-            token = _validated(asyncio.run(result) if inspect.iscoroutine(result) else result)
+            token = _validate_token(asyncio.run(result) if inspect.iscoroutine(result) else result)
         except BaseException as error:  # noqa: BLE001 - the application's code may raise anything
             with self._lock:
                 if begun_unix_s != self._begun_unix_s or not self._is_fetching:
@@ -160,10 +167,10 @@ class TokenCache:
                 self._fetch_finished.set()
 
 
-def _validated(result: object) -> Token:
-    """Return a callback's result as a token that librdkafka accepts. Errors never quote it."""
+def _validate_token(result: object) -> OAuthToken:
+    """Validate a callback's result as a token; error messages never include it."""
     try:
-        token = msgspec.convert(result, Token)
+        token = msgspec.convert(result, OAuthToken)
     except msgspec.ValidationError:
         raise TypeError(
             "oauth_cb must return a tuple (token, expiry time[, principal[, extensions]]), with a "
@@ -183,8 +190,8 @@ def _validated(result: object) -> Token:
     return token
 
 
-def expiry_of(token: str, lifetime_s: float = OAUTH_TOKEN_S) -> float:
-    """Return the ``exp`` claim of a JWT. Any other token expires `lifetime_s` from now."""
+def parse_token_expiry(token: str, lifetime_s: float = OAUTH_TOKEN_S) -> float:
+    """Return a JWT's ``exp`` claim; for other tokens, the time ``lifetime_s`` from now."""
     try:
         return float(json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["exp"])
     except (AttributeError, LookupError, TypeError, ValueError):
@@ -196,11 +203,11 @@ _CLIENT_CREDENTIALS = frozenset({"method", "token.endpoint.url", "client.id", "c
 _OPTIONAL = frozenset({"scope", "extensions", "grant.type"})
 
 
-def source_of(options: Mapping[str, Any]) -> Callable[[], object] | None:
+def get_token_source(options: Mapping[str, Any]) -> Callable[[], object] | None:
     """Return the function that fetches tokens for these librdkafka options.
 
-    There is none without OAuth, and none for the OIDC variants other than a client id with a
-    secret. librdkafka fetches the tokens of those itself, once per client.
+    Return None without OAuth, and for OIDC variants other than a client id with a secret. For those
+    variants, librdkafka fetches the tokens itself, once per client.
     """
     if "oauth_cb" in options:
         return lambda: options["oauth_cb"](options.get("sasl.oauthbearer.config"))
@@ -233,7 +240,9 @@ def _request_token(oidc: Mapping[str, str], ca_location: str | None, ca_pem: str
     login = base64.b64encode(f"{oidc['client.id']}:{oidc['client.secret']}".encode())
     request.add_unredirected_header("Authorization", f"Basic {login.decode()}")
     try:
-        with urlopen(request, timeout=FETCH_S_MAX, context=_trust(ca_location, ca_pem)) as response:  # noqa: S310
+        with urlopen(  # noqa: S310
+            request, timeout=FETCH_S_MAX, context=_create_tls_context(ca_location, ca_pem)
+        ) as response:
             granted = json.load(response)
     except HTTPError as error:
         with error:
@@ -243,12 +252,12 @@ def _request_token(oidc: Mapping[str, str], ca_location: str | None, ca_pem: str
         raise ValueError("the response of the OIDC provider has no access_token field")
     value = granted["access_token"]
     pairs = (each.strip().partition("=") for each in oidc.get("extensions", "").split(","))
-    expiry_unix_s = expiry_of(value, float(granted.get("expires_in", OAUTH_TOKEN_S)))
+    expiry_unix_s = parse_token_expiry(value, float(granted.get("expires_in", OAUTH_TOKEN_S)))
     return value, expiry_unix_s, "", {name: text for name, _, text in pairs if name}
 
 
-def _trust(location: str | None, pem: str | None) -> ssl.SSLContext:
-    """Return a TLS context for librdkafka's options ``https.ca.location`` and ``https.ca.pem``."""
+def _create_tls_context(location: str | None, pem: str | None) -> ssl.SSLContext:
+    """Create a TLS context from the ``https.ca.location`` and ``https.ca.pem`` options."""
     if location is None or location == "probe":
         return ssl.create_default_context(cadata=pem)
     if Path(location).is_dir():

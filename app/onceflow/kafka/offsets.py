@@ -1,36 +1,37 @@
-"""Committed offsets and their metadata: read latest or stable, and committed by a reset.
+"""Reads committed offsets with their metadata, and commits offsets for a reset.
 
-Decides how the marker of a partition is read. *Latest* shows the last committed value even while a
-transaction with a newer one is open; *stable* answers only when none is open, which is what
+A partition's commit marker can be read at three levels. *Latest* returns the last committed value
+even while a transaction with a newer one is open. *Stable* responds only when none is open, which
 recovery needs after fencing (exactly-once depends on it: absence is proof only after a fence).
-*Proven* is stable, and has every commit that ended before the reading began.
+*Proven* is stable, and includes every commit that ended before the read began.
 
-A stable reading alone does not have them. Behind a parted network a coordinator may have been
-replaced without knowing it, and goes on telling what it knew. But it cannot commit, because its
-replicas follow another one. So a proven reading commits a note for a partition whose offset nobody
-uses (`Witness`), and takes an answer only if that has the note, or a later one of another reader.
+A stable read alone does not guarantee that. In a network partition a group coordinator may have
+been replaced without knowing it, and keeps serving stale data. But it cannot commit, because its
+replicas follow another broker. So a proven read commits a *probe* for a partition whose offset
+nobody uses (`ProbeOffsetPartition`), and accepts a response only if it contains that probe, or a
+later one of another reader.
 
 Rules of the file:
 
 - Earlier versions read the group's offsets for all topics except Kafka's internal ones, and exit
-  if any metadata is not a commit marker. So a note is a valid marker that proves nothing.
-- An offset for the group's own positions topic is a witness, never an input position. It is
+  if any metadata is not a commit marker. So a probe is a valid marker that proves nothing.
+- An offset for the group's own offset backup topic is a probe, never an input position. It is
   reported as missing, whatever its metadata. Version c43723ae commits 16 hex digits there.
-- Offsets are asked for by consumers that never subscribe, and so never join the group. With an
-  administration client librdkafka 2.16 dies of a null pointer whenever a broker answers that it is
-  not the group's coordinator: ``rd_kafka_handle_OffsetFetch`` (rdkafka_request.c) then gives an
-  operation to the client's consumer group, and an administration client has none.
-- A consumer's isolation level decides whether it reads stable, so there is one for each.
-- librdkafka silently repeats a stable read while a transaction is open. Only a latest read shows
-  whether the coordinator answers at all.
-- A broker that has just become the coordinator may answer without the very last commit, until its
-  followers have all of its records. Takeovers read after the group's assignment, which the former
-  coordinator had written behind all commits of former owners; so these are never missing. A proven
-  reading waits, as its note is missing too.
-- A consumer is closed by its last user: closing it under a reader would crash.
+- Offsets are fetched by consumers that never subscribe, and so never join the group. With an
+  admin client, librdkafka 2.16 dereferences a null pointer whenever a broker responds that it is
+  not the group's coordinator: ``rd_kafka_handle_OffsetFetch`` (rdkafka_request.c) then passes an
+  operation to the client's consumer group, and an admin client has none.
+- A consumer's isolation level decides whether its reads are stable, so each level has its own.
+- librdkafka silently retries a stable read while a transaction is open. Only a latest read shows
+  whether the coordinator responds at all.
+- A broker that has just become the coordinator may respond without the very last commit, until
+  its followers have all of its records. Takeovers read after the group's assignment, which the
+  former coordinator wrote after all commits of former owners; so these are never missing. A
+  proven read waits, because its probe is missing too.
+- A consumer is closed by its last user: closing it during a read would crash.
 - A reset commits offsets without being a member of the group. Kafka allows that only while the
-  group has no member: ``OffsetCommit`` without member id and generation is refused otherwise. That
-  makes a reset safe against a worker that starts at the same moment.
+  group is empty: otherwise it rejects an ``OffsetCommit`` without member id and generation. That
+  makes a reset safe against a worker that starts at the same time.
 """
 
 from __future__ import annotations
@@ -44,66 +45,83 @@ from typing import NamedTuple
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from onceflow import limits
-from onceflow.decisions.commit.marker import NO_COMMIT_EPOCH, Handover, Marker, parse
+from onceflow.decisions.commit.marker import (
+    NO_COMMIT_EPOCH,
+    CommitMarker,
+    ReleaseState,
+    parse_marker,
+)
 from onceflow.environment import env, token_hex
 from onceflow.errors import DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
-from onceflow.kafka.blocking_requests import OFFSETS
-from onceflow.kafka.configuration import ClientConfig, Hooks, Isolation, offsets_config
-from onceflow.kafka.errors import Connection, classified, classify, kind_of, unmasked
-from onceflow.limits import ADMIN_AGAIN_S, ADMIN_S_MAX
+from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.kafka.configuration import ClientConfig, ClientHooks, Isolation, build_offsets_config
+from onceflow.kafka.errors import (
+    ConnectionMonitor,
+    classify_error,
+    get_error_class,
+    translate_kafka_errors,
+    unwrap_kafka_error_from_system_error,
+)
+from onceflow.limits import ADMIN_RETRY_S, ADMIN_S_MAX
 
 
-class Stability(Enum):
-    """How a reading treats open transactions, and former coordinators."""
+class OffsetStability(Enum):
+    """How an offset read treats open transactions and deposed group coordinators."""
 
     LATEST = "latest"
     STABLE = "stable"
-    """No open transaction can change it; the broker that answers is believed."""
+    """No open transaction can change the result; the responding broker is trusted."""
     PROVEN = "proven"
-    """Stable, and with every commit that ended before the reading began."""
+    """Stable, and guaranteed to include every commit that ended before the read began."""
 
 
-_ISOLATION: dict[Stability, Isolation] = {
-    Stability.LATEST: "read_uncommitted",
-    Stability.STABLE: "read_committed",
+_ISOLATION: dict[OffsetStability, Isolation] = {
+    OffsetStability.LATEST: "read_uncommitted",
+    OffsetStability.STABLE: "read_committed",
 }
 
 
-class Witness(NamedTuple):
-    """What a proven reading commits to see whether the broker that answers is the coordinator.
+class ProbeOffsetPartition(NamedTuple):
+    """The partition for which a probe offset is committed. Reading the probe back shows that the
+    group coordinator is not stale.
 
     Attributes:
-        partition: whose committed offset nobody uses.
-        offset: that is committed for it.
-        commit_note: commits as a member of the group, without waiting; from any thread. None: as
-            one that is no member, which Kafka allows while the group has none.
+        partition: a partition whose committed offset nobody uses.
+        offset: the offset to commit with the probe.
+        commit_probe: starts a commit as a group member, from any thread. None: commit as a
+            non-member, which Kafka allows only while the group is empty.
     """
 
     partition: Partition
     offset: int = 0
-    commit_note: Callable[[TopicPartition], None] | None = None
+    commit_probe: Callable[[TopicPartition], None] | None = None
 
 
-INTERNAL_WITNESS = Witness(Partition(OFFSETS, 0))
-"""The preferred witness: the topic always exists, and no version takes it for an input."""
+INTERNAL_WITNESS = ProbeOffsetPartition(Partition(CONSUMER_OFFSETS_TOPIC, 0))
+"""The preferred partition for probe offsets. Its topic always exists, and no onceflow release
+mistakes it for input.
+"""
 
 _REPLACE_S_MAX = 1.0
-"""How long to wait for the replacement of an invalid note. A takeover waits for it."""
+"""How long to wait until an invalid probe offset has been overwritten. Taking over partitions is
+delayed meanwhile.
+"""
 
 
-class Committed(NamedTuple):
-    """Committed offset (the next record to read), or None if there is none, and its metadata."""
+class OffsetAndMetadata(NamedTuple):
+    """A committed offset (the next record to read; None if absent) and its metadata."""
 
     offset: int | None
     metadata: str
 
 
-class Pending(OnceflowError):  # noqa: N818 - named as the protocol names the state
-    """A transaction with offsets of these partitions is open. Reaction: fence its owner, or wait.
+class OffsetsPending(OnceflowError):  # noqa: N818 - named as the protocol names the state
+    """Raised if an open transaction blocks a read of committed offsets. Fence the transaction's
+    owner, or wait.
 
     Attributes:
-        partitions: those asked for; the broker does not say which of them is held back.
+        partitions: the requested partitions; the broker does not say which of them is held back.
     """
 
     def __init__(self, group: str, partitions: frozenset[Partition], waited_s: float) -> None:
@@ -115,133 +133,147 @@ class Pending(OnceflowError):  # noqa: N818 - named as the protocol names the st
         self.partitions = partitions
 
 
-class CommittedOffsets:
-    """Reads the committed offsets of groups, from any thread. Costs threads: close it."""
+class CommittedOffsetReader:
+    """A thread-safe reader of committed offsets. Close it, because it owns threads."""
 
     def __init__(self, config: ClientConfig) -> None:
         self.witness = INTERNAL_WITNESS
         self._config = config
         self._lock = env.lock()
-        self._readers: dict[tuple[str, Stability], _Reader] = {}
+        self._readers: dict[tuple[str, OffsetStability], _OffsetConsumer] = {}
 
     def connect(self, group: str) -> None:
         """Create the consumers of a group, which look for its coordinator in the background."""
         for stability in _ISOLATION:
-            with self._lent((group, stability)):
+            with self._borrow_consumer((group, stability)):
                 pass
 
     def close(self) -> None:
-        """Close the consumers; idempotent. Reads under way go on, and close theirs themselves."""
+        """Close the consumers; idempotent. Reads in progress finish, then close their consumers."""
         with self._lock:
             readers = list(self._readers.items())
         for key, reader in readers:
-            self._retire(key, reader)
+            self._retire_consumer(key, reader)
 
-    async def committed(
+    async def fetch_committed(
         self,
         group: str,
         partitions: Iterable[Partition],
-        stable: Stability = Stability.PROVEN,
+        stable: OffsetStability = OffsetStability.PROVEN,
         timeout_s: float = 5.0,
         silence_s: float = 0.0,
-    ) -> dict[Partition, Committed]:
-        """Committed offset and metadata of each partition.
+    ) -> dict[Partition, OffsetAndMetadata]:
+        """Return the committed offset and metadata of each partition.
 
         Raises:
-            Pending: not LATEST; an open transaction held the answer back for ``timeout_s``.
+            OffsetsPending: an open transaction blocked a stable read for ``timeout_s``.
         """
         loop = asyncio.get_running_loop()
         wanted = frozenset(partitions)
         return await loop.run_in_executor(
-            None, self.read, group, wanted, stable, timeout_s, silence_s
+            None, self.read_blocking, group, wanted, stable, timeout_s, silence_s
         )
 
-    def read(
+    def read_blocking(
         self,
         group: str,
         partitions: frozenset[Partition],
-        stable: Stability = Stability.PROVEN,
+        stable: OffsetStability = OffsetStability.PROVEN,
         timeout_s: float = 5.0,
         silence_s: float = 0.0,
-    ) -> dict[Partition, Committed]:
-        """Like ``committed``, but blocking."""
-        asked = frozenset(p for p in partitions if p.topic != group + POSITIONS_SUFFIX)
-        ignored = dict.fromkeys(partitions - asked, Committed(None, ""))
-        if not asked:
+    ) -> dict[Partition, OffsetAndMetadata]:
+        """Like `fetch_committed`, but blocking."""
+        requested = frozenset(p for p in partitions if p.topic != group + POSITIONS_SUFFIX)
+        ignored = dict.fromkeys(partitions - requested, OffsetAndMetadata(None, ""))
+        if not requested:
             return ignored
-        if stable is Stability.PROVEN:
-            return ignored | self._read_proven(group, asked, timeout_s, silence_s)
-        return ignored | self._fetch(group, asked, stable, timeout_s, silence_s)
+        if stable is OffsetStability.PROVEN:
+            return ignored | self._read_with_coordinator_probe(
+                group, requested, timeout_s, silence_s
+            )
+        return ignored | self._fetch(group, requested, stable, timeout_s, silence_s)
 
-    async def replace_invalid_note(self, group: str, witness: Witness, timeout_s: float) -> None:
-        """Overwrite the witness's metadata if it would make an earlier version exit.
+    async def replace_invalid_probe(
+        self, group: str, witness: ProbeOffsetPartition, timeout_s: float
+    ) -> None:
+        """Overwrite a probe offset whose metadata would make an earlier release exit.
 
         Best effort: Kafka rejects the commit during a rebalance, and a worker of c43723ae may write
         such metadata again. Call it regularly.
         """
-        await asyncio.to_thread(self._replace_invalid_note, group, witness, timeout_s)
+        await asyncio.to_thread(self._replace_invalid_probe, group, witness, timeout_s)
 
-    def _replace_invalid_note(self, group: str, witness: Witness, timeout_s: float) -> None:
-        def stored() -> str:
-            asked = frozenset({witness.partition})
-            return self._fetch(group, asked, Stability.LATEST, timeout_s)[
+    def _replace_invalid_probe(
+        self, group: str, witness: ProbeOffsetPartition, timeout_s: float
+    ) -> None:
+        def read_stored_metadata() -> str:
+            requested = frozenset({witness.partition})
+            return self._fetch(group, requested, OffsetStability.LATEST, timeout_s)[
                 witness.partition
             ].metadata
 
-        before = stored()
-        if _is_valid(before):
+        before = read_stored_metadata()
+        if _is_valid_marker(before):
             return
-        with self._lent((group, Stability.LATEST)) as reader:
-            (witness.commit_note or reader.commit_note)(_Proof(witness).new_note())
+        with self._borrow_consumer((group, OffsetStability.LATEST)) as reader:
+            (witness.commit_probe or reader.commit_probe)(
+                _GroupCoordinatorProbe(witness).create_probe()
+            )
         # The commit is asynchronous, and the worker may be about to exit.
         end_s = env.monotonic() + _REPLACE_S_MAX
-        while stored() == before and env.monotonic() < end_s:
-            env.sleep(limits.OFFSETS_AGAIN_S)
+        while read_stored_metadata() == before and env.monotonic() < end_s:
+            env.sleep(limits.OFFSETS_RETRY_S)
 
     def _fetch(
         self,
         group: str,
         partitions: frozenset[Partition],
-        stable: Stability,
+        stable: OffsetStability,
         timeout_s: float,
         silence_s: float = 0.0,
-    ) -> dict[Partition, Committed]:
-        """Read latest or stable offsets as Kafka stores them, including those of witnesses."""
-        question = _Question(group, partitions, env.monotonic())
-        end_s = question.asked_at_s + timeout_s
-        silence_end_s = question.asked_at_s + max(timeout_s, silence_s)
-        if stable is Stability.LATEST:
-            return self._repeat(question, stable, silence_end_s)
-        doubt_s = min(limits.PENDING_DOUBT_S, timeout_s / 2)
+    ) -> dict[Partition, OffsetAndMetadata]:
+        """Read latest or stable offsets as Kafka stores them, including probe offsets."""
+        request = _OffsetRequest(group, partitions, env.monotonic())
+        end_s = request.started_s + timeout_s
+        silence_end_s = request.started_s + max(timeout_s, silence_s)
+        if stable is OffsetStability.LATEST:
+            return self._fetch_with_retry(request, stable, silence_end_s)
+        diagnosis_s = min(limits.PENDING_DIAGNOSIS_S, timeout_s / 2)
         try:
-            return self._repeat(question, stable, end_s - doubt_s)
+            return self._fetch_with_retry(request, stable, end_s - diagnosis_s)
         except Unreachable:
-            self._repeat(question, Stability.LATEST, silence_end_s - doubt_s / 2)
+            self._fetch_with_retry(request, OffsetStability.LATEST, silence_end_s - diagnosis_s / 2)
         # The coordinator answers. If it came back only just now, it answers a fresh stable read.
         try:
-            return self._repeat(question, stable, max(end_s, env.monotonic() + doubt_s / 2))
+            return self._fetch_with_retry(
+                request, stable, max(end_s, env.monotonic() + diagnosis_s / 2)
+            )
         except Unreachable as silent:
-            raise Pending(group, partitions, timeout_s) from silent
+            raise OffsetsPending(group, partitions, timeout_s) from silent
 
-    def _read_proven(
+    def _read_with_coordinator_probe(
         self, group: str, partitions: frozenset[Partition], timeout_s: float, silence_s: float
-    ) -> dict[Partition, Committed]:
-        """Read until the answer has a note that was committed meanwhile."""
-        key, begun_s = (group, Stability.STABLE), env.monotonic()
-        end_s, proof = begun_s + max(timeout_s, silence_s), _Proof(self.witness)
+    ) -> dict[Partition, OffsetAndMetadata]:
+        """Read until the response contains a probe that was committed after this call began."""
+        key, begun_s = (group, OffsetStability.STABLE), env.monotonic()
+        end_s, proof = begun_s + max(timeout_s, silence_s), _GroupCoordinatorProbe(self.witness)
         while True:
-            with self._lent(key) as reader:
-                if proof.is_new_note_due():
-                    if proof.note:
-                        self._retire(key, reader)  # It may be this one that asks a former one.
-                    (proof.witness.commit_note or reader.commit_note)(proof.new_note())
+            with self._borrow_consumer(key) as reader:
+                if proof.is_new_probe_due():
+                    if proof.probe:
+                        self._retire_consumer(
+                            key, reader
+                        )  # It may be talking to a deposed coordinator.
+                    (proof.witness.commit_probe or reader.commit_probe)(proof.create_probe())
                 try:
-                    asked = partitions | {proof.witness.partition}
-                    found = self._fetch(group, asked, Stability.STABLE, timeout_s, silence_s)
-                except Pending as pending:
-                    raise Pending(group, partitions, timeout_s) from pending
-                shown = found.pop(proof.witness.partition).metadata
-                if proof.is_given(shown, reader):
+                    requested = partitions | {proof.witness.partition}
+                    found = self._fetch(
+                        group, requested, OffsetStability.STABLE, timeout_s, silence_s
+                    )
+                except OffsetsPending as pending:
+                    raise OffsetsPending(group, partitions, timeout_s) from pending
+                probe = found.pop(proof.witness.partition).metadata
+                if proof.is_confirmed_by_response(probe, reader):
                     return found
             if env.monotonic() >= end_s:
                 raise Unreachable(
@@ -250,37 +282,39 @@ class CommittedOffsets:
                     "be the group coordinator. Its response may be stale and was not used; no "
                     "data is lost. Check that the brokers can reach each other"
                 )
-            env.sleep(limits.NOTE_LOOK_S)
+            env.sleep(limits.READ_PROOF_POLL_S)
 
-    def _repeat(
-        self, question: _Question, stable: Stability, end_s: float
-    ) -> dict[Partition, Committed]:
-        """Ask until there is an answer, at most until ``end_s``: a single request may be lost."""
-        key = (question.group, stable)
+    def _fetch_with_retry(
+        self, request: _OffsetRequest, stable: OffsetStability, end_s: float
+    ) -> dict[Partition, OffsetAndMetadata]:
+        """Retry until there is a response or ``end_s`` has passed: a single request may be lost."""
+        key = (request.group, stable)
         attempt_s = limits.OFFSETS_ATTEMPT_S
-        with self._lent(key) as reader:
+        with self._borrow_consumer(key) as reader:
             while (left_s := end_s - env.monotonic()) > 0:
                 try:
-                    return reader.ask(question.partitions, min(attempt_s, left_s))
+                    return reader.fetch_once(request.partitions, min(attempt_s, left_s))
                 except KafkaException as error:
                     raised: KafkaError = error.args[0]
-                    if kind_of(raised) is not Unreachable:
-                        doing = f"committed offsets of {question.group}"
-                        raise classify(raised, doing) from error
-                # Each attempt at a pending offset goes on inside librdkafka until it is closed.
+                    if get_error_class(raised) is not Unreachable:
+                        operation = f"committed offsets of {request.group}"
+                        raise classify_error(raised, operation) from error
+                # Each attempt at a pending offset continues inside librdkafka until it is closed.
                 attempt_s *= 2
-                env.sleep(limits.OFFSETS_AGAIN_S)
+                env.sleep(limits.OFFSETS_RETRY_S)
             # This reader may wait for a former coordinator; the next caller gets a new reader.
-            self._retire(key, reader)
-            waited_s = round(env.monotonic() - question.asked_at_s, 1)
-            raise reader.connection.silence(f"committed offsets of {question.group}", waited_s)
+            self._retire_consumer(key, reader)
+            waited_s = round(env.monotonic() - request.started_s, 1)
+            raise reader.connection.build_timeout_error(
+                f"committed offsets of {request.group}", waited_s
+            )
 
     @contextmanager
-    def _lent(self, key: tuple[str, Stability]) -> Generator[_Reader]:
+    def _borrow_consumer(self, key: tuple[str, OffsetStability]) -> Generator[_OffsetConsumer]:
         with self._lock:
             reader = self._readers.get(key)
             if reader is None:
-                reader = self._readers[key] = _Reader(self._config, *key)
+                reader = self._readers[key] = _OffsetConsumer(self._config, *key)
             reader.users += 1
         try:
             yield reader
@@ -291,8 +325,8 @@ class CommittedOffsets:
             if is_over:
                 reader.close()
 
-    def _retire(self, key: tuple[str, Stability], reader: _Reader) -> None:
-        """Give the reader to no further caller, and close it when the last user has left."""
+    def _retire_consumer(self, key: tuple[str, OffsetStability], reader: _OffsetConsumer) -> None:
+        """Stop lending out a consumer, and close it once its last user has finished."""
         with self._lock:
             if reader.is_retired:
                 return
@@ -303,100 +337,108 @@ class CommittedOffsets:
             reader.close()
 
 
-class _Question(NamedTuple):
+class _OffsetRequest(NamedTuple):
     """A request for offsets, and the time when it was made (monotonic)."""
 
     group: str
     partitions: frozenset[Partition]
-    asked_at_s: float
+    started_s: float
 
 
-class _Proof:
-    """The notes of a proven reading, and what the answers showed of them."""
+class _GroupCoordinatorProbe:
+    """Checks that the broker which answers an offset read is still the group coordinator. It
+    creates probe offsets to commit, and looks for them in the responses.
+    """
 
-    def __init__(self, witness: Witness) -> None:
+    def __init__(self, witness: ProbeOffsetPartition) -> None:
         self.witness = witness
-        self.note = ""
+        self.probe = ""
         self._again_s = float("-inf")
-        self._first: tuple[str, _Reader, int] | None = None
+        self._first: tuple[str, _OffsetConsumer, int] | None = None
 
-    def is_new_note_due(self) -> bool:
-        """Return whether there is no note yet, or the last one seems to be lost."""
+    def is_new_probe_due(self) -> bool:
+        """Return whether there is no probe yet, or the last one seems to be lost."""
         return env.monotonic() >= self._again_s
 
-    def new_note(self) -> TopicPartition:
-        """Return another note to be committed."""
+    def create_probe(self) -> TopicPartition:
+        """Return a new probe to commit."""
         self._again_s = float("inf")
         # Released and without an epoch: a reader fences nobody and commits no sink for it.
-        marker = Marker(Incarnation(token_hex(8)), NO_COMMIT_EPOCH, released=Handover.RELEASED)
-        self._first, self.note = None, marker.encode()
-        return TopicPartition(*self.witness.partition, self.witness.offset, self.note)
+        marker = CommitMarker(
+            Incarnation(token_hex(8)), NO_COMMIT_EPOCH, released=ReleaseState.RELEASED
+        )
+        self._first, self.probe = None, marker.encode()
+        return TopicPartition(*self.witness.partition, self.witness.offset, self.probe)
 
-    def is_given(self, shown: str, reader: _Reader) -> bool:
-        """Return whether an answer proves that its broker commits.
+    def is_confirmed_by_response(self, metadata: str, reader: _OffsetConsumer) -> bool:
+        """Return whether a response proves that its broker can commit.
 
-        Another reader's note that was not there at first is as good as the own one, which it may
-        have replaced. But then the same client has to have asked, without an error since, after
-        which it would have asked another broker.
+        Another reader's probe that was absent from the first response is as good as our own, which
+        it may have overwritten. But both responses must come from the same client with no error in
+        between, after which it might have switched brokers.
         """
-        if shown == self.note:
+        if metadata == self.probe:
             return True
         errors = reader.connection.count
         if self._first is None:
-            # From here on, as a busy machine may need longer for the first answer alone.
-            self._again_s = env.monotonic() + limits.NOTE_AGAIN_S
-            self._first = shown, reader, errors
+            # Start the retry timer only now: on a busy machine the first response may be slow.
+            self._again_s = env.monotonic() + limits.READ_PROOF_RETRY_S
+            self._first = metadata, reader, errors
         before, *source = self._first
-        return shown != before and source == [reader, errors] and not reader.is_retired
+        return metadata != before and source == [reader, errors] and not reader.is_retired
 
 
-class _Reader:
+class _OffsetConsumer:
     """A consumer that never joins its group."""
 
-    def __init__(self, config: ClientConfig, group: str, stable: Stability) -> None:
-        self.connection = Connection()
+    def __init__(self, config: ClientConfig, group: str, stable: OffsetStability) -> None:
+        self.connection = ConnectionMonitor()
         self.users = 0
         self.is_retired = False
-        hooks = Hooks(on_error=self.connection)
-        with classified(f"committed offsets of {group}"):
+        hooks = ClientHooks(on_error=self.connection)
+        with translate_kafka_errors(f"committed offsets of {group}"):
             self._consumer = env.kafka_client(
-                Consumer, offsets_config(config, group, _ISOLATION[stable], hooks=hooks)
+                Consumer, build_offsets_config(config, group, _ISOLATION[stable], hooks=hooks)
             )
 
-    def ask(self, partitions: frozenset[Partition], timeout_s: float) -> dict[Partition, Committed]:
-        """Ask once; raises what librdkafka raises, and the first error of a partition."""
+    def fetch_once(
+        self, partitions: frozenset[Partition], timeout_s: float
+    ) -> dict[Partition, OffsetAndMetadata]:
+        """Send one request; raise librdkafka's error, or the first error of a partition."""
         rows = [TopicPartition(p.topic, p.number) for p in sorted(partitions)]
         try:
-            answer = self._consumer.committed(rows, timeout=timeout_s)
+            response = self._consumer.committed(rows, timeout=timeout_s)
         finally:
             # Serves the callbacks: log lines, and errors of connections.
-            with unmasked():
+            with unwrap_kafka_error_from_system_error():
                 self._consumer.poll(0)
-        found: dict[Partition, Committed] = {}
-        for row in answer:
+        found: dict[Partition, OffsetAndMetadata] = {}
+        for row in response:
             if row.error is not None:
                 raise KafkaException(row.error)
             offset = row.offset if row.offset >= 0 else None
-            found[Partition(row.topic, row.partition)] = Committed(offset, _metadata_of(row))
+            found[Partition(row.topic, row.partition)] = OffsetAndMetadata(
+                offset, _decode_metadata(row)
+            )
         return found
 
-    def commit_note(self, place: TopicPartition) -> None:
-        """Begin to commit an offset with its metadata; does not wait."""
-        self._consumer.commit(offsets=[place], asynchronous=True)
+    def commit_probe(self, probe: TopicPartition) -> None:
+        """Start an asynchronous commit of a probe."""
+        self._consumer.commit(offsets=[probe], asynchronous=True)
 
     def close(self) -> None:
         self._consumer.close()
 
 
-def _is_valid(metadata: str) -> bool:
+def _is_valid_marker(metadata: str) -> bool:
     try:
-        parse(metadata)
+        parse_marker(metadata)
     except DataAtRisk:
         return False
     return True
 
 
-def _metadata_of(row: TopicPartition) -> str:
+def _decode_metadata(row: TopicPartition) -> str:
     try:
         return row.metadata or ""
     except UnicodeDecodeError as error:
@@ -408,7 +450,7 @@ def _metadata_of(row: TopicPartition) -> str:
         ) from error
 
 
-_REFUSED = frozenset(
+_GROUP_NOT_EMPTY_CODES = frozenset(
     {
         KafkaError.UNKNOWN_MEMBER_ID,
         KafkaError.ILLEGAL_GENERATION,
@@ -416,61 +458,63 @@ _REFUSED = frozenset(
         KafkaError.NON_EMPTY_GROUP,
     }
 )
-"""How Kafka refuses a commit from outside while a group has members."""
+"""The error codes with which Kafka rejects a non-member's commit to a non-empty group."""
 
 
-def commit_from_outside(
+def commit_as_non_member(
     config: ClientConfig, group: str, offsets: Mapping[Partition, tuple[int, str]]
 ) -> None:
-    """Commit offsets and metadata of a group that has no members, all of them at once."""
+    """Commit offsets and metadata for an empty group, in one request."""
     if not offsets:
         return
     rows = [
         TopicPartition(p.topic, p.number, offset, metadata)
         for p, (offset, metadata) in sorted(offsets.items())
     ]
-    connection = Connection()
-    doing = f"commit offsets of {group}"
+    connection = ConnectionMonitor()
+    operation = f"commit offsets of {group}"
     deadline_s = env.monotonic() + ADMIN_S_MAX
-    with classified(doing):
-        hooks = Hooks(on_error=connection)
+    with translate_kafka_errors(operation):
+        hooks = ClientHooks(on_error=connection)
         consumer = env.kafka_client(
-            Consumer, offsets_config(config, group, "read_committed", hooks=hooks)
+            Consumer, build_offsets_config(config, group, "read_committed", hooks=hooks)
         )
     with closing(consumer):
-        while not _is_committed(consumer, rows, doing):
+        while not _try_commit(consumer, rows, operation):
             if env.monotonic() >= deadline_s:
-                raise connection.silence(doing, ADMIN_S_MAX)
-            env.sleep(ADMIN_AGAIN_S)
+                raise connection.build_timeout_error(operation, ADMIN_S_MAX)
+            env.sleep(ADMIN_RETRY_S)
 
 
-def metadata_of_nobody(config: ClientConfig, group: str) -> object:
-    """Return what a transaction needs that commits offsets of a group without being a member.
+def get_non_member_metadata(config: ClientConfig, group: str) -> object:
+    """Return group metadata with which a transaction commits offsets as a non-member.
 
-    Kafka takes them even if the group has members: look for these when the offsets are pending.
+    Kafka accepts these offsets even if the group has members, so check for members while the
+    offsets are pending.
     """
     with closing(
-        env.kafka_client(Consumer, offsets_config(config, group, "read_committed"))
+        env.kafka_client(Consumer, build_offsets_config(config, group, "read_committed"))
     ) as consumer:
         return consumer.consumer_group_metadata()
 
 
-def _is_committed(consumer: Consumer, rows: list[TopicPartition], doing: str) -> bool:
-    """Commit; return False if no coordinator answered, so that the commit must be repeated."""
+def _try_commit(consumer: Consumer, rows: list[TopicPartition], operation: str) -> bool:
+    """Commit offsets; return False if no coordinator responded and a retry is needed."""
     try:
-        answer = consumer.commit(offsets=rows, asynchronous=False)
-        errors = [row.error for row in answer or () if row.error is not None]
+        response = consumer.commit(offsets=rows, asynchronous=False)
+        errors = [row.error for row in response or () if row.error is not None]
     except KafkaException as raised:
         errors = [raised.args[0]]
     if not errors:
         return True
     error: KafkaError = errors[0]
-    if error.code() in _REFUSED:
+    if error.code() in _GROUP_NOT_EMPTY_CODES:
         raise DataAtRisk(
-            f"{doing}: Kafka rejected the commit ({error.name()}), because the consumer group has "
-            "active members. No offsets were committed. Stop all workers of the application, wait "
-            "until their sessions have timed out (10 s by default), then run the command again."
+            f"{operation}: Kafka rejected the commit ({error.name()}), because the consumer group "
+            "has active members. No offsets were committed. Stop all workers of the application, "
+            "wait until their sessions have timed out (10 s by default), then run the command "
+            "again."
         )
-    if kind_of(error) is not Unreachable:
-        raise classify(error, doing)
+    if get_error_class(error) is not Unreachable:
+        raise classify_error(error, operation)
     return False

@@ -1,4 +1,4 @@
-"""Where a key lands: exactly where Java's producer puts it.
+"""Maps keys to partitions exactly as Kafka's Java producer does.
 
 Java's default partitioner and librdkafka's ``murmur2_random`` take murmur2 of the key, clear the
 sign bit and take the remainder by the number of partitions (Kafka's ``BuiltInPartitioner`` and
@@ -14,12 +14,12 @@ from confluent_kafka import murmur2
 
 
 def partitions_for(keys: Iterable[bytes], partition_count: int) -> list[int]:
-    """Return the partition numbers of many keys."""
+    """Return the partition number of each key."""
     return list(map(murmur2, keys, repeat(partition_count)))
 
 
 def partition_for(key: bytes | None, partition_count: int) -> int | None:
-    """Partition number of ``key`` among ``partition_count``; None for no key (any partition).
+    """Return the partition number of a key; None for a null key, which may go anywhere.
 
     An empty key is a key: Java hashes it like any other. librdkafka's ``murmur2_random`` does so
     too and draws a random partition only for a key that is absent.

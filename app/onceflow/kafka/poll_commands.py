@@ -1,4 +1,4 @@
-"""How the event loop has the poll thread act on the consumer: a queue of commands."""
+"""A queue of commands through which the event loop makes the poll thread act on the consumer."""
 
 from __future__ import annotations
 
@@ -12,69 +12,69 @@ from confluent_kafka import Consumer, KafkaException
 
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
-from onceflow.kafka.errors import classify
+from onceflow.kafka.errors import classify_error
 
 
-class Command(NamedTuple):
+class PollCommand(NamedTuple):
     """An action on the consumer, and the future with its result."""
 
     act: Callable[[Consumer], None]
-    doing: str
-    answer: concurrent.futures.Future[None]
+    operation: str
+    result: concurrent.futures.Future[None]
 
-    async def answered(self) -> None:
-        """Wait until the command was carried out; raise its error if it failed."""
-        # Shielded: a command is carried out even if nobody waits for it any more, because its
-        # generation counts already.
-        await asyncio.shield(asyncio.wrap_future(self.answer))
+    async def wait(self) -> None:
+        """Wait until the command has been executed; raise its error if it failed."""
+        # Shielded: a command runs even if its caller is cancelled, because its fetch generation is
+        # already in effect.
+        await asyncio.shield(asyncio.wrap_future(self.result))
 
 
-class Commands:
-    """The commands that wait for the thread."""
+class PollCommandQueue:
+    """The commands that wait for the poll thread."""
 
     def __init__(self) -> None:
         self.wake = env.event()
-        self._waiting: deque[Command] = deque()
+        self._waiting: deque[PollCommand] = deque()
         self._has_ended = False
 
-    def add(self, act: Callable[[Consumer], None], doing: str) -> Command:
-        """Let the thread call ``act`` with its consumer; refused once the thread has ended."""
-        command = Command(act, doing, concurrent.futures.Future())
+    def submit(self, act: Callable[[Consumer], None], operation: str) -> PollCommand:
+        """Queue a call of ``act`` with the consumer; it fails if the thread has ended."""
+        command = PollCommand(act, operation, concurrent.futures.Future())
         self._waiting.append(command)
         self.wake.set()
         if self._has_ended:
-            self._refuse()
+            self._fail_pending()
         return command
 
-    def carry_out(self, consumer: Consumer) -> None:
-        """Carry out all waiting commands; on the thread."""
+    def execute_pending(self, consumer: Consumer) -> None:
+        """Execute all queued commands. Poll thread only."""
         while self._waiting:
             command = self._waiting.popleft()
             try:
                 command.act(consumer)
             except KafkaException as error:
-                command.answer.set_exception(classify(error.args[0], command.doing))
+                command.result.set_exception(classify_error(error.args[0], command.operation))
             except OnceflowError as error:
-                command.answer.set_exception(error)
+                command.result.set_exception(error)
             else:
-                command.answer.set_result(None)
+                command.result.set_result(None)
 
-    def end(self) -> None:
-        """Refuse the waiting commands, and all later ones."""
-        # In this order: a command that is added meanwhile is refused by one side or the other.
+    def close(self) -> None:
+        """Fail the queued commands and all later ones."""
+        # In this order, so that a concurrently submitted command is failed by one of the two sides.
         self._has_ended = True
-        self._refuse()
+        self._fail_pending()
 
-    def _refuse(self) -> None:
-        """Refuse commands that will not be carried out, so that no caller waits for ever."""
+    def _fail_pending(self) -> None:
+        """Fail the queued commands, so that no caller waits forever."""
         while True:
             try:
                 command = self._waiting.popleft()
             except IndexError:
-                # Loop and thread may both empty the queue, so that it can be empty only now.
+                # The loop and the thread may both drain the queue, so checking first would race.
                 return
-            command.answer.set_exception(
+            command.result.set_exception(
                 Unreachable(
-                    f"{command.doing}: the consumer's poll thread has exited. Stop the worker"
+                    f"{command.operation}: the consumer's poll thread has exited. Stop the worker"
                 )
             )

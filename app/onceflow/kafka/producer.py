@@ -1,47 +1,38 @@
-"""The transactional producer, the outcomes of its transactions, and a writer for tools.
+"""The transactional producer, and the outcomes of its transactions.
 
-Decides how librdkafka's answers to commit and abort are read, and when a producer is *spent*. Rules
-of the file:
+Interprets librdkafka's responses to commit and abort, and decides when a producer is unusable.
+The module follows these rules:
 
-- Every call has a bound, but ``send_offsets`` ignores its own (librdkafka #5456): it is called on
-  a ``CallThread``, which is abandoned with the producer if the call does not return.
-- librdkafka speaks the first transaction protocol and sends EndTxn again by itself; a late
-  duplicate completes the *next* transaction half-way (librdkafka #5423). A producer whose end was
-  of unknown outcome, slow or disturbed is therefore spent, even if the call succeeded: destroy it,
-  fence its id, read the marker, and only then begin again.
+- Every call has a timeout, but ``send_offsets`` ignores its own (librdkafka #5456): it is called on
+  a ``BlockingCallThread``, which is abandoned with the producer if the call does not return.
+- librdkafka uses the first transaction protocol and sends EndTxn again by itself; a late
+  duplicate completes the *next* transaction half-way (librdkafka #5423). A producer whose commit
+  or abort had an unknown outcome, was slow or was disturbed is therefore unusable, even if the call
+  succeeded: destroy it, fence its id, read the marker, and only then begin again.
 - That also keeps a late Produce or AddPartitionsToTxn of an aborted transaction out of the next
-  one. An abort waits for the answer to all that was sent. So a request can only be late if its
-  connection was lost, or if the abort did not end in time. Both spend the producer, and brokers
-  refuse requests with the epoch of the former one.
+  one. An abort waits for the responses to all requests. So a request can only be late if its
+  connection was lost, or if the abort did not end in time. Both make the producer unusable, and
+  brokers reject requests with the replaced producer's epoch.
 - ``begin``, ``produce`` and ``poll`` belong to the event loop and do not block; the others block
   and belong to the transaction thread. librdkafka's own calls are safe from both.
-
-``ToolWriter`` is for commands that may be killed at any moment and run again. Taking over the
-transactional id ends the transaction of its former holder, so that committed readers then see the
-whole effect of earlier runs; and of two commands that run at the same time, the later one ends the
-earlier one. After a spent producer the id has to be taken over anew. Another command may have held
-it meanwhile, so the tool has to read again what earlier runs did. Therefore ``write`` never takes
-the id over by itself.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum
-from functools import partial
 from itertools import repeat, starmap
 from operator import length_hint
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer, TopicPartition
 
 from onceflow import limits
 from onceflow.environment import env
 from onceflow.errors import (
-    DataAtRisk,
     Fenced,
     InvariantViolation,
     OnceflowError,
@@ -52,97 +43,104 @@ from onceflow.errors import (
     invariant,
 )
 from onceflow.ids import Partition
-from onceflow.kafka.blocking_requests import OFFSETS
-from onceflow.kafka.configuration import NO_HOOKS, ClientConfig, Hooks, producer_config
+from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.kafka.configuration import NO_HOOKS, ClientConfig, ClientHooks, build_producer_config
 from onceflow.kafka.errors import (
-    Connection,
-    OnlyLogged,
+    ConnectionMonitor,
     ProducerFull,
-    classified,
-    classify,
-    kind_of,
-    unmasked,
+    ProducerLogMonitor,
+    classify_error,
+    get_error_class,
+    translate_kafka_errors,
+    unwrap_kafka_error_from_system_error,
 )
-from onceflow.kafka.idempotent_producer import Delivery, PlainProducer, enqueue
+from onceflow.kafka.idempotent_producer import DeliveryReport, PlainProducer, enqueue_record
 from onceflow.kafka.records import Headers
-from onceflow.kafka.threads import CallThread
-from onceflow.limits import COMMIT_S_MAX, FENCE_S_MAX, FLUSH_S_MAX
+from onceflow.kafka.threads import BlockingCallThread
 
 __all__ = [
-    "CallThread",
-    "Delivery",
-    "EndOutcome",
-    "EndResult",
+    "BlockingCallThread",
+    "DeliveryReport",
     "PlainProducer",
     "ProducerFull",
     "TransactionalProducer",
-    "fence",
+    "TxnEndOutcome",
+    "TxnEndResult",
+    "fence_transactional_id",
 ]
 
 
-class EndOutcome(Enum):
-    """What is known about a transaction after a request to commit or abort it."""
+class TxnEndOutcome(Enum):
+    """The known state of a transaction after a request to commit or abort it."""
 
     COMMITTED = "committed"
     ABORTED = "aborted"
     ABORTABLE = "abortable"
     """It did not commit and must be aborted; the error says why."""
     UNKNOWN = "unknown"
-    """It may have committed. Only the marker, read after fencing, shows whether it did."""
+    """The transaction may have committed. To find out, fence the producer and read the commit
+    marker.
+    """
     FENCED = "fenced"
-    """Another producer took over the id. Only the marker shows the transaction's outcome."""
+    """Another producer took over the transactional id. Only the commit marker shows the
+    transaction's outcome.
+    """
 
 
 @dataclass(frozen=True, slots=True)
-class EndResult:
+class TxnEndResult:
     """Outcome of a commit or an abort.
 
     Attributes:
         outcome: what is known.
-        spent: the producer must not begin again; destroy it, fence, read the marker.
+        is_producer_unusable: the producer must not begin again; destroy it, fence, read the marker.
         error: classified, for everything but COMMITTED and ABORTED.
     """
 
-    outcome: EndOutcome
-    spent: bool
+    outcome: TxnEndOutcome
+    is_producer_unusable: bool
     elapsed_s: float
     error: OnceflowError | None = None
 
 
-_BESIDE_OFFSETS_STEP_S = 0.002
-"""How often a flush checks whether the offsets that travel beside it have arrived."""
+_OFFSETS_POLL_S = 0.002
+"""How often a flush checks whether the concurrent ``send_offsets`` call has finished."""
 
 
 class TransactionalProducer:
-    """One transactional id. See the module for which thread may call what."""
+    """A producer for one transactional id. The module docstring says which thread calls what."""
 
     def __init__(
         self,
         config: ClientConfig,
         transactional_id: str,
         transaction_timeout_ms: int = 30_000,
-        hooks: Hooks = NO_HOOKS,
+        hooks: ClientHooks = NO_HOOKS,
     ) -> None:
         self.transactional_id = transactional_id
         # With any lost connection librdkafka may have sent its EndTxn twice.
-        self._connection = Connection(hooks.on_error)
-        own = Hooks(self._connection, hooks.on_statistics, hooks.statistics_interval_ms)
-        settings = producer_config(config, transactional_id, transaction_timeout_ms, hooks=own)
-        self._logged = OnlyLogged(settings)
+        self._connection = ConnectionMonitor(hooks.on_error)
+        own = ClientHooks(self._connection, hooks.on_statistics, hooks.statistics_interval_ms)
+        settings = build_producer_config(
+            config, transactional_id, transaction_timeout_ms, hooks=own
+        )
+        self._log_monitor = ProducerLogMonitor(settings)
         self._polling = env.lock()
-        with classified("producer"):
+        with translate_kafka_errors("producer"):
             self._producer: Producer | None = env.kafka_client(Producer, settings)
         self._fatal: KafkaError | None = None
         self._errors_at_begin = 0
         refused_bytes = int(settings.get("message.max.bytes", _SMALL_BYTES * 2))
         self._small_bytes = min(_SMALL_BYTES, refused_bytes - _OVERHEAD_BYTES)
-        self._held: list[tuple[Any, ...]] = []
-        """Small records for the client, as the arguments of its call; see `produce`."""
+        self._buffered: list[tuple[Any, ...]] = []
+        """Small records that were not yet passed to the client. Each is a tuple of arguments for
+        its ``produce``.
+        """
 
     @property
     def queued(self) -> int:
-        """Records and requests that wait for the brokers."""
-        return len(self._client) + len(self._held)
+        """The number of records and requests that are waiting for the brokers."""
+        return len(self._client) + len(self._buffered)
 
     # Event loop.
 
@@ -150,15 +148,15 @@ class TransactionalProducer:
         """Begin a transaction.
 
         Raises:
-            Fenced, OutcomeUnknown, TransactionAborted: the producer cannot go on; destroy it.
+            Fenced, OutcomeUnknown, TransactionAborted: the producer is unusable; destroy it.
         """
         self._errors_at_begin = self._connection.count
-        self._held.clear()
+        self._buffered.clear()
         try:
-            with unmasked():
+            with unwrap_kafka_error_from_system_error():
                 self._client.begin_transaction()
         except KafkaException as error:
-            raise self._classified(error, "begin") from error
+            raise self._classify_exception(error, "begin") from error
 
     def produce(
         self,
@@ -172,7 +170,7 @@ class TransactionalProducer:
     ) -> None:
         """Add one record to the transaction; it is sent in the background.
 
-        Small ones are handed to the client together: one by one a call costs three times as much.
+        Small records are buffered and passed to the client together, at a third of the cost.
 
         Args:
             topic: must exist; nothing creates it.
@@ -188,70 +186,74 @@ class TransactionalProducer:
             TransactionAborted, Fenced, OutcomeUnknown: the transaction cannot commit any more.
         """
         if self._fatal is not None:
-            raise classify(self._fatal, f"produce to {topic}")
-        held = self._held
+            raise classify_error(self._fatal, f"produce to {topic}")
+        buffered = self._buffered
         if (
             partition is headers is on_delivery is None
             and value.__class__ is bytes
             and (key is None or key.__class__ is bytes)
             and len(value or b"") + len(key or b"") < self._small_bytes
-            and len(held) < _HELD_MAX * 2
+            and len(buffered) < _BUFFERED_MAX * 2
         ):
             if timestamp_ms is None:
                 timestamp_ms = int(env.time() * 1000)
-            held.append((topic, value, key, -1, None, None, timestamp_ms or 1))
-            if len(held) >= _HELD_MAX:
-                self._hand_over(topic)
+            buffered.append((topic, value, key, -1, None, None, timestamp_ms or 1))
+            if len(buffered) >= _BUFFERED_MAX:
+                self._enqueue_buffered(topic)
             return
-        if not self._hand_over(topic):
+        if not self._enqueue_buffered(topic):
             raise ProducerFull(f"the producer's queue is full (queued records: {self.queued})")
-        enqueue(self._client, topic, value, key, partition, timestamp_ms, headers, on_delivery)
+        enqueue_record(
+            self._client, topic, value, key, partition, timestamp_ms, headers, on_delivery
+        )
 
     def savepoint(self) -> Callable[[], bool]:
-        """Return a function that takes back the records that are added from now on.
+        """Return a function that discards all records added after this call.
 
-        It returns False if one of them is with the client already, which takes nothing back.
+        That function returns False if any of them has already been passed to the client, which
+        cannot withdraw records.
 
         Raises:
             TransactionAborted, Fenced, OutcomeUnknown: the transaction cannot commit any more.
         """
-        if len(self._held) > _HELD_MAX // 2:
-            self._hand_over("its topics")
-        held, records = self._held, len(self._held)
+        if len(self._buffered) > _BUFFERED_MAX // 2:
+            self._enqueue_buffered("its topics")
+        held, records = self._buffered, len(self._buffered)
 
         def roll_back() -> bool:
-            if held is self._held:  # each record that goes to the client replaces the list
+            if held is self._buffered:  # each record that goes to the client replaces the list
                 del held[records:]
-            return held is self._held
+            return held is self._buffered
 
         return roll_back
 
-    def _hand_over(self, topic: str) -> bool:
-        """Hand the held records to the client; return whether it had room for all.
+    def _enqueue_buffered(self, topic: str) -> bool:
+        """Pass the buffered records to the client; return whether its queue took them all.
 
         Raises:
             TransactionAborted, Fenced, OutcomeUnknown: the transaction cannot commit any more.
         """
         try:
-            return self._held_sent()
+            return self._try_enqueue_buffered()
         except KafkaException as error:
-            raise self._classified(error, f"produce to {topic}") from error
+            raise self._classify_exception(error, f"produce to {topic}") from error
 
-    def _held_sent(self) -> bool:
-        """Return whether the client took all held records; after an error the rest stays held.
+    def _try_enqueue_buffered(self) -> bool:
+        """Pass the buffered records to the client; return whether it accepted all of them.
 
-        So nothing commits without them, whoever the error is raised to.
+        The rest stay buffered, so the transaction cannot commit without them, whoever gets the
+        error.
         """
-        held = self._held
-        left, refused = iter(held), 1
+        buffered = self._buffered
+        left, refused = iter(buffered), 1
         try:
             deque(starmap(self._client.produce, left), maxlen=0)
             refused = 0
         except BufferError:
             pass
         finally:
-            self._held = held[len(held) - length_hint(left) - refused :]
-        return not self._held
+            self._buffered = buffered[len(buffered) - length_hint(left) - refused :]
+        return not self._buffered
 
     def produce_many(
         self,
@@ -266,9 +268,9 @@ class TransactionalProducer:
         Args:
             topic: must exist; nothing creates it.
             partition: None lets the keys choose it.
-            keys: of the records.
-            values: likewise.
-            timestamps_ms: a time before 1970 stands for the present one, as None does for all.
+            keys: the record keys.
+            values: the record values.
+            timestamps_ms: the record timestamps; a negative one, or None, means the current time.
 
         Returns:
             How many were added, from the start. Fewer than given means that the queue is full:
@@ -278,7 +280,7 @@ class TransactionalProducer:
             SerializationError: a record is too large; those before it are in the transaction.
             TransactionAborted, Fenced, OutcomeUnknown: the transaction cannot commit any more.
         """
-        if not self._hand_over(topic):
+        if not self._enqueue_buffered(topic):
             return 0
         left = iter(values)
         # Half of what `produce_batch` takes, which wants a mapping for each record.
@@ -290,7 +292,7 @@ class TransactionalProducer:
             repeat(-1 if partition is None else partition),
             repeat(None),
             repeat(None),
-            # librdkafka takes 0 for the present.
+            # librdkafka treats 0 as the current time.
             repeat(0) if timestamps_ms is None else [0 if t < 0 else t or 1 for t in timestamps_ms],
         )
         try:
@@ -298,17 +300,17 @@ class TransactionalProducer:
         except BufferError:
             return len(values) - length_hint(left) - 1
         except KafkaException as error:
-            raise self._classified(error, f"produce to {topic}") from error
+            raise self._classify_exception(error, f"produce to {topic}") from error
         return len(values)
 
     def poll(self, timeout_s: float = 0.0) -> int:
-        """Serve delivery reports, errors and statistics; often, it is cheap.
+        """Serve delivery reports, errors and statistics; cheap enough to call often.
 
-        A timeout blocks the event loop, and is only for making room in a full queue. If a fatal
-        error appears here, the next call that depends on the producer raises it.
+        A timeout blocks the event loop, so use one only to wait for a full queue to drain. If a
+        fatal error appears here, the next call that depends on the producer raises it.
         """
         try:
-            with self._polling, unmasked():
+            with self._polling, unwrap_kafka_error_from_system_error():
                 return self._client.poll(timeout_s)
         except KafkaException as error:
             # The binding raises a fatal error from whatever serves it, once.
@@ -318,28 +320,31 @@ class TransactionalProducer:
     # Transaction thread.
 
     def init(self, timeout_s: float) -> None:
-        """Take the id over: fences its former owner and ends what that left open."""
+        """Initialize transactions; this fences the id's former owner and ends its transaction."""
         deadline = env.monotonic() + timeout_s
         # The coordinator can be asked for only once the client is connected to a broker that it
         # knows by its number. Otherwise the client tries again half a second later (librdkafka
         # 2.16). The first answer may come from a bootstrap server, which has no number.
         for _ in range(2):
             with suppress(KafkaException):
-                wait_s = min(timeout_s, limits.JOIN_ANSWER_S)
-                if self._client.list_topics(OFFSETS, timeout=wait_s).orig_broker_id >= 0:
+                wait_s = min(timeout_s, limits.JOIN_CHECK_TIMEOUT_S)
+                if (
+                    self._client.list_topics(CONSUMER_OFFSETS_TOPIC, timeout=wait_s).orig_broker_id
+                    >= 0
+                ):
                     break
         while True:
             try:
-                with unmasked():
+                with unwrap_kafka_error_from_system_error():
                     self._client.init_transactions(max(0.1, deadline - env.monotonic()))
             except KafkaException as error:
-                refused = self._connection.refusal("init")
-                if refused is not None:
-                    raise refused from error
-                if kind_of(error.args[0]) is not Unreachable:
-                    raise self._classified(error, "init") from error
+                auth_error = self._connection.get_auth_error("init")
+                if auth_error is not None:
+                    raise auth_error from error
+                if get_error_class(error.args[0]) is not Unreachable:
+                    raise self._classify_exception(error, "init") from error
                 if env.monotonic() >= deadline:
-                    raise self._connection.silence("init", timeout_s) from error
+                    raise self._connection.build_timeout_error("init", timeout_s) from error
             else:
                 return
 
@@ -347,20 +352,20 @@ class TransactionalProducer:
         """Wait until all records are delivered or have failed; the commit reports failures.
 
         Raises:
-            Fenced, OutcomeUnknown: the producer is spent.
+            Fenced, OutcomeUnknown: the producer is unusable.
         """
         deadline = env.monotonic() + timeout_s
         while True:
             left_s = deadline - env.monotonic()
             try:
-                self._held_sent()
-                with unmasked():
+                self._try_enqueue_buffered()
+                with unwrap_kafka_error_from_system_error():
                     left = self._client.flush(max(0.0, min(limits.FLUSH_STEP_S, left_s)))
             except KafkaException as error:
                 self._fatal = error.args[0]
-                raise self._classified(error, "flush") from error
+                raise self._classify_exception(error, "flush") from error
             # After a failure the client holds back the rest for ever; the commit reports why.
-            if not (left or self._held) or self._failure() is not None:
+            if not (left or self._buffered) or self._get_abort_reason() is not None:
                 return
             if left_s <= 0:
                 raise Unreachable(
@@ -374,7 +379,7 @@ class TransactionalProducer:
     ) -> None:
         """Put input offsets and their metadata (the marker) into the transaction.
 
-        Blocks, possibly for ever: call it through ``CallThread.run``.
+        Blocks, possibly for ever: call it through ``BlockingCallThread.run``.
 
         Args:
             offsets: for *every* claimed partition the next offset to read, and its metadata.
@@ -382,7 +387,7 @@ class TransactionalProducer:
 
         Raises:
             TransactionAborted: the membership is stale; abort and replay.
-            Fenced, OutcomeUnknown, Unreachable: as their reactions say.
+            Fenced, OutcomeUnknown, Unreachable: see the documentation of each error.
         """
         invariant(
             offsets,
@@ -408,8 +413,8 @@ class TransactionalProducer:
         if failure is None:
             return
         # If a broker refuses a record meanwhile, the call only reports the transaction's state.
-        cause = self._failure() if failure.code() == KafkaError._STATE else None
-        raise cause or classify(self._underlying(failure), "send offsets")
+        cause = self._get_abort_reason() if failure.code() == KafkaError._STATE else None
+        raise cause or classify_error(self._unwrap_fatal_error(failure), "send offsets")
 
     def _send_while_flushing(
         self, rows: list[TopicPartition], group_metadata: object
@@ -423,7 +428,7 @@ class TransactionalProducer:
 
         def send() -> None:
             try:
-                with unmasked():
+                with unwrap_kafka_error_from_system_error():
                     self._client.send_offsets_to_transaction(rows, group_metadata)
             except KafkaException as error:
                 outcomes.append(error.args[0])
@@ -431,12 +436,12 @@ class TransactionalProducer:
                 outcomes.append(None)
 
         with suppress(KafkaException):
-            self._held_sent()  # the next flush raises the error, if there is one
+            self._try_enqueue_buffered()  # the next flush raises the error, if there is one
         sender = env.start_thread(send, "onceflow-offsets")
         lingered_s = env.monotonic() + limits.FLUSH_STEP_S
         try:
-            with unmasked():
-                while self._client.flush(_BESIDE_OFFSETS_STEP_S):
+            with unwrap_kafka_error_from_system_error():
+                while self._client.flush(_OFFSETS_POLL_S):
                     if outcomes or env.monotonic() > lingered_s:
                         break
         except KafkaException as error:
@@ -446,62 +451,65 @@ class TransactionalProducer:
         invariant(outcomes, "INV-EPOCH-2: the offsets of a transaction were not sent")
         return outcomes[0]
 
-    def commit_transaction(self, timeout_s: float) -> EndResult:
-        """Commit: the decision, after a flush. Never raises for what Kafka answers."""
+    def commit_transaction(self, timeout_s: float) -> TxnEndResult:
+        """Commit the transaction after a flush; Kafka's errors are returned, not raised."""
         with self._polling:  # a callback may be running in another thread
-            doubt = self._logged.doubt
+            doubt = self._log_monitor.doubt
         if doubt is not None:
-            return EndResult(EndOutcome.ABORTABLE, True, 0.0, doubt)
-        return self._end(self._commit_all, timeout_s, EndOutcome.COMMITTED)
+            return TxnEndResult(TxnEndOutcome.ABORTABLE, True, 0.0, doubt)
+        return self._end_transaction(self._enqueue_and_commit, timeout_s, TxnEndOutcome.COMMITTED)
 
-    def _commit_all(self, timeout_s: float) -> None:
-        if not self._held_sent():
-            # Of unknown outcome, and so never committed without them.
+    def _enqueue_and_commit(self, timeout_s: float) -> None:
+        if not self._try_enqueue_buffered():
+            # Reported as an unknown outcome, so that nothing commits without these records.
             raise KafkaException(KafkaError(KafkaError._QUEUE_FULL))
         self._client.commit_transaction(timeout_s)
 
-    def abort_transaction(self, timeout_s: float) -> EndResult:
-        """Abort: nothing of the transaction ever becomes visible.
+    def abort_transaction(self, timeout_s: float) -> TxnEndResult:
+        """Abort the transaction, so that none of its records ever become visible.
 
-        What is queued is sent first, as far as that goes quickly. An abort before the broker knows
-        of the transaction is fatal (librdkafka #4849), and dropping queued records leaves a gap in
-        the sequence numbers, which the client mends by a new producer epoch at the cost of the
-        next transaction: of 150 aborts right after producing, two then hung for 10 s.
+        Queued records are flushed first, as long as that makes quick progress. An abort before the
+        broker knows of the transaction is fatal (librdkafka #4849), and dropping queued records
+        leaves a gap in the sequence numbers, which the client fixes with a new producer epoch at
+        the cost of the next transaction: of 150 aborts right after producing, two then hung for 10
+        s.
         """
-        self._held.clear()
-        self._settle(min(limits.ABORT_FLUSH_S, timeout_s))
-        is_refused = isinstance(self._failure(), SerializationError)
-        result = self._end(self._client.abort_transaction, timeout_s, EndOutcome.ABORTED)
+        self._buffered.clear()
+        self._flush_while_progressing(min(limits.ABORT_FLUSH_S, timeout_s))
+        is_refused = isinstance(self._get_abort_reason(), SerializationError)
+        result = self._end_transaction(
+            self._client.abort_transaction, timeout_s, TxnEndOutcome.ABORTED
+        )
         # A refused batch leaves a gap in the sequence numbers, on which the next transaction of
         # this client would fail (seen with librdkafka 2.16).
-        return replace(result, spent=True) if is_refused else result
+        return replace(result, is_producer_unusable=True) if is_refused else result
 
-    def explain(self) -> OnceflowError:
-        """Return why the open transaction takes nothing more, once all delivery reports are in."""
-        self._settle(limits.ABORT_STEP_S)
-        return self._failure() or TransactionAborted(
+    def diagnose_failure(self) -> OnceflowError:
+        """Wait for the delivery reports, and return why the open transaction rejects records."""
+        self._flush_while_progressing(limits.ABORT_STEP_S)
+        return self._get_abort_reason() or TransactionAborted(
             "the transaction accepts no more records, and the Kafka client reports no reason. It "
             "is aborted, and its input will be reprocessed"
         )
 
-    def _failure(self) -> OnceflowError | None:
+    def _get_abort_reason(self) -> OnceflowError | None:
         """Return why the open transaction must be aborted; None if it need not be.
 
-        This begins a second transaction, which librdkafka refuses in any case: with the
-        transaction's error if it has one, else with its state.
+        This tries to begin a second transaction. librdkafka always rejects that: with the open
+        transaction's error if it has one, and otherwise with a state error.
         """
         try:
-            with unmasked():
+            with unwrap_kafka_error_from_system_error():
                 self._client.begin_transaction()
         except KafkaException as error:
-            failure: KafkaError = self._underlying(error.args[0])
+            failure: KafkaError = self._unwrap_fatal_error(error.args[0])
             if failure.txn_requires_abort():
-                return classify(failure, "transaction")
-            return self._logged.doubt
+                return classify_error(failure, "transaction")
+            return self._log_monitor.doubt
         raise InvariantViolation("INV-EPOCH-1: a transaction must have begun before it is ended")
 
     def destroy(self) -> None:
-        """Give the producer up without ending its transaction; idempotent.
+        """Discard the producer without ending its transaction; idempotent.
 
         Its records are dropped unsent, and its open transaction stays open until it is fenced or
         times out. Never ``close``: that would send an abort, which is what must not happen late.
@@ -514,13 +522,13 @@ class TransactionalProducer:
         # Dropping the last reference stops librdkafka's threads.
         del producer
 
-    def _end(
-        self, end: Callable[[float], None], timeout_s: float, success: EndOutcome
-    ) -> EndResult:
+    def _end_transaction(
+        self, end: Callable[[float], None], timeout_s: float, success: TxnEndOutcome
+    ) -> TxnEndResult:
         started = env.monotonic()
         failure: KafkaError | None = None
         try:
-            with unmasked():
+            with unwrap_kafka_error_from_system_error():
                 end(timeout_s)
         except KafkaException as error:
             failure = error.args[0]
@@ -528,23 +536,25 @@ class TransactionalProducer:
         # Serves the error callbacks of what happened meanwhile.
         self.poll()
         disturbed = (
-            elapsed_s > limits.END_S_SLOW
+            elapsed_s > limits.SLOW_END_TXN_S
             or self._connection.count > self._errors_at_begin
-            or self._logged.disconnects > 0
-            or self._logged.doubt is not None
+            or self._log_monitor.disconnects > 0
+            or self._log_monitor.doubt is not None
         )
         if failure is None:
-            return EndResult(success, disturbed, elapsed_s)
-        failure = self._underlying(failure)
-        error = classify(failure, "commit" if success is EndOutcome.COMMITTED else "abort")
-        if success is EndOutcome.COMMITTED and self._needs_abort(failure):
-            return EndResult(EndOutcome.ABORTABLE, disturbed, elapsed_s, error)
-        if kind_of(failure) is Fenced:
-            return EndResult(EndOutcome.FENCED, True, elapsed_s, error)
-        return EndResult(EndOutcome.UNKNOWN, True, elapsed_s, error)
+            return TxnEndResult(success, disturbed, elapsed_s)
+        failure = self._unwrap_fatal_error(failure)
+        error = classify_error(failure, "commit" if success is TxnEndOutcome.COMMITTED else "abort")
+        if success is TxnEndOutcome.COMMITTED and self._needs_abort(failure):
+            return TxnEndResult(TxnEndOutcome.ABORTABLE, disturbed, elapsed_s, error)
+        if get_error_class(failure) is Fenced:
+            return TxnEndResult(TxnEndOutcome.FENCED, True, elapsed_s, error)
+        return TxnEndResult(TxnEndOutcome.UNKNOWN, True, elapsed_s, error)
 
     def _needs_abort(self, failure: KafkaError) -> bool:
-        is_abortable = failure.txn_requires_abort() and kind_of(failure) is not OutcomeUnknown
+        is_abortable = (
+            failure.txn_requires_abort() and get_error_class(failure) is not OutcomeUnknown
+        )
         return is_abortable and not failure.fatal() and self._fatal is None
 
     @property
@@ -556,15 +566,15 @@ class TransactionalProducer:
             )
         return self._producer
 
-    def _settle(self, bound_s: float) -> None:
-        """Send what is queued until nothing moves any more or the bound is over."""
-        deadline = env.monotonic() + bound_s
+    def _flush_while_progressing(self, timeout_s: float) -> None:
+        """Flush until the queue is empty, stops shrinking, or the timeout expires."""
+        deadline = env.monotonic() + timeout_s
         left = self.queued
         while left and env.monotonic() < deadline:
             before = left
             try:
-                is_held_back = self._failure() is not None
-                with unmasked():
+                is_held_back = self._get_abort_reason() is not None
+                with unwrap_kafka_error_from_system_error():
                     left = self._client.flush(
                         limits.FLUSH_STEP_S if is_held_back else limits.ABORT_STEP_S
                     )
@@ -574,29 +584,33 @@ class TransactionalProducer:
             if left >= before:
                 return
 
-    def _underlying(self, error: KafkaError) -> KafkaError:
-        """Return the fatal error behind the bare ``_FATAL`` with which every later call fails."""
+    def _unwrap_fatal_error(self, error: KafkaError) -> KafkaError:
+        """Replace the bare ``_FATAL`` of later calls with the original fatal error."""
         if error.code() == KafkaError._FATAL and self._fatal is not None:
             return self._fatal
         return error
 
-    def _classified(self, exception: KafkaException, doing: str) -> OnceflowError:
-        return classify(self._underlying(exception.args[0]), doing)
+    def _classify_exception(self, exception: KafkaException, operation: str) -> OnceflowError:
+        return classify_error(self._unwrap_fatal_error(exception.args[0]), operation)
 
 
-_HELD_MAX: Final = 256
-"""Records handed over together; the rest goes when the transaction is flushed."""
+_BUFFERED_MAX: Final = 256
+"""The number of buffered records at which they are passed to the client; a flush passes the rest.
+"""
 
 _SMALL_BYTES: Final = 16_000
-"""Size of key and value up to which a record is held."""
+"""The combined size of key and value below which a record is buffered."""
 
 _OVERHEAD_BYTES: Final = 100
-"""More than the client adds to key and value before it compares a record with `message.max.bytes`.
-Records near that bound are not held, so that none is refused later than at its own send."""
+"""The most bytes that the client adds to a record before checking its size.
+
+Records close to ``message.max.bytes`` are not buffered. So the send of an oversized record raises
+the error itself.
+"""
 
 
-def fence(config: ClientConfig, transactional_id: str, timeout_s: float) -> None:
-    """End the rights of earlier producers with this id, and their open transaction. Blocks.
+def fence_transactional_id(config: ClientConfig, transactional_id: str, timeout_s: float) -> None:
+    """Fence earlier producers with this id, and end their open transaction. Blocks.
 
     After it returns, no earlier producer of the id can commit, and the committed offsets are final
     for them.
@@ -606,187 +620,3 @@ def fence(config: ClientConfig, transactional_id: str, timeout_s: float) -> None
         producer.init(timeout_s)
     finally:
         producer.destroy()
-
-
-_TIMEOUT_MS = 60_000
-"""Transaction timeout: above flush and commit together. So long can a killed tool hold up readers,
-if nobody runs it again."""
-
-_ROOM_S = 0.1
-
-_BATCH_BYTES = 10_000
-"""Less than any topic accepts. A tool writes little, and need not ask for the topics' settings."""
-
-
-class Outgoing(NamedTuple):
-    """A record to be written: by default into its key's partition, and with the present time."""
-
-    topic: str
-    number: int | None
-    key: bytes | None
-    value: bytes | None
-    timestamp_ms: int | None = None
-    headers: Headers | None = None
-
-
-class OutgoingRows(NamedTuple):
-    """Many records for one partition, without headers and with the present time."""
-
-    topic: str
-    number: int
-    keys: Sequence[bytes | None]
-    values: Sequence[bytes | None]
-
-
-class ToolWriter:
-    """Writes as a transactional id that is the tool's own; a context manager."""
-
-    def __init__(
-        self,
-        config: ClientConfig,
-        transactional_id: str,
-        batch_bytes: int = _BATCH_BYTES,
-        timeout_ms: int = _TIMEOUT_MS,
-    ) -> None:
-        self._timeout_ms = timeout_ms
-        options = {**config.options, "batch.size": str(batch_bytes)}
-        self._config = replace(config, options=options)
-        self._id = transactional_id
-        self._producer: TransactionalProducer | None = None
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._destroy()
-
-    def close(self) -> None:
-        """Give the id up; idempotent."""
-        self._destroy()
-
-    @property
-    def holds_id(self) -> bool:
-        """Whether it can write. If not, take the id over, then read the other runs' records."""
-        return self._producer is not None
-
-    def take_over(self) -> None:
-        """End what other holders of the id have open; they can write nothing more."""
-        self._destroy()
-        self._producer = TransactionalProducer(self._config, self._id, self._timeout_ms)
-        self._producer.init(FENCE_S_MAX)
-
-    def write(
-        self,
-        records: Iterable[Outgoing | OutgoingRows],
-        first: Callable[[TransactionalProducer], None] | None = None,
-    ) -> None:
-        """Write records in one transaction; when it returns, they are committed.
-
-        Only while ``holds_id``. ``first`` is called when the transaction has begun; nothing is
-        written if it raises.
-
-        Raises:
-            Unreachable, SerializationError, ConfigError, TransactionAborted: nothing of it was
-                committed.
-        """
-        try:
-            ended = self._write(records, first)
-        except Fenced as error:
-            raise self._taken_over() from error
-        if ended.outcome is EndOutcome.FENCED:
-            raise self._taken_over() from ended.error
-        if ended.outcome is EndOutcome.ABORTABLE and ended.error is not None:
-            raise ended.error
-        if ended.outcome is not EndOutcome.COMMITTED:
-            raise OutcomeUnknown(
-                f"It is unknown whether the last batch was committed: {ended.error}. You can "
-                "safely run the command again: it first checks what was already written, so no "
-                "records are lost or duplicated."
-            ) from ended.error
-
-    def _write(
-        self,
-        records: Iterable[Outgoing | OutgoingRows],
-        first: Callable[[TransactionalProducer], None] | None,
-    ) -> EndResult:
-        producer = self._held
-        # If this raises, nothing was committed: the next owner of the id ends the transaction.
-        with ExitStack() as undo:
-            undo.callback(self._destroy)
-            producer.begin()
-            if first is not None:
-                first(producer)
-            for record in records:
-                if isinstance(record, OutgoingRows):
-                    self._produce_rows(record)
-                else:
-                    self._produce(record)
-            producer.flush(FLUSH_S_MAX)
-            ended = producer.commit_transaction(COMMIT_S_MAX)
-            if ended.outcome is EndOutcome.COMMITTED and not ended.spent:
-                undo.pop_all()
-        return ended
-
-    def deliver(self, records: Iterable[Outgoing]) -> list[int]:
-        """Add records to the open transaction, and return their offsets once Kafka has them.
-
-        Only while `write` iterates over its records. A failed delivery makes that call fail.
-        """
-        offsets: list[int] = []
-
-        def delivered(index: int, _error: KafkaError | None, message: Message) -> None:
-            offsets[index] = message.offset() or 0
-
-        for index, record in enumerate(records):
-            offsets.append(-1)
-            self._produce(record, partial(delivered, index))
-        self._held.flush(FLUSH_S_MAX)
-        return offsets
-
-    def _taken_over(self) -> DataAtRisk:
-        return DataAtRisk(
-            f"Another command with the transactional id {self._id} has fenced this one and is "
-            "still running. The last batch of this command was not committed. Wait for the other "
-            "command to finish, then check what remains to be done."
-        )
-
-    @property
-    def _held(self) -> TransactionalProducer:
-        if self._producer is None:
-            raise RuntimeError("the writer has no producer; take over the transactional id first")
-        return self._producer
-
-    def _produce(
-        self,
-        record: Outgoing,
-        on_delivery: Callable[[KafkaError | None, Message], None] | None = None,
-    ) -> None:
-        producer = self._held
-        while True:
-            try:
-                producer.produce(
-                    record.topic,
-                    record.value,
-                    record.key,
-                    record.number,
-                    record.timestamp_ms,
-                    record.headers,
-                    on_delivery,
-                )
-            except ProducerFull:
-                producer.poll(_ROOM_S)
-            else:
-                return
-
-    def _produce_rows(self, rows: OutgoingRows) -> None:
-        done, count = 0, len(rows.keys)
-        while done < count:
-            keys, values = (rows.keys[done:], rows.values[done:]) if done else rows[2:]
-            done += self._held.produce_many(rows.topic, rows.number, keys, values)
-            if done < count:
-                self._held.poll(_ROOM_S)
-
-    def _destroy(self) -> None:
-        if self._producer is not None:
-            self._producer.destroy()
-            self._producer = None

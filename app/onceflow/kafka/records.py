@@ -1,11 +1,12 @@
-"""What the poll thread delivers: runs of consecutive records of one partition, as columns.
+"""Defines runs: consecutive records of one partition, stored as columns.
 
 A run is built once, is never changed afterwards, and is read by the event loop. This module must
-not import confluent_kafka, so that pure code and tests can build runs by hand.
+not import confluent_kafka, so that pure code and tests can build runs directly.
 
-``runs_of`` is the hot path of the poll thread: some 0.4 us per record, all of it in C loops over
-methods of ``confluent_kafka.Message`` (``map`` of an unbound method is the cheapest way to read one
-field of many messages). No Python statement runs per record unless a message is an error.
+``build_record_runs`` is the hot path of the poll thread: about 0.4 us per record, all of it in C
+loops over methods of ``confluent_kafka.Message`` (``map`` of an unbound method is the cheapest way
+to read one field of many messages). No Python statement runs per record unless a message is an
+error.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ _ALL_TIMED: Final[Mapping[int, Exception]] = MappingProxyType({})
 
 
 @dataclass(slots=True, eq=False, repr=False)
-class Run:
-    """Consecutive records of one partition; the columns have equal length and are never empty.
+class RecordRun:
+    """Consecutive records of one partition, as non-empty columns of equal length.
 
     Offsets grow strictly but need not be contiguous: control records of transactions and compacted
     records take offsets too (confluent-kafka-python #1706).
@@ -37,14 +38,14 @@ class Run:
         keys: raw keys; None where the record has none.
         values: raw values; None is a tombstone.
         kafka_timestamps: create or append time as the topic has it, in milliseconds since 1970 UTC.
-            Kafka's retention, seeks by time and lag go by these.
+            Kafka's retention, seeks by time and the time lag use these.
         headers: per record its headers or None; the column is None when no record has any.
         size_bytes: bytes of keys, values and headers; counts for back-pressure.
         fetch: the fetch generation of the partition in which the run was read. A run with another
             generation than the present one was read before a seek and must be dropped.
-        event_times: in milliseconds since 1970 UTC; windows and joins go by these. The same list as
+        event_times: in milliseconds since 1970 UTC; windows and joins use these. The same list as
             ``kafka_timestamps``, unless the times are in the values or headers of the records.
-        untimed: by offset why a record has no event time; it may have records of other runs too.
+        untimed: the error of each record without an event time, by offset; may cover other runs.
     """
 
     partition: Partition
@@ -61,7 +62,7 @@ class Run:
     number: int = field(init=False)
 
     def __post_init__(self) -> None:
-        """Take the partition apart, whose two halves are read for each record."""
+        """Unpack the partition into topic and number, which are read for every record."""
         self.topic, self.number = self.partition
         self.event_times, self.untimed = self.kafka_timestamps, _ALL_TIMED
 
@@ -74,7 +75,7 @@ class Run:
 
 
 UNREADABLE_NAME = "\ufffd"
-"""The name of a header whose own name is not UTF-8, which Kafka asks for and does not check."""
+"""The replacement for a header name that is not UTF-8; Kafka does not enforce that."""
 
 _offset = cast("Callable[[Message], int]", Message.offset)
 _key = cast("Callable[[Message], bytes | None]", Message.key)
@@ -84,14 +85,14 @@ _topic = cast("Callable[[Message], str]", Message.topic)
 _number = cast("Callable[[Message], int]", Message.partition)
 
 
-class Batch(NamedTuple):
-    """Messages of one poll by partition, in order within each partition, and its error messages."""
+class PolledMessages(NamedTuple):
+    """The result of one poll: its messages grouped by partition, and its errors."""
 
     groups: dict[Partition, list[Message]]
     errors: list[Message]
 
 
-def split(messages: list[Message]) -> Batch:
+def split_by_partition(messages: list[Message]) -> PolledMessages:
     """Group the messages of one poll by partition, keeping their order within each."""
     errors: list[Message] = []
     if any(map(Message.error, messages)):
@@ -100,7 +101,7 @@ def split(messages: list[Message]) -> Batch:
     groups: dict[Partition, list[Message]] = {}
     total = len(messages)
     if not total:
-        return Batch(groups, errors)
+        return PolledMessages(groups, errors)
     # librdkafka delivers long chunks of one partition, so it is enough to find where one ends.
     numbers = list(map(_number, messages))
     topics = list(map(_topic, messages))
@@ -117,31 +118,31 @@ def split(messages: list[Message]) -> Batch:
         else:
             groups[partition] = chunk
         start = end
-    return Batch(groups, errors)
+    return PolledMessages(groups, errors)
 
 
-def run_of(partition: Partition, messages: list[Message], fetch: int) -> Run:
-    """Read the columns of consecutive messages of one partition."""
+def build_record_run(partition: Partition, messages: list[Message], fetch: int) -> RecordRun:
+    """Convert consecutive messages of one partition into a columnar `RecordRun`."""
     keys = list(map(_key, messages))
     values = list(map(_value, messages))
     try:
         headers = list(map(_headers, messages))
     except SystemError:
-        headers = list(map(_with_unreadable_names, messages))
+        headers = list(map(_read_non_utf8_headers, messages))
     found = headers if any(headers) else None
-    return Run(
+    return RecordRun(
         partition=partition,
         offsets=list(map(_offset, messages)),
         keys=keys,
         values=values,
         kafka_timestamps=[stamp[1] for stamp in map(Message.timestamp, messages)],
         headers=found,
-        size_bytes=size_of(keys, values, found),
+        size_bytes=total_size_bytes(keys, values, found),
         fetch=fetch,
     )
 
 
-def size_of(
+def total_size_bytes(
     keys: list[bytes | None],
     values: list[bytes | None],
     headers: list[Headers | None] | None = None,
@@ -152,11 +153,11 @@ def size_of(
     return size_bytes
 
 
-def _with_unreadable_names(message: Message) -> Headers | None:
-    """Return a message's headers where the client raises, as some names are not UTF-8.
+def _read_non_utf8_headers(message: Message) -> Headers | None:
+    """Return a message's headers even if the client raises on a name that is not UTF-8.
 
-    Asked again, it returns tuples with a hole in place of the name. Reading the hole would crash
-    the process, so only the values are taken out.
+    On a second call the client returns tuples with a null pointer in place of such a name. Reading
+    it would crash the process, so only the value is extracted.
     """
     try:
         found = _headers(message)
@@ -167,13 +168,13 @@ def _with_unreadable_names(message: Message) -> Headers | None:
     ]
 
 
-def runs_of(
+def build_record_runs(
     partition: Partition, messages: list[Message], fetch: int, records_max: int
-) -> list[Run]:
-    """As ``run_of``, in runs of at most ``records_max`` records."""
+) -> list[RecordRun]:
+    """Convert one partition's messages into runs of at most ``records_max`` records."""
     if len(messages) <= records_max:
-        return [run_of(partition, messages, fetch)]
+        return [build_record_run(partition, messages, fetch)]
     return [
-        run_of(partition, messages[start : start + records_max], fetch)
+        build_record_run(partition, messages[start : start + records_max], fetch)
         for start in range(0, len(messages), records_max)
     ]

@@ -1,4 +1,4 @@
-"""What librdkafka's statistics say about the partitions that a consumer reads."""
+"""Extracts the lag of a consumer's partitions from librdkafka's statistics."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from msgspec.json import Decoder
 
 from onceflow.ids import Partition
 
-ANSWER_AGE_S_MAX = 3.0
-"""How old a broker's last answer may be for its partitions to count as read to their ends. Clients
-ask at least twice a second, and report their statistics every one or two seconds."""
+RESPONSE_AGE_S_MAX = 3.0
+"""How recently a broker must have responded for its partitions to count as fully read. Clients
+fetch at least twice a second. They report statistics every one or two seconds.
+"""
 
 
-class Behind(NamedTuple):
-    """How far a consumer is behind in a partition; negative numbers are not known yet.
+class PartitionLagStats(NamedTuple):
+    """A consumer's lag in one partition; negative values mean unknown.
 
     Attributes:
         offset_lag: from the next offset to deliver to the last stable offset; control records that
@@ -26,8 +27,7 @@ class Behind(NamedTuple):
         is_at_end: whether nothing is left to fetch, neither a record nor an open transaction,
             according to an answer of the last seconds.
         has_fetched: whether records are fetched that were not delivered yet.
-        answered_s: when the broker answered last, by the monotonic clock. All this is as old as
-            that, and a busy process learns of it later.
+        answered_s: the monotonic time of the broker's last response, which these values date from.
     """
 
     offset_lag: int
@@ -37,13 +37,13 @@ class Behind(NamedTuple):
     answered_s: float = inf
 
 
-class _Broker(Struct):
+class _BrokerStats(Struct):
     nodeid: int
     state: str
     rxidle: int
 
 
-class _Row(Struct, gc=False):
+class _PartitionStats(Struct, gc=False):
     partition: int
     desired: bool
     broker: int = -1
@@ -55,35 +55,35 @@ class _Row(Struct, gc=False):
     hi_offset: int = -1
 
 
-class _Topic(Struct):
+class _TopicStats(Struct):
     topic: str
-    partitions: dict[str, _Row]
+    partitions: dict[str, _PartitionStats]
 
 
-class _Document(Struct):
-    topics: dict[str, _Topic]
-    brokers: dict[str, _Broker] = field(default_factory=dict[str, _Broker])
+class _StatsDocument(Struct):
+    topics: dict[str, _TopicStats]
+    brokers: dict[str, _BrokerStats] = field(default_factory=dict[str, _BrokerStats])
     ts: float = inf
 
 
-_decode = Decoder(_Document).decode
-"""Makes only what is needed: a document has some 40 fields for each partition."""
+_decode = Decoder(_StatsDocument).decode
+"""Decodes only the needed fields; a document has about 40 for each partition."""
 
 
-def parse(document: str | bytes) -> dict[Partition, Behind]:
-    """Read the assigned partitions in a document of a consumer (STATISTICS.md of librdkafka 2.x).
+def parse_consumer_stats(document: str | bytes) -> dict[Partition, PartitionLagStats]:
+    """Return the lag of each assigned partition in a librdkafka statistics document.
 
-    Called once per statistics interval.
+    Called once per statistics interval. The format is in STATISTICS.md of librdkafka 2.x.
     """
     data = _decode(document)
     answering = {
         broker.nodeid: (data.ts - broker.rxidle) / 1_000_000
         for broker in data.brokers.values()
-        if broker.state == "UP" and 0 <= broker.rxidle < ANSWER_AGE_S_MAX * 1_000_000
+        if broker.state == "UP" and 0 <= broker.rxidle < RESPONSE_AGE_S_MAX * 1_000_000
     }
     return {
-        Partition(topic.topic, row.partition): Behind(
-            lag := _offset_lag(row),
+        Partition(topic.topic, row.partition): PartitionLagStats(
+            lag := _compute_offset_lag(row),
             row.ls_offset,
             lag == 0
             and row.ls_offset == row.hi_offset
@@ -99,11 +99,11 @@ def parse(document: str | bytes) -> dict[Partition, Behind]:
     }
 
 
-def _offset_lag(row: _Row) -> int:
+def _compute_offset_lag(row: _PartitionStats) -> int:
     # The delivered position is unset from a seek to the first record after it.
     position = row.app_offset
     if position < 0:
         # Records in the client's queue are fetched, but nobody has them yet.
         position = -1 if row.fetchq_cnt else row.next_offset
-    # Until a partition that was away is fetched again, its end is that of the time before.
+    # Until a reassigned partition is fetched again, its end offset is stale.
     return -1 if position < 0 or row.ls_offset < position else row.ls_offset - position

@@ -1,8 +1,8 @@
-"""A thread for calls that block, so that the event loop never does.
+"""A thread that runs blocking calls, so that the event loop never blocks.
 
 librdkafka's transaction calls block, and ``send_offsets_to_transaction`` ignores its timeout
 (librdkafka #5456); two-phase sinks block as well, each on a thread of its own. A call that does
-not return cannot be ended from outside: the thread is then stuck, and refuses every other call.
+not return cannot be ended from outside: the thread is then stuck, and rejects all further calls.
 It ends by itself if the call returns after all.
 """
 
@@ -17,7 +17,7 @@ from typing import ParamSpec, TypeVar, cast
 
 from onceflow.environment import env
 from onceflow.errors import OutcomeUnknown
-from onceflow.observe.logs import keeping_keys
+from onceflow.observe.logs import with_current_log_keys
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -27,13 +27,13 @@ _STEP_S = 1.0
 step, instead of making a healthy call look stuck."""
 
 
-def _name_of(call: Callable[..., object]) -> str:
+def _describe_callable(call: Callable[..., object]) -> str:
     is_named = isinstance(call, (FunctionType, BuiltinFunctionType, MethodType))
     return call.__qualname__ if is_named else repr(call)
 
 
 class CallTimedOut(OutcomeUnknown):
-    """A call, or an earlier one on its thread, did not return in time.
+    """Raised if a blocking call times out, or if an earlier call on the same thread did.
 
     Attributes:
         has_begun: False if the call was withdrawn, and so has no effect.
@@ -48,7 +48,7 @@ class CallTimedOut(OutcomeUnknown):
         self.has_begun = has_begun
 
 
-class _Job:
+class _ThreadJob:
     __slots__ = ("answer", "call")
 
     def __init__(self, call: Callable[[], object]) -> None:
@@ -56,23 +56,23 @@ class _Job:
         self.answer: concurrent.futures.Future[object] = concurrent.futures.Future()
 
 
-class CallThread:
+class BlockingCallThread:
     """One daemon thread that runs calls one after another."""
 
     def __init__(self, name: str = "onceflow-transactions") -> None:
-        self._jobs: deque[_Job | None] = deque()
+        self._jobs: deque[_ThreadJob | None] = deque()
         self._submitted = env.event()
         self._stuck_in: str | None = None
-        self._thread = env.start_thread(keeping_keys(self._main), name)
+        self._thread = env.start_thread(with_current_log_keys(self._run_jobs), name)
 
     @property
     def is_stuck(self) -> bool:
-        """Whether a call has timed out, so that the thread takes no further one."""
+        """Whether a call has timed out, after which the thread accepts no more calls."""
         return self._stuck_in is not None
 
     @property
     def is_alive(self) -> bool:
-        """Whether the thread has not ended; a stuck one ends when its call returns."""
+        """Whether the thread is still running; a stuck one exits when its call returns."""
         return self._thread.is_alive()
 
     async def run(self, call: Callable[..., T], *args: object, timeout_s: float) -> T:
@@ -85,49 +85,49 @@ class CallThread:
         """
         if self._stuck_in is not None:
             raise CallTimedOut(self._stuck_in, has_begun=False)
-        job = _Job(lambda: call(*args))
+        job = _ThreadJob(lambda: call(*args))
         self._submit(job)
-        answer = asyncio.wrap_future(job.answer)
+        future = asyncio.wrap_future(job.answer)
         try:
             left_s = timeout_s
-            while left_s > 0 and not answer.done():
-                await asyncio.wait({answer}, timeout=min(left_s, _STEP_S))
+            while left_s > 0 and not future.done():
+                await asyncio.wait({future}, timeout=min(left_s, _STEP_S))
                 left_s -= _STEP_S
         except asyncio.CancelledError:
             # A call that has not begun is withdrawn: nobody wants it, and later calls would spend
             # their own time waiting for it.
-            answer.cancel()
+            future.cancel()
             raise
-        if not answer.done():
-            self._stuck_in = f"{_name_of(call)} (timeout: {timeout_s} s)"
+        if not future.done():
+            self._stuck_in = f"{_describe_callable(call)} (timeout: {timeout_s} s)"
             for waiting in filter(None, self._jobs.copy()):
                 waiting.answer.cancel()
             self.stop()
-            answer.cancel()  # so that asyncio does not log the error of a late return
-        if self._stuck_in is not None and answer.cancelled():
+            future.cancel()  # so that asyncio does not log the error of a late return
+        if self._stuck_in is not None and future.cancelled():
             raise CallTimedOut(self._stuck_in, has_begun=not job.answer.cancelled())
-        return cast("T", answer.result())
+        return cast("T", future.result())
 
     def submit(self, call: Callable[[], object]) -> None:
-        """Run ``call`` after the calls that the thread already has; its outcome is ignored."""
-        self._submit(_Job(call))
+        """Queue a call without waiting for it; its result or error is ignored."""
+        self._submit(_ThreadJob(call))
 
     def stop(self) -> None:
-        """Let the thread end after the calls that it already has; does not wait for it."""
+        """Make the thread exit after its queued calls, without waiting for it."""
         self._submit(None)
 
-    def _submit(self, job: _Job | None) -> None:
+    def _submit(self, job: _ThreadJob | None) -> None:
         self._jobs.append(job)
         self._submitted.set()
 
-    def _next_job(self) -> _Job | None:
+    def _next_job(self) -> _ThreadJob | None:
         while not self._jobs:
             self._submitted.wait()
             self._submitted.clear()
         return self._jobs.popleft()
 
-    def _main(self) -> None:
-        """Loop root of the thread: the error of a call goes to its caller."""
+    def _run_jobs(self) -> None:
+        """Run the queued jobs until stopped, passing each result or error to its caller."""
         while (job := self._next_job()) is not None:
             if not job.answer.set_running_or_notify_cancel():
                 continue
@@ -137,13 +137,13 @@ class CallThread:
                 job.answer.set_exception(error)
 
 
-def deliver(
+def call_reporting_errors(
     call: Callable[[T], object], argument: T, on_failure: Callable[[BaseException], object]
 ) -> None:
-    """Pass an argument from a thread to a call on the event loop, by ``call_soon_threadsafe``.
+    """Run a ``call_soon_threadsafe`` callback, and pass any error to ``on_failure``.
 
     asyncio only logs what a callback raises. A worker that missed an assignment that way would hang
-    without a sign, so whatever is raised goes to ``on_failure``.
+    silently.
     """
     try:
         call(argument)

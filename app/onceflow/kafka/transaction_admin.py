@@ -33,47 +33,49 @@ from aiokafka.protocol.types import (
 from confluent_kafka import KafkaError
 
 from onceflow.errors import ConfigError, Unreachable
-from onceflow.ids import Address, Partition
-from onceflow.kafka.aiokafka_options import connection_options
+from onceflow.ids import ListenerAddress, Partition
+from onceflow.kafka.aiokafka_options import build_aiokafka_options
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.errors import classify
+from onceflow.kafka.errors import classify_error
 
 
-class OpenProducer(NamedTuple):
-    """A producer whose transaction has no marker in a partition, as the leader sees it."""
+class ProducerWithOpenTxn(NamedTuple):
+    """A producer with an open transaction in a partition, as reported by its leader."""
 
     partition: Partition
-    broker: Address
+    broker: ListenerAddress
     producer_id: int
     producer_epoch: int
     coordinator_epoch: int
     first_offset: int
 
 
-class Transaction(NamedTuple):
-    """The current transaction of an id. It has no partitions once it is complete."""
+class BrokerTransaction(NamedTuple):
+    """The current transaction of a transactional id. ``partitions`` is empty once the transaction
+    is complete.
+    """
 
     transactional_id: str
     partitions: frozenset[Partition]
 
 
-def _message(**fields: Any) -> Schema:
+def _message_schema(**fields: Any) -> Schema:
     return Schema(*fields.items(), ("tags", TaggedFields))
 
 
-def _list(**fields: Any) -> CompactArray:
+def _array_schema(**fields: Any) -> CompactArray:
     return CompactArray(*fields.items(), ("tags", TaggedFields))
 
 
 _TEXT: Final = CompactString("utf-8")
-_TOPICS: Final = _list(name=_TEXT, partitions=CompactArray(Int32))
+_TOPICS: Final = _array_schema(name=_TEXT, partitions=CompactArray(Int32))
 
 
-def _partitions(topics: Any) -> frozenset[Partition]:
+def _parse_partitions(topics: Any) -> frozenset[Partition]:
     return frozenset(Partition(name, n) for name, numbers, *_ in topics or () for n in numbers)
 
 
-class _Api(NamedTuple):
+class _ApiSpec(NamedTuple):
     name: str
     key: int
     version: int
@@ -81,42 +83,44 @@ class _Api(NamedTuple):
     response: Schema
 
 
-_PRODUCERS: Final = _list(
+_PRODUCERS: Final = _array_schema(
     id=Int64, epoch=Int32, sequence=Int32, timestamp=Int64, coordinator_epoch=Int32, offset=Int64
 )
-_DESCRIBE_PRODUCERS: Final = _Api(
+_DESCRIBE_PRODUCERS: Final = _ApiSpec(
     "DescribeProducers",
     key=61,
     version=0,
-    request=_message(topics=_TOPICS),
-    response=_message(
+    request=_message_schema(topics=_TOPICS),
+    response=_message_schema(
         throttle_ms=Int32,
-        topics=_list(
+        topics=_array_schema(
             name=_TEXT,
-            partitions=_list(number=Int32, error=Int16, message=_TEXT, producers=_PRODUCERS),
+            partitions=_array_schema(
+                number=Int32, error=Int16, message=_TEXT, producers=_PRODUCERS
+            ),
         ),
     ),
 )
-_LIST_TRANSACTIONS: Final = _Api(
+_LIST_TRANSACTIONS: Final = _ApiSpec(
     "ListTransactions",
     key=66,
     version=0,
-    request=_message(states=CompactArray(_TEXT), producer_ids=CompactArray(Int64)),
-    response=_message(
+    request=_message_schema(states=CompactArray(_TEXT), producer_ids=CompactArray(Int64)),
+    response=_message_schema(
         throttle_ms=Int32,
         error=Int16,
         unknown_states=CompactArray(_TEXT),
-        transactions=_list(id=_TEXT, producer_id=Int64, state=_TEXT),
+        transactions=_array_schema(id=_TEXT, producer_id=Int64, state=_TEXT),
     ),
 )
-_DESCRIBE_TRANSACTIONS: Final = _Api(
+_DESCRIBE_TRANSACTIONS: Final = _ApiSpec(
     "DescribeTransactions",
     key=65,
     version=0,
-    request=_message(ids=CompactArray(_TEXT)),
-    response=_message(
+    request=_message_schema(ids=CompactArray(_TEXT)),
+    response=_message_schema(
         throttle_ms=Int32,
-        transactions=_list(
+        transactions=_array_schema(
             error=Int16,
             id=_TEXT,
             state=_TEXT,
@@ -128,18 +132,19 @@ _DESCRIBE_TRANSACTIONS: Final = _Api(
         ),
     ),
 )
-_WRITE_TXN_MARKERS: Final = _Api(
+_WRITE_TXN_MARKERS: Final = _ApiSpec(
     "WriteTxnMarkers",
     key=27,
     version=1,
-    request=_message(
-        markers=_list(
+    request=_message_schema(
+        markers=_array_schema(
             id=Int64, epoch=Int16, is_commit=Boolean, topics=_TOPICS, coordinator_epoch=Int32
         )
     ),
-    response=_message(
-        markers=_list(
-            id=Int64, topics=_list(name=_TEXT, partitions=_list(number=Int32, error=Int16))
+    response=_message_schema(
+        markers=_array_schema(
+            id=Int64,
+            topics=_array_schema(name=_TEXT, partitions=_array_schema(number=Int32, error=Int16)),
         )
     ),
 )
@@ -155,69 +160,81 @@ _API_VERSIONS: Final = Schema(
 
 
 class TransactionAdmin:
-    """Connections to the brokers, each opened on first use. For one task at a time; close it."""
+    """Sends transaction admin requests over lazily opened broker connections. Use it from one task
+    at a time, and close it.
+    """
 
     def __init__(self, config: ClientConfig) -> None:
-        self._options = connection_options(config)
+        self._options = build_aiokafka_options(config)
         if "version_hint" in inspect.signature(aiokafka.conn.AIOKafkaConnection).parameters:
             # Before 0.13, aiokafka needs this to negotiate the version of the SASL handshake.
             self._options["version_hint"] = (3, 0, 0)
-        self._connections: dict[Address, Any] = {}
-        self._versions: dict[Address, dict[int, range]] = {}
+        self._connections: dict[ListenerAddress, Any] = {}
+        self._versions: dict[ListenerAddress, dict[int, range]] = {}
 
     def close(self) -> None:
         for connection in self._connections.values():
             connection.close()
 
-    async def open_producers(self, partition: Partition, broker: Address) -> list[OpenProducer]:
-        """Return the producers that have an open transaction in a partition; ask its leader."""
-        _, topics, _ = await self._send(broker, _DESCRIBE_PRODUCERS, _topics_of(partition))
+    async def fetch_open_producers(
+        self, partition: Partition, broker: ListenerAddress
+    ) -> list[ProducerWithOpenTxn]:
+        """Fetch the producers with an open transaction in a partition from its leader."""
+        _, topics, _ = await self._send_request(
+            broker, _DESCRIBE_PRODUCERS, _encode_topics_field(partition)
+        )
         [(_, [(_, error, _, producers, _)], _)] = topics
         if error == KafkaError.TOPIC_AUTHORIZATION_FAILED:
             raise ConfigError(
                 f"An open transaction blocks the topic {partition.topic}. Finding out whether it "
                 f"is hanging needs the Read ACL on {partition.topic}."
             )
-        _check(error, _DESCRIBE_PRODUCERS)
+        _raise_for_error_code(error, _DESCRIBE_PRODUCERS)
         return [
-            OpenProducer(partition, broker, producer_id, producer_epoch, coordinator_epoch, offset)
+            ProducerWithOpenTxn(
+                partition, broker, producer_id, producer_epoch, coordinator_epoch, offset
+            )
             for producer_id, producer_epoch, _, _, coordinator_epoch, offset, _ in producers
             if offset >= 0
         ]
 
-    async def transactions(
-        self, broker: Address, producer_ids: Collection[int], ids: re.Pattern[str]
-    ) -> dict[int, Transaction]:
-        """Return, by producer id, the transactions with matching ids that a broker coordinates."""
-        _, error, _, listed, _ = await self._send(broker, _LIST_TRANSACTIONS, [], [*producer_ids])
-        _check(error, _LIST_TRANSACTIONS)
+    async def fetch_transactions(
+        self, broker: ListenerAddress, producer_ids: Collection[int], ids: re.Pattern[str]
+    ) -> dict[int, BrokerTransaction]:
+        """Return a coordinator's transactions whose ids match ``ids``, by producer id."""
+        _, error, _, listed, _ = await self._send_request(
+            broker, _LIST_TRANSACTIONS, [], [*producer_ids]
+        )
+        _raise_for_error_code(error, _LIST_TRANSACTIONS)
         names = [name for name, *_ in listed if ids.fullmatch(name)]
         if not names:
             return {}
-        _, described, _ = await self._send(broker, _DESCRIBE_TRANSACTIONS, names)
-        found: dict[int, Transaction] = {}
+        _, described, _ = await self._send_request(broker, _DESCRIBE_TRANSACTIONS, names)
+        found: dict[int, BrokerTransaction] = {}
         for error, name, _, _, _, producer_id, _, topics, _ in described:
-            _check(error, _DESCRIBE_TRANSACTIONS)
-            found[producer_id] = Transaction(name, _partitions(topics))
+            _raise_for_error_code(error, _DESCRIBE_TRANSACTIONS)
+            found[producer_id] = BrokerTransaction(name, _parse_partitions(topics))
         return found
 
-    async def write_marker(self, producer: OpenProducer, *, is_commit: bool) -> None:
+    async def write_transaction_marker(
+        self, producer: ProducerWithOpenTxn, *, is_commit: bool
+    ) -> None:
         """Commit or abort a producer's open transaction in one partition."""
         marker = (
             *(producer.producer_id, producer.producer_epoch, is_commit),
-            *(_topics_of(producer.partition), max(0, producer.coordinator_epoch)),
+            *(_encode_topics_field(producer.partition), max(0, producer.coordinator_epoch)),
             dict[int, bytes](),
         )
-        markers, _ = await self._send(producer.broker, _WRITE_TXN_MARKERS, [marker])
+        markers, _ = await self._send_request(producer.broker, _WRITE_TXN_MARKERS, [marker])
         [(_, [(_, [(_, error, _)], _)], _)] = markers
         if error == KafkaError.CLUSTER_AUTHORIZATION_FAILED:
             raise ConfigError(
                 f"A hanging transaction blocks the topic {producer.partition.topic}. Completing "
                 "it needs the Alter or ClusterAction ACL on the cluster."
             )
-        _check(error, _WRITE_TXN_MARKERS)
+        _raise_for_error_code(error, _WRITE_TXN_MARKERS)
 
-    async def _send(self, broker: Address, api: _Api, *fields: object) -> Any:
+    async def _send_request(self, broker: ListenerAddress, api: _ApiSpec, *fields: object) -> Any:
         try:
             if broker not in self._connections:
                 await self._connect(broker)
@@ -228,7 +245,7 @@ class TransactionAdmin:
                 )
             # In these versions, both headers and both bodies end with tagged fields.
             body = TaggedFields.encode({}) + api.request.encode((*fields, dict[int, bytes]()))
-            response = await self._exchange(broker, api.key, api.version, body)
+            response = await self._exchange_frames(broker, api.key, api.version, body)
         except (aiokafka.errors.KafkaError, OSError) as error:
             raise Unreachable(
                 f"The {api.name} request to {broker.host}:{broker.port} failed: {error!r}"
@@ -236,12 +253,16 @@ class TransactionAdmin:
         TaggedFields.decode(response)
         return api.response.decode(response)
 
-    async def _connect(self, broker: Address) -> None:
+    async def _connect(self, broker: ListenerAddress) -> None:
         self._connections[broker] = await aiokafka.conn.create_conn(*broker, **self._options)  # pyright: ignore[reportUnknownMemberType]
-        found: Any = _API_VERSIONS.decode(await self._exchange(broker, _API_VERSIONS_KEY, 0, b""))
+        found: Any = _API_VERSIONS.decode(
+            await self._exchange_frames(broker, _API_VERSIONS_KEY, 0, b"")
+        )
         self._versions[broker] = {key: range(low, high + 1) for key, low, high in found[1]}
 
-    async def _exchange(self, broker: Address, key: int, version: int, body: bytes) -> BytesIO:
+    async def _exchange_frames(
+        self, broker: ListenerAddress, key: int, version: int, body: bytes
+    ) -> BytesIO:
         """Send a request; return its response, without the correlation id."""
         header = _REQUEST_HEADER.encode((key, version, 0, self._options["client_id"]))
         # This method exchanges raw frames. The interface of `send` differs between releases.
@@ -249,13 +270,13 @@ class TransactionAdmin:
         return BytesIO(response[4:])
 
 
-def _topics_of(partition: Partition) -> list[tuple[str, list[int], dict[int, bytes]]]:
+def _encode_topics_field(partition: Partition) -> list[tuple[str, list[int], dict[int, bytes]]]:
     return [(partition.topic, [partition.number], {})]
 
 
-def _check(error: int, api: _Api) -> None:
+def _raise_for_error_code(error: int, api: _ApiSpec) -> None:
     if error:
-        raise classify(KafkaError(error), api.name)
+        raise classify_error(KafkaError(error), api.name)
 
 
 class LoggedTransaction(NamedTuple):
@@ -273,15 +294,15 @@ _LOG_FORMATS: Final = {
     ),
     b"\0\1": Schema(*_LOGGED, ("topics", _TOPICS)),
 }
-"""The leading fields of a record, by the version that precedes them."""
+"""The schema of a transaction log record's leading fields, by its two-byte version."""
 
 
-def parse_logged(value: bytes) -> LoggedTransaction:
+def parse_txn_log_record(value: bytes) -> LoggedTransaction:
     """Decode the value of a record of ``__transaction_state``."""
     try:
         fields: Any = _LOG_FORMATS[value[:2]].decode(BytesIO(value[2:]))
         producer_id, _, _, state, topics = fields
-        return LoggedTransaction(producer_id, state, _partitions(topics))
+        return LoggedTransaction(producer_id, state, _parse_partitions(topics))
     except (KeyError, ValueError, TypeError, struct.error) as error:
         raise ConfigError(
             "This version of onceflow does not support the format of the brokers' transaction log "

@@ -1,7 +1,7 @@
-"""A real Apache Kafka in KRaft mode as child processes, for tests, demo, ``dev`` and the CLI.
+"""Runs Apache Kafka (KRaft mode) in child processes, for tests, the demo and the CLI.
 
 Decides where Java and Kafka's jars come from, which ports and directories a cluster uses, how its
-brokers live and die, and when the cluster counts as ready. It sends the brokers a few requests
+brokers start and stop, and when the cluster counts as ready. It sends the brokers a few requests
 that aiokafka's protocol classes encode, and starts no Kafka client.
 
 Must never import: ``onceflow.engine``, ``confluent_kafka``.

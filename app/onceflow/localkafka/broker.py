@@ -1,7 +1,7 @@
-"""One broker: its directory, its process, and the signals that reach it.
+"""A local broker: its directory, its process, and the signals sent to it.
 
-Rules of this file: a broker's process is known by its pid file *and* by its command line, so that
-a number that the system has given to another process is never signalled.
+A broker process is identified by its pid file *and* its command line, so that a pid that the
+system has reused for another process is never signalled.
 """
 
 from __future__ import annotations
@@ -14,45 +14,46 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from onceflow.errors import Unreachable
-from onceflow.ids import Address
-from onceflow.localkafka.child_process import Tie, guarded
-from onceflow.localkafka.cluster_config import Node
+from onceflow.ids import ListenerAddress
+from onceflow.localkafka.child_process import ProcessLifetime, build_guard_command
+from onceflow.localkafka.cluster_config import BrokerNode
 
-_PID_S = 20.0
-"""Seconds until the guard must have started Java; it takes a tenth of one."""
+_START_TIMEOUT_S = 20.0
+"""Timeout for the start of a broker's Java process, which normally takes 0.1 s."""
 
-_LOOK_S = 0.05
-"""Pause between two looks at a process that is about to start or to end."""
+_POLL_INTERVAL_S = 0.05
+"""Interval between checks of a process that is starting or exiting."""
 
-_PAUSE_S = 10.0
-"""Seconds until all threads must have stopped; milliseconds, unless the machine is loaded."""
+_FREEZE_TIMEOUT_S = 10.0
+"""Timeout for all threads to stop after SIGSTOP. That takes milliseconds on an idle machine."""
 
 _TAIL_LINES = 15
-"""Lines of a dead broker's log that its error shows; Kafka's last words are about ten."""
+"""Log lines to include in the error for a crashed broker. Kafka's fatal message has about ten."""
 
 
 @dataclass(frozen=True, slots=True)
-class Launch:
-    """How to run a broker.
+class BrokerLaunchOptions:
+    """Options for starting a broker process.
 
-    Fields: the ``java`` program, its class path, the bound of the heap, whether the broker ends
-    with this process, and a directory that the guard removes when this process is killed (None:
-    nothing).
+    Fields:
+        heap_mb: the maximum Java heap size.
+        tie: whether the broker exits together with this process.
+        purge: a directory that the guard process removes if this process is killed, or None.
     """
 
     java: Path
     classpath: str
     heap_mb: int
-    tie: Tie
+    tie: ProcessLifetime
     purge: Path | None = None
 
 
-class Broker:
-    """The broker ``node`` of the cluster in ``directory``, running or not."""
+class LocalBroker:
+    """Controls one broker of a local cluster, whether or not it is running."""
 
-    def __init__(self, node: Node, directory: Path) -> None:
+    def __init__(self, node: BrokerNode, directory: Path) -> None:
         self.node = node
-        self.address = Address("127.0.0.1", node.port)
+        self.address = ListenerAddress("127.0.0.1", node.port)
         self.directory = directory / f"broker-{node.node}"
         self.data = self.directory / "data"
         self.log_path = self.directory / "broker.log"
@@ -62,12 +63,14 @@ class Broker:
         self._log_start_bytes = 0
 
     def configure(self, properties: str) -> None:
-        """Write the configuration; takes effect at the next start."""
+        """Write the broker's ``server.properties``, which take effect at its next start."""
         self.directory.mkdir(parents=True, exist_ok=True)
         self._properties.write_text(properties)
 
-    def format_storage(self, launch: Launch, cluster_id: str) -> subprocess.Popen[bytes] | None:
-        """Start a process that prepares an empty data directory; None if that is not needed."""
+    def format_storage(
+        self, launch: BrokerLaunchOptions, cluster_id: str
+    ) -> subprocess.Popen[bytes] | None:
+        """Start formatting the data directory; return the process, or None if already formatted."""
         if (self.data / "meta.properties").exists():
             return None
         command = [str(launch.java), "-Xmx128m", "-XX:TieredStopAtLevel=1"]
@@ -79,77 +82,81 @@ class Broker:
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
 
-    def start(self, launch: Launch) -> None:
-        """Start the process; returns when it exists, which is long before it answers."""
+    def start(self, launch: BrokerLaunchOptions) -> None:
+        """Start the broker process. This returns long before the broker accepts requests."""
         self._pid_file.unlink(missing_ok=True)
-        command = guarded(self._java_command(launch), self._pid_file, launch.tie, launch.purge)
+        command = build_guard_command(
+            self._build_java_command(launch), self._pid_file, launch.tie, launch.purge
+        )
         with self.log_path.open("ab") as log:
             self._log_start_bytes = log.tell()
             guard = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
-        deadline = time.monotonic() + _PID_S
+        deadline = time.monotonic() + _START_TIMEOUT_S
         while not self._pid_file.exists():
             if guard.poll() not in (None, 0) or time.monotonic() > deadline:
                 guard.kill()
                 guard.wait()
-                raise Unreachable(f"Broker {self.node.node} failed to start: {self.log_tail()}")
-            time.sleep(_LOOK_S)
-        if launch.tie is Tie.TIED:
+                raise Unreachable(
+                    f"Broker {self.node.node} failed to start: {self.read_log_tail()}"
+                )
+            time.sleep(_POLL_INTERVAL_S)
+        if launch.tie is ProcessLifetime.TIED:
             self._guard = guard
         else:
             guard.wait()
 
-    def pid(self) -> int | None:
-        """The process id of the running broker, None while it does not run."""
+    def read_pid(self) -> int | None:
+        """Return the broker's process id, or None if it is not running."""
         try:
             pid = int(self._pid_file.read_text())
         except (FileNotFoundError, ValueError):
             return None
-        return pid if str(self._properties) in _command_line(pid) else None
+        return pid if str(self._properties) in _read_command_line(pid) else None
 
-    def signal(self, number: signal.Signals) -> None:
-        """Send a signal to the broker, if it runs."""
-        pid = self.pid()
+    def send_signal(self, number: signal.Signals) -> None:
+        """Send a signal to the broker if it is running."""
+        pid = self.read_pid()
         if pid is not None:
             os.kill(pid, number)
 
     def pause(self) -> None:
-        """Freeze the broker; returns when none of its threads runs any more."""
-        self.signal(signal.SIGSTOP)
-        deadline = time.monotonic() + _PAUSE_S
+        """Freeze the broker with SIGSTOP, and wait until all of its threads have stopped."""
+        self.send_signal(signal.SIGSTOP)
+        deadline = time.monotonic() + _FREEZE_TIMEOUT_S
         while True:
-            pid = self.pid()
+            pid = self.read_pid()
             if pid is None:
                 raise Unreachable(f"Cannot pause broker {self.node.node}: it is not running.")
-            if _is_stopped(pid):
+            if _are_all_threads_stopped(pid):
                 return
             if time.monotonic() > deadline:
                 raise Unreachable(
-                    f"Broker {self.node.node} is still running {_PAUSE_S} s after SIGSTOP."
+                    f"Broker {self.node.node} is still running {_FREEZE_TIMEOUT_S} s after SIGSTOP."
                 )
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_INTERVAL_S)
 
     def terminate(self) -> None:
-        """Ask the broker to stop in order, also when it is paused."""
-        self.signal(signal.SIGTERM)
-        self.signal(signal.SIGCONT)
+        """Request a controlled shutdown of the broker, even if it is paused."""
+        self.send_signal(signal.SIGTERM)
+        self.send_signal(signal.SIGCONT)
 
-    def wait_ended(self, timeout_s: float) -> bool:
-        """Wait until the process is gone; False if it still runs after ``timeout_s``."""
+    def wait_for_exit(self, timeout_s: float) -> bool:
+        """Wait up to ``timeout_s`` for the process to exit, and return whether it did."""
         deadline = time.monotonic() + timeout_s
-        while self.pid() is not None:
+        while self.read_pid() is not None:
             if time.monotonic() > deadline:
                 return False
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_INTERVAL_S)
         if self._guard is not None:
-            # It notices within its own interval, and must be gone before this process ends.
+            # The guard notices the exit at its next poll, and must exit before this process does.
             self._guard.wait()
             self._guard = None
         return True
 
-    def log_tail(self) -> str:
-        """The last lines that the broker wrote since its latest start."""
+    def read_log_tail(self) -> str:
+        """Return the last lines that the broker has logged since its latest start."""
         try:
             with self.log_path.open("rb") as log:
                 log.seek(self._log_start_bytes)
@@ -157,10 +164,10 @@ class Broker:
         except FileNotFoundError:
             return "(no log)"
         # Stack traces hide the cause, which is in the lines between them.
-        spoken = [line for line in lines if not line.startswith("\tat ")]
-        return "\n".join(spoken[-_TAIL_LINES:])
+        messages = [line for line in lines if not line.startswith("\tat ")]
+        return "\n".join(messages[-_TAIL_LINES:])
 
-    def _java_command(self, launch: Launch) -> list[str]:
+    def _build_java_command(self, launch: BrokerLaunchOptions) -> list[str]:
         return [
             str(launch.java),
             f"-Xmx{launch.heap_mb}m",
@@ -178,28 +185,28 @@ class Broker:
         ]
 
 
-def _is_stopped(pid: int) -> bool:
+def _are_all_threads_stopped(pid: int) -> bool:
     if Path("/proc/self").exists():
-        # The state of each thread follows the program's name, which stands in parentheses.
+        # The state of each thread follows the program's name, which is in parentheses.
         try:
             states = [path.read_text() for path in Path(f"/proc/{pid}/task").glob("*/stat")]
         except (FileNotFoundError, ProcessLookupError):
             return False  # a thread has just ended, so it was not stopped
         return all(text.rpartition(")")[2].split()[0] == "T" for text in states)
-    return _listing(pid, "state=").startswith("T")
+    return _read_ps_column(pid, "state=").startswith("T")
 
 
-def _command_line(pid: int) -> str:
-    """The command line of a process, empty when it is gone or a zombie."""
+def _read_command_line(pid: int) -> str:
+    """Return the command line of a process, or "" if it has exited or is a zombie."""
     if Path("/proc/self").exists():
         try:
             return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode()
         except (FileNotFoundError, ProcessLookupError):
             return ""
-    return _listing(pid, "command=")
+    return _read_ps_column(pid, "command=")
 
 
-def _listing(pid: int, column: str) -> str:
-    """A column of ``ps``, for systems without /proc."""
+def _read_ps_column(pid: int, column: str) -> str:
+    """Return one column of ``ps`` output for a process, on systems without /proc."""
     command = ["ps", "-ww", "-o", column, "-p", str(pid)]
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout

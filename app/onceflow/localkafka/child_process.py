@@ -1,16 +1,16 @@
-"""Starts a process that ends with its parent, or one that outlives it.
+"""The guard process: starts a command that either exits with its parent or outlives it.
 
-Run as a program, by its path, with nothing but the standard library:
+This file runs as a script, with only the standard library:
 
-    guard.py tied PARENT PIDFILE PURGE COMMAND...      ends when PARENT or the command ends
-    guard.py detached PARENT PIDFILE PURGE COMMAND...  starts the command and ends at once
+    child_process.py tied PARENT PIDFILE PURGE COMMAND...      exits with PARENT or the command
+    child_process.py detached PARENT PIDFILE PURGE COMMAND...  starts the command and exits
 
-PURGE is a directory to remove when PARENT ended before the command did, or ``-`` for none.
+PURGE is a directory to remove if PARENT exits before the command, or ``-`` for none.
 
-Why another process is needed: a parent killed by SIGKILL cannot tidy up, and Linux's parent-death
-signal is bound to the *thread* that forked, which may end long before its process. Here the
-command's parent has one thread, so the signal fits: if the guard is killed, the kernel kills the
-command; if the guard's parent is killed, the guard notices that it has another parent.
+A separate process is needed because a parent that is killed by SIGKILL cannot clean up, and
+Linux's parent-death signal is tied to the *thread* that forked, which may exit long before its
+process. The guard has only one thread, so the signal works: if the guard is killed, the kernel
+kills the command. If the guard's parent is killed, the guard sees its parent pid change.
 """
 
 from __future__ import annotations
@@ -25,26 +25,30 @@ import time
 from enum import Enum
 from pathlib import Path
 
-_LOOK_S = 0.2
-"""How often the guard checks its parent and its command; so long can the command outlive a killed
-parent."""
+_POLL_INTERVAL_S = 0.2
+"""Interval between the guard's checks; the command may outlive its parent by this long."""
 
-_SHOWN_S = 0.01
-"""Pause between two looks at whether a started command shows its command line."""
+_CMDLINE_POLL_S = 0.01
+"""Interval between checks of whether a new process has a command line in /proc."""
 
 _PR_SET_PDEATHSIG = 1
-"""From Linux's <sys/prctl.h>."""
+"""The ``prctl`` option that sets the parent-death signal, from Linux's <sys/prctl.h>."""
 
 
-class Tie(Enum):
-    """Whether the command ends with PARENT; values are the words of the command line."""
+class ProcessLifetime(Enum):
+    """Whether a child process exits together with the process that requested it.
+
+    The values are the first command-line argument of the guard script.
+    """
 
     TIED = "tied"
     DETACHED = "detached"
 
 
-def _start(command: list[str], pid_file: Path, tie: Tie) -> subprocess.Popen[bytes]:
-    if tie is Tie.TIED and sys.platform == "linux":
+def _spawn_command(
+    command: list[str], pid_file: Path, lifetime: ProcessLifetime
+) -> subprocess.Popen[bytes]:
+    if lifetime is ProcessLifetime.TIED and sys.platform == "linux":
         libc = ctypes.CDLL(None)
 
         def die_with_guard() -> None:
@@ -54,11 +58,11 @@ def _start(command: list[str], pid_file: Path, tie: Tie) -> subprocess.Popen[byt
         child = subprocess.Popen(command, preexec_fn=die_with_guard)  # noqa: PLW1509
     else:
         child = subprocess.Popen(command, start_new_session=True)
-    # A pid file counts only together with the command line, which Linux shows a moment after the
-    # start: a loaded machine makes that long enough for a starting broker to be taken for dead.
-    shown = Path(f"/proc/{child.pid}/cmdline")
-    while shown.exists() and not shown.read_bytes() and child.poll() is None:
-        time.sleep(_SHOWN_S)
+    # A pid file is trusted only with a matching command line, which appears in /proc shortly after
+    # the start. On a loaded machine, a starting broker could otherwise be considered dead.
+    cmdline = Path(f"/proc/{child.pid}/cmdline")
+    while cmdline.exists() and not cmdline.read_bytes() and child.poll() is None:
+        time.sleep(_CMDLINE_POLL_S)
     partial = pid_file.with_suffix(".part")
     partial.write_text(str(child.pid))
     partial.rename(pid_file)
@@ -66,31 +70,40 @@ def _start(command: list[str], pid_file: Path, tie: Tie) -> subprocess.Popen[byt
 
 
 def main(arguments: list[str]) -> int:
-    """Run the command as the module's description says; returns the exit code."""
-    mode, parent, pid_file, purge, *command = arguments
-    child = _start(command, Path(pid_file), Tie(mode))
-    if mode == Tie.DETACHED.value:
-        # Popen warns if a child outlives its object; this child is meant to run on.
+    """Run the command as the module docstring describes, and return the exit code."""
+    mode, parent, pid_file, purge_dir, *command = arguments
+    child = _spawn_command(command, Path(pid_file), ProcessLifetime(mode))
+    if mode == ProcessLifetime.DETACHED.value:
+        # Popen warns if a child outlives its object; this child is meant to keep running.
         os._exit(0)
     while child.poll() is None:
         if os.getppid() != int(parent):
             child.kill()
             child.wait()
-            if purge != "-":
-                shutil.rmtree(purge, ignore_errors=True)
+            if purge_dir != "-":
+                shutil.rmtree(purge_dir, ignore_errors=True)
             break
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_INTERVAL_S)
     return abs(child.returncode)
 
 
-def guarded(command: list[str], pid_file: Path, tie: Tie, purge: Path | None = None) -> list[str]:
-    """The command line that runs ``command`` under a guard whose parent is this process.
+def build_guard_command(
+    command: list[str], pid_file: Path, lifetime: ProcessLifetime, purge_dir: Path | None = None
+) -> list[str]:
+    """Return the command line that runs ``command`` under a guard whose parent is this process.
 
-    The guard should be started in a session of its own, so that a terminal's Ctrl-C reaches only
-    the parent, which then ends the command in order.
+    Start the guard in its own session, so that a terminal's Ctrl-C reaches only the parent, which
+    then shuts the command down gracefully.
     """
     program = [sys.executable, "-I", "-S", __file__]
-    return [*program, tie.value, str(os.getpid()), str(pid_file), str(purge or "-"), *command]
+    return [
+        *program,
+        lifetime.value,
+        str(os.getpid()),
+        str(pid_file),
+        str(purge_dir or "-"),
+        *command,
+    ]
 
 
 if __name__ == "__main__":

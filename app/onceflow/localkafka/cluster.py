@@ -1,13 +1,13 @@
-"""A local cluster of one or three brokers, whose life is that of a ``with`` block or of its own.
+"""A local Kafka cluster of one or three brokers, tied to a ``with`` block or detached.
 
-A directory holds a plan (ports, cluster id) and one folder per broker. Start makes the plan, writes
-the configurations, prepares empty data directories, starts the processes through ``guard.py``, and
-waits until transactions can be served. Ports are chosen free, but another process may take one
-before Kafka does: then another plan is made, unless the port was explicit.
+The cluster's directory holds its layout (ports, cluster id) and one folder per broker. A start
+chooses the layout, writes the configurations, formats empty data directories, starts the processes
+through ``child_process.py``, and waits until transactions work. Another process may take a chosen
+port before Kafka binds it. Then new ports are chosen, unless the port was explicit.
 
-``start_detached`` lets a cluster run on after the command that started it. A file per client port
-below the cache names the directory of the cluster that was last started on that port, so that
-``--port`` alone finds it again.
+``start_detached`` lets a cluster outlive the command that started it. One file per client port in
+the cache names the directory of the cluster that was last started on that port, so that ``--port``
+alone finds it again.
 """
 
 from __future__ import annotations
@@ -25,46 +25,54 @@ from pathlib import Path
 from typing import IO, Self
 
 from onceflow.errors import ConfigError, Unreachable
-from onceflow.ids import Address
+from onceflow.ids import ListenerAddress
 from onceflow.limits import KAFKA_READY_S, KAFKA_STOP_S
-from onceflow.localkafka.broker import Broker, Launch
-from onceflow.localkafka.child_process import Tie
+from onceflow.localkafka.broker import BrokerLaunchOptions, LocalBroker
+from onceflow.localkafka.child_process import ProcessLifetime
 from onceflow.localkafka.cluster_config import (
-    Plan,
-    is_free,
-    load_plan,
-    make_plan,
-    save_plan,
-    server_properties,
+    ClusterLayout,
+    choose_cluster_layout,
+    format_server_properties,
+    is_port_free,
+    load_cluster_layout,
+    save_cluster_layout,
 )
-from onceflow.localkafka.jars import cache_directory, classpath, find_java
-from onceflow.localkafka.readiness import answers, lists_itself, wait_ready
+from onceflow.localkafka.jars import ensure_cache_directory, find_java, prepare_classpath
+from onceflow.localkafka.readiness import (
+    has_joined_cluster,
+    is_broker_responding,
+    wait_for_cluster_ready,
+)
 
 _START_ATTEMPTS = 4
-"""Starts with other ports when another process took one in between; twice has not been seen."""
+"""Maximum number of attempts to start the cluster.
 
-_KILL_S = 10.0
-"""Seconds until a process must be gone after SIGKILL; the kernel needs milliseconds."""
+An attempt fails if another process takes a chosen port. That has never been seen twice in a row.
+"""
+
+_KILL_TIMEOUT_S = 10.0
+"""Timeout for a process to exit after SIGKILL. The kernel needs milliseconds."""
 
 
 class LocalKafka:
-    """A real Apache Kafka on 127.0.0.1, with ports and data of its own.
+    """A real Apache Kafka cluster on 127.0.0.1, with its own ports and data.
 
-    Ends with this process, also when that is killed. With ``ONCEFLOW_BROKER`` set it starts
-    nothing, and represents the Kafka at that address. Not for use by several threads.
+    By default, the brokers exit with this process, even if it is killed. If ``ONCEFLOW_BROKER`` is
+    set, this object starts nothing and represents the Kafka at that address. It is not thread-safe.
 
     Args:
-        directory: where data, configurations and logs stay; None for a temporary one, which is
-            removed at the end.
-        brokers: 1 or 3.
-        port: port of the first broker; the others follow. 0: free ones, the same after a restart.
-        heap_mb: the bound of each broker's Java heap.
-        settings: broker settings that differ from this module's, by Kafka's names.
-        progress: called with a description before each step that takes long.
-        tie: whether the brokers end with this process.
+        directory: the directory for data, configuration and logs; None for a temporary directory,
+            which is removed when the cluster stops.
+        brokers: the number of brokers, 1 or 3.
+        port: the port of the first broker; the others use the following ports. 0 picks free ports,
+            which are reused after a restart.
+        heap_mb: the maximum Java heap of each broker.
+        settings: Kafka broker settings that override this package's defaults.
+        progress: called with a description before each slow step.
+        tie: whether the brokers exit with this process.
 
     Raises:
-        ConfigError: neither 1 nor 3 brokers.
+        ConfigError: ``brokers`` is neither 1 nor 3.
     """
 
     def __init__(
@@ -76,23 +84,23 @@ class LocalKafka:
         heap_mb: int = 512,
         settings: Mapping[str, str] | None = None,
         progress: Callable[[str], None] | None = None,
-        tie: Tie = Tie.TIED,
+        tie: ProcessLifetime = ProcessLifetime.TIED,
     ) -> None:
         if brokers not in (1, 3):
             raise ConfigError(f"A local Kafka cluster must have 1 or 3 brokers, not {brokers}.")
-        self._given_directory = None if directory is None else directory.absolute()
-        self._count = brokers
+        self._requested_directory = None if directory is None else directory.absolute()
+        self._broker_count = brokers
         self._port = port
         self._heap_mb = heap_mb
         self._settings = dict(settings or {})
-        self._progress: Callable[[str], None] = progress or _say_nothing
-        self._tie = tie
-        self._external = external_bootstrap()
+        self._progress: Callable[[str], None] = progress or _ignore_progress
+        self._lifetime = tie
+        self._external_bootstrap = get_external_bootstrap()
         self._directory: Path | None = None
         self._lock: IO[str] | None = None
-        self._plan: Plan | None = None
-        self._launch: Launch | None = None
-        self._brokers: dict[int, Broker] = {}
+        self._layout: ClusterLayout | None = None
+        self._launch: BrokerLaunchOptions | None = None
+        self._brokers: dict[int, LocalBroker] = {}
 
     def __enter__(self) -> Self:
         self.start()
@@ -103,18 +111,18 @@ class LocalKafka:
 
     @property
     def bootstrap(self) -> str:
-        """Addresses for clients: ``host:port``, comma separated."""
-        if self._external is not None:
-            return self._external
-        if self._plan is None:
+        """The bootstrap servers, as comma-separated ``host:port`` addresses."""
+        if self._external_bootstrap is not None:
+            return self._external_bootstrap
+        if self._layout is None:
             raise ConfigError(
                 "This LocalKafka is not started. Call start(), or use it in a 'with' block."
             )
-        return self._plan.bootstrap
+        return self._layout.bootstrap
 
     @property
     def directory(self) -> Path:
-        """Where the cluster keeps its files."""
+        """The directory that holds the cluster's data, configuration and logs."""
         if self._directory is None:
             raise ConfigError(
                 "This LocalKafka has no directory: it is not started, or it uses an external "
@@ -124,44 +132,46 @@ class LocalKafka:
 
     @property
     def owned(self) -> bool:
-        """Whether the brokers are ours to stop and kill; False with ``ONCEFLOW_BROKER``."""
-        return self._external is None
+        """Whether this object controls the brokers; False if ``ONCEFLOW_BROKER`` is set."""
+        return self._external_bootstrap is None
 
     @property
     def brokers(self) -> tuple[int, ...]:
-        """The numbers of the brokers, from 1; empty when they are not ours or not started."""
+        """The broker ids, starting at 1; empty if the cluster is external or not started."""
         return tuple(self._brokers)
 
     def start(self) -> None:
         """Start the cluster and wait until it serves transactions."""
-        if self._external is not None:
-            require_external(self._external)
+        if self._external_bootstrap is not None:
+            check_external_kafka_reachable(self._external_bootstrap)
             return
         java = find_java()
-        jars = classpath(java, self._progress)
-        self._take_directory()
-        purge = self._directory if self._given_directory is None else None
-        self._launch = Launch(java, jars, self._heap_mb, self._tie, purge)
-        self._progress(f"starting Apache Kafka ({self._count} broker{'s' * (self._count > 1)})")
+        jars = prepare_classpath(java, self._progress)
+        self._lock_directory()
+        purge = self._directory if self._requested_directory is None else None
+        self._launch = BrokerLaunchOptions(java, jars, self._heap_mb, self._lifetime, purge)
+        self._progress(
+            f"starting Apache Kafka ({self._broker_count} broker{'s' * (self._broker_count > 1)})"
+        )
         with ExitStack() as undo:
-            undo.callback(self._leave_directory)
-            undo.callback(self._end_brokers, 0.0)
+            undo.callback(self._release_directory)
+            undo.callback(self._stop_all_brokers, 0.0)
             self._start_with_free_ports(self._launch)
             undo.pop_all()
 
     def stop(self) -> None:
-        """End the brokers; a temporary directory is removed. Does nothing when not running.
+        """Stop the brokers, and remove a temporary directory. Do nothing if they are not running.
 
-        Brokers with a temporary directory are killed at once; others stop in order, within
-        ``KAFKA_STOP_S``.
+        Brokers with a temporary directory are killed immediately. Others get ``KAFKA_STOP_S`` for a
+        controlled shutdown.
         """
         if self._directory is None:
             return
-        self._end_brokers(0.0 if self._given_directory is None else KAFKA_STOP_S)
-        self._leave_directory()
+        self._stop_all_brokers(0.0 if self._requested_directory is None else KAFKA_STOP_S)
+        self._release_directory()
 
     def release(self) -> None:
-        """Let go of a detached cluster: it runs on, and this object cannot be used any more."""
+        """Unlock a detached cluster and leave it running. This object becomes unusable."""
         if self._lock is not None:
             self._lock.close()
             self._lock = None
@@ -171,38 +181,40 @@ class LocalKafka:
         self._wait_ready(list(self._brokers.values()), timeout_s)
 
     def pid(self, broker: int = 1) -> int | None:
-        """The process id of a broker, None while it does not run."""
-        return self._broker(broker).pid()
+        """Return the process id of a broker, or None if it is not running."""
+        return self._get_broker(broker).read_pid()
 
     def log_path(self, broker: int = 1) -> Path:
-        """The file with everything that a broker printed, over all its starts."""
-        return self._broker(broker).log_path
+        """Return the path of a broker's log, which covers all of its starts."""
+        return self._get_broker(broker).log_path
 
     def kill(self, broker: int = 1) -> None:
-        """End a broker by SIGKILL, as a crash would; returns when it is gone."""
-        self._broker(broker).signal(signal.SIGKILL)
-        self._broker(broker).wait_ended(_KILL_S)
+        """Kill a broker with SIGKILL to simulate a crash, and wait until it has exited."""
+        self._get_broker(broker).send_signal(signal.SIGKILL)
+        self._get_broker(broker).wait_for_exit(_KILL_TIMEOUT_S)
 
     def stop_broker(self, broker: int = 1, *, timeout_s: float = KAFKA_STOP_S) -> None:
         """Stop a broker with a controlled shutdown, and kill it after ``timeout_s``."""
-        stop_brokers([self._broker(broker)], timeout_s)
+        stop_brokers([self._get_broker(broker)], timeout_s)
 
     def start_broker(self, broker: int = 1, *others: int) -> None:
         """Restart brokers on their ports and data, and wait until they have joined the cluster.
 
-        A broker can join only while a majority runs, so pass all of them after a full outage.
+        A broker can join only while a majority is running, so pass all brokers after a full outage.
         """
-        stopped = [each for each in map(self._broker, (broker, *others)) if each.pid() is None]
+        stopped = [
+            each for each in map(self._get_broker, (broker, *others)) if each.read_pid() is None
+        ]
         if self._launch is None or not stopped:
             return
         for member in stopped:
             member.start(self._launch)
-        if self._count == 1:
+        if self._broker_count == 1:
             self._wait_ready(stopped, KAFKA_READY_S)
             return
         deadline = time.monotonic() + KAFKA_READY_S
-        while absent := [each for each in stopped if not lists_itself(each.address)]:
-            self._check_alive(absent)
+        while absent := [each for each in stopped if not has_joined_cluster(each.address)]:
+            self._check_brokers_running(absent)
             if time.monotonic() > deadline:
                 raise Unreachable(
                     f"Broker {absent[0].node.node} is not ready {KAFKA_READY_S} s after its "
@@ -211,13 +223,13 @@ class LocalKafka:
             time.sleep(0.1)
 
     def pause(self, broker: int = 1) -> None:
-        """Freeze a broker by SIGSTOP: its connections stay open and nothing answers."""
-        self._broker(broker).pause()
+        """Freeze a broker with SIGSTOP: its connections stay open, but it does not respond."""
+        self._get_broker(broker).pause()
 
     def resume(self, broker: int = 1) -> None:
-        self._broker(broker).signal(signal.SIGCONT)
+        self._get_broker(broker).send_signal(signal.SIGCONT)
 
-    def _broker(self, number: int) -> Broker:
+    def _get_broker(self, number: int) -> LocalBroker:
         if number not in self._brokers:
             known = (
                 ", ".join(map(str, self._brokers)) or "none; Kafka is not started, or is external"
@@ -225,14 +237,14 @@ class LocalKafka:
             raise ConfigError(f"There is no broker {number} (local brokers: {known}).")
         return self._brokers[number]
 
-    def _take_directory(self) -> None:
-        if self._given_directory is None:
+    def _lock_directory(self) -> None:
+        if self._requested_directory is None:
             directory = Path(tempfile.mkdtemp(prefix="onceflow-kafka-"))
         else:
-            directory = self._given_directory
+            directory = self._requested_directory
             directory.mkdir(parents=True, exist_ok=True)
         lock = (directory / "lock").open("a")
-        if not _locked(lock) or _any_runs(directory):
+        if not _try_lock_file(lock) or _has_running_broker(directory):
             lock.close()
             raise ConfigError(
                 f"Kafka is already running in {directory}. No broker was started. Stop it with "
@@ -240,45 +252,51 @@ class LocalKafka:
             )
         self._directory, self._lock = directory, lock
 
-    def _leave_directory(self) -> None:
+    def _release_directory(self) -> None:
         self.release()
-        if self._given_directory is None and self._directory is not None:
+        if self._requested_directory is None and self._directory is not None:
             shutil.rmtree(self._directory, ignore_errors=True)
-        self._directory, self._plan, self._launch, self._brokers = None, None, None, {}
+        self._directory, self._layout, self._launch, self._brokers = None, None, None, {}
 
-    def _start_with_free_ports(self, launch: Launch) -> None:
+    def _start_with_free_ports(self, launch: BrokerLaunchOptions) -> None:
         for attempt in range(1, _START_ATTEMPTS + 1):
             try:
-                self._start_once(launch)
+                self._attempt_cluster_start(launch)
             except Unreachable as error:
                 if "Address already in use" not in str(error) or attempt == _START_ATTEMPTS:
                     raise
-                self._end_brokers(0.0)
+                self._stop_all_brokers(0.0)
             else:
                 return
 
-    def _start_once(self, launch: Launch) -> None:
+    def _attempt_cluster_start(self, launch: BrokerLaunchOptions) -> None:
         directory = self.directory
-        plan = make_plan(load_plan(directory), self._count, self._port)
-        save_plan(directory, plan)
-        self._plan = plan
-        self._brokers = {node.node: Broker(node, directory) for node in plan.nodes}
+        layout = choose_cluster_layout(
+            load_cluster_layout(directory), self._broker_count, self._port
+        )
+        save_cluster_layout(directory, layout)
+        self._layout = layout
+        self._brokers = {node.node: LocalBroker(node, directory) for node in layout.nodes}
         members = list(self._brokers.values())
-        settings = {**plan.settings, **self._settings}
+        settings = {**layout.settings, **self._settings}
         for member in members:
-            member.configure(server_properties(member.node, plan.nodes, member.data, settings))
-        preparations = [(each, each.format_storage(launch, plan.cluster_id)) for each in members]
+            member.configure(
+                format_server_properties(member.node, layout.nodes, member.data, settings)
+            )
+        preparations = [(each, each.format_storage(launch, layout.cluster_id)) for each in members]
         for member, preparation in preparations:
             if preparation is not None and preparation.wait() != 0:
-                raise Unreachable(f"Formatting Kafka's storage failed: {member.log_tail()}")
+                raise Unreachable(f"Formatting Kafka's storage failed: {member.read_log_tail()}")
         for member in members:
             member.start(launch)
         self._wait_ready(members, KAFKA_READY_S)
 
-    def _wait_ready(self, members: Sequence[Broker], timeout_s: float) -> None:
+    def _wait_ready(self, members: Sequence[LocalBroker], timeout_s: float) -> None:
         try:
-            wait_ready(
-                [each.address for each in members], timeout_s, lambda: self._check_alive(members)
+            wait_for_cluster_ready(
+                [each.address for each in members],
+                timeout_s,
+                lambda: self._check_brokers_running(members),
             )
         except TimeoutError as error:
             raise Unreachable(
@@ -286,20 +304,20 @@ class LocalKafka:
                 f"logs: {', '.join(str(each.log_path) for each in members)}"
             ) from error
 
-    def _check_alive(self, members: Sequence[Broker]) -> None:
+    def _check_brokers_running(self, members: Sequence[LocalBroker]) -> None:
         for member in members:
-            if member.pid() is None:
+            if member.read_pid() is None:
                 raise Unreachable(
                     f"Broker {member.node.node} exited before it was ready. Last lines of "
-                    f"{member.log_path}:\n{member.log_tail()}"
+                    f"{member.log_path}:\n{member.read_log_tail()}"
                 )
 
-    def _end_brokers(self, patience_s: float) -> None:
-        stop_brokers(list(self._brokers.values()), patience_s)
+    def _stop_all_brokers(self, timeout_s: float) -> None:
+        stop_brokers(list(self._brokers.values()), timeout_s)
 
 
-def _locked(file: IO[str]) -> bool:
-    """Take the lock for as long as ``file`` is open; False if another process has it."""
+def _try_lock_file(file: IO[str]) -> bool:
+    """Lock ``file`` until it is closed. Return False if another process holds the lock."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -307,61 +325,63 @@ def _locked(file: IO[str]) -> bool:
     return True
 
 
-def _any_runs(directory: Path) -> bool:
-    plan = load_plan(directory)
-    return plan is not None and any(Broker(node, directory).pid() for node in plan.nodes)
+def _has_running_broker(directory: Path) -> bool:
+    layout = load_cluster_layout(directory)
+    return layout is not None and any(
+        LocalBroker(node, directory).read_pid() for node in layout.nodes
+    )
 
 
-def stop_brokers(brokers: Sequence[Broker], patience_s: float = KAFKA_STOP_S) -> None:
-    """End brokers together, whoever started them: in order within ``patience_s``, then killed."""
-    if patience_s:
+def stop_brokers(brokers: Sequence[LocalBroker], timeout_s: float = KAFKA_STOP_S) -> None:
+    """Shut down brokers in parallel, and kill those that are still running after ``timeout_s``."""
+    if timeout_s:
         for broker in brokers:
             broker.terminate()
-    deadline = time.monotonic() + patience_s
+    deadline = time.monotonic() + timeout_s
     for broker in brokers:
-        if not broker.wait_ended(max(0.0, deadline - time.monotonic())):
-            broker.signal(signal.SIGKILL)
-            broker.wait_ended(_KILL_S)
+        if not broker.wait_for_exit(max(0.0, deadline - time.monotonic())):
+            broker.send_signal(signal.SIGKILL)
+            broker.wait_for_exit(_KILL_TIMEOUT_S)
 
 
-def external_bootstrap() -> str | None:
-    """The Kafka that ``ONCEFLOW_BROKER`` names, to be used in place of one of ours."""
+def get_external_bootstrap() -> str | None:
+    """Return the address in ``ONCEFLOW_BROKER``, which replaces a local cluster, or None."""
     return os.environ.get("ONCEFLOW_BROKER") or None
 
 
-def require_external(bootstrap: str) -> None:
-    """Check that the Kafka of ``ONCEFLOW_BROKER`` answers."""
-    if not any(answers(address) for address in external_addresses(bootstrap)):
+def check_external_kafka_reachable(bootstrap: str) -> None:
+    """Check that the Kafka cluster at ``ONCEFLOW_BROKER`` responds."""
+    if not any(is_broker_responding(address) for address in parse_bootstrap_addresses(bootstrap)):
         raise Unreachable(
             f"Kafka is unreachable at {bootstrap} (ONCEFLOW_BROKER). Start it, or unset the "
             "variable to have a local broker started."
         )
 
 
-def external_addresses(bootstrap: str) -> list[Address]:
-    """Read ``host:port,host:port``."""
-    addresses: list[Address] = []
+def parse_bootstrap_addresses(bootstrap: str) -> list[ListenerAddress]:
+    """Parse a bootstrap list of the form ``host:port,host:port``."""
+    addresses: list[ListenerAddress] = []
     for item in bootstrap.split(","):
         host, colon, port = item.strip().rpartition(":")
         if not colon or not host or not port.isdigit():
             raise ConfigError(
                 f"ONCEFLOW_BROKER must have the form host:port[,host:port...]; got {bootstrap!r}."
             )
-        addresses.append(Address(host, int(port)))
+        addresses.append(ListenerAddress(host, int(port)))
     return addresses
 
 
-def _say_nothing(_: str) -> None:
-    """The default for ``progress``: ignore it."""
+def _ignore_progress(_: str) -> None:
+    """Discard a progress message. This is the default ``progress`` callback."""
 
 
 PORT_PREFERRED = 9092
-"""Kafka's customary port, taken when it is free and no other was asked for."""
+"""Kafka's usual port, which is used if it is free and no port was requested."""
 
 
 @dataclass(frozen=True, slots=True)
 class BrokerStatus:
-    """One broker: its number, port, process id (None: does not run), and whether it answers."""
+    """A broker's number, port and process id (None if not running), and whether it responds."""
 
     broker: int
     port: int
@@ -371,7 +391,10 @@ class BrokerStatus:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """A cluster: whether a broker answers, the addresses, each broker. No directory: not ours."""
+    """The status of a cluster and of each of its brokers.
+
+    ``running`` is True if any broker responds. ``directory`` is None for an external cluster.
+    """
 
     running: bool
     bootstrap: str
@@ -379,21 +402,21 @@ class ClusterStatus:
     brokers: tuple[BrokerStatus, ...]
 
 
-def directory_for(directory: Path | None, port: int) -> Path:
-    """Return the directory of the cluster that these options mean; an explicit one wins."""
+def resolve_cluster_directory(directory: Path | None, port: int) -> Path:
+    """Return the cluster directory that ``--dir`` selects, or else ``--port``."""
     if directory is not None:
         return directory.absolute()
-    root = cache_directory() / "kafka"
+    root = ensure_cache_directory() / "kafka"
     if not port:
         return root / "local"
     try:
-        place = Path(_pointer(port).read_text())
+        cluster_dir = Path(_get_port_file(port).read_text())
     except FileNotFoundError:
         return root / f"local-{port}"
-    plan = load_plan(place)
-    # If the cluster there has taken another port since, the option means another cluster.
-    still = plan is not None and any(node.port == port for node in plan.nodes)
-    return place if still else root / f"local-{port}"
+    layout = load_cluster_layout(cluster_dir)
+    # If that cluster has since moved to another port, --port refers to a different cluster.
+    has_port = layout is not None and any(node.port == port for node in layout.nodes)
+    return cluster_dir if has_port else root / f"local-{port}"
 
 
 def start_detached(
@@ -404,132 +427,151 @@ def start_detached(
     heap_mb: int = 512,
     progress: Callable[[str], None] | None = None,
 ) -> ClusterStatus:
-    """Start a cluster that runs on; returns once it answers. One that runs already is left alone.
+    """Start a cluster that outlives this process, and wait until it is ready.
+
+    A cluster that is already running is left unchanged.
 
     Args:
-        directory: the cluster's; None for a place in the cache, one per explicit port.
-        brokers: 1 or 3; a directory keeps the number it was made with.
-        port: the first broker's; 0 for those of the directory's last start, else 9092 or a free
-            one.
-        heap_mb: the bound of each broker's Java heap.
-        progress: called with a description before each step that takes long.
+        directory: the cluster's directory; None for a directory in the cache, one per explicit
+            port.
+        brokers: 1 or 3; a directory keeps the broker count that it was created with.
+        port: the first broker's port; 0 reuses the ports of the previous start, or else picks 9092
+            or a free port.
+        heap_mb: the maximum Java heap of each broker.
+        progress: called with a description before each slow step.
     """
-    external = external_bootstrap()
+    external = get_external_bootstrap()
     if external is not None:
-        require_external(external)
+        check_external_kafka_reachable(external)
         return status()
-    place = directory_for(directory, port)
-    found = status(place)
-    if found.running:
-        if port and found.brokers[0].port != port:
+    cluster_dir = resolve_cluster_directory(directory, port)
+    current = status(cluster_dir)
+    if current.running:
+        if port and current.brokers[0].port != port:
             raise ConfigError(
-                f"Kafka is already running in {place} on port {found.brokers[0].port}, not "
+                f"Kafka is already running in {cluster_dir} on port {current.brokers[0].port}, not "
                 f"{port}. Stop it first, or choose another directory."
             )
-        if len(found.brokers) != brokers:
+        if len(current.brokers) != brokers:
             raise ConfigError(
-                f"Kafka is already running in {place} with a broker count of "
-                f"{len(found.brokers)}, not {brokers}. Stop it first, or choose another directory."
+                f"Kafka is already running in {cluster_dir} with a broker count of "
+                f"{len(current.brokers)}, not {brokers}. Stop it first, or choose another "
+                "directory."
             )
-        if all(each.answers for each in found.brokers):
-            return found
-        # A broker that died or hangs keeps its data, so the whole cluster starts again with that.
-    stop_detached(place)
+        if all(each.answers for each in current.brokers):
+            return current
+        # A broker has died or hangs, so restart the whole cluster with its existing data.
+    stop_detached(cluster_dir)
     cluster = LocalKafka(
-        place,
+        cluster_dir,
         brokers=brokers,
-        port=port or preferred_port(place, brokers),
+        port=port or choose_default_port(cluster_dir, brokers),
         heap_mb=heap_mb,
         progress=progress,
-        tie=Tie.DETACHED,
+        tie=ProcessLifetime.DETACHED,
     )
     cluster.start()
     cluster.release()
-    started = status(place)
-    remember_ports(place)
+    started = status(cluster_dir)
+    record_cluster_ports(cluster_dir)
     return started
 
 
 def stop_detached(directory: Path | None = None, *, port: int = 0) -> bool:
-    """Stop the cluster of a directory, whoever started it; its data stays.
+    """Stop the cluster in a directory, whichever process started it, and keep its data.
 
     Returns:
-        Whether any broker ran.
+        Whether any broker was running.
     """
-    external = external_bootstrap()
+    external = get_external_bootstrap()
     if external is not None:
         raise ConfigError(
             f"ONCEFLOW_BROKER is set to {external}. onceflow did not start that cluster and will "
             "not stop it. Unset the variable to stop a local Kafka."
         )
-    running = _running(_meant(directory, port))
+    running = _list_running_brokers(_select_cluster_directory(directory, port))
     stop_brokers(running)
     return bool(running)
 
 
 def status(directory: Path | None = None, *, port: int = 0) -> ClusterStatus:
-    """Look at the cluster of a directory, or at the Kafka of ``ONCEFLOW_BROKER``."""
-    external = external_bootstrap()
+    """Return the status of the cluster in a directory, or of the Kafka at ``ONCEFLOW_BROKER``."""
+    external = get_external_bootstrap()
     if external is not None:
-        up = any(answers(address) for address in external_addresses(external))
+        up = any(is_broker_responding(address) for address in parse_bootstrap_addresses(external))
         return ClusterStatus(up, external, None, ())
-    place = _meant(directory, port)
-    plan = load_plan(place)
-    brokers = tuple(_broker_status(each) for each in _brokers(place, plan))
-    if plan is None and port:
-        # Nothing of ours, but another Kafka may well be there.
-        up = answers(Address("127.0.0.1", port))
+    cluster_dir = _select_cluster_directory(directory, port)
+    layout = load_cluster_layout(cluster_dir)
+    brokers = tuple(_probe_broker_status(each) for each in _list_brokers(cluster_dir, layout))
+    if layout is None and port:
+        # onceflow started no cluster here, but another Kafka may be listening on the port.
+        up = is_broker_responding(ListenerAddress("127.0.0.1", port))
         return ClusterStatus(up, f"127.0.0.1:{port}", None, ())
-    bootstrap = "" if plan is None else plan.bootstrap
-    return ClusterStatus(any(each.answers for each in brokers), bootstrap, str(place), brokers)
+    bootstrap = "" if layout is None else layout.bootstrap
+    return ClusterStatus(
+        any(each.answers for each in brokers), bootstrap, str(cluster_dir), brokers
+    )
 
 
-def preferred_port(place: Path, brokers: int) -> int:
-    """Return a port for a cluster whose user chose none; 0 leaves the choice to the cluster."""
-    if load_plan(place) is not None:
+def choose_default_port(cluster_dir: Path, brokers: int) -> int:
+    """Choose the port of a cluster for which no port was requested.
+
+    A new cluster gets 9092 if that port is free. Otherwise the result is 0, which lets the cluster
+    reuse its earlier ports or pick free ones.
+    """
+    if load_cluster_layout(cluster_dir) is not None:
         return 0
     wanted = range(PORT_PREFERRED, PORT_PREFERRED + brokers)
-    return PORT_PREFERRED if all(is_free(port) for port in wanted) else 0
+    return PORT_PREFERRED if all(is_port_free(port) for port in wanted) else 0
 
 
-def remember_ports(place: Path) -> None:
-    """Record the cluster's ports, so that ``--port`` alone finds it."""
-    for broker in _brokers(place, load_plan(place)):
-        pointer = _pointer(broker.node.port)
+def record_cluster_ports(cluster_dir: Path) -> None:
+    """Record the cluster's ports, so that ``--port`` alone can find its directory."""
+    for broker in _list_brokers(cluster_dir, load_cluster_layout(cluster_dir)):
+        pointer = _get_port_file(broker.node.port)
         pointer.parent.mkdir(parents=True, exist_ok=True)
-        pointer.write_text(str(place))
+        pointer.write_text(str(cluster_dir))
 
 
-def _meant(directory: Path | None, port: int) -> Path:
-    """As `directory_for`; without options, if nothing runs there, the only cluster that runs."""
-    place = directory_for(directory, port)
-    if directory is not None or port or _running(place):
-        return place
-    ports = sorted(int(pointer.name) for pointer in _pointer(0).parent.glob("*"))
-    running = {directory_for(None, each): each for each in ports}
-    running = {each: port for each, port in running.items() if _running(each)}
+def _select_cluster_directory(directory: Path | None, port: int) -> Path:
+    """Return the directory of the cluster that a command should act on.
+
+    The arguments ``directory`` and ``port`` take precedence. Without them, the default cluster is
+    selected, unless it is stopped and another cluster is running. Several other running clusters
+    are an error.
+    """
+    cluster_dir = resolve_cluster_directory(directory, port)
+    if directory is not None or port or _list_running_brokers(cluster_dir):
+        return cluster_dir
+    ports = sorted(int(pointer.name) for pointer in _get_port_file(0).parent.glob("*"))
+    running = {resolve_cluster_directory(None, each): each for each in ports}
+    running = {each: port for each, port in running.items() if _list_running_brokers(each)}
     if len(running) > 1:
         raise ConfigError(
             "Several local Kafka clusters are running, on ports "
             f"{', '.join(map(str, running.values()))}. Nothing was changed. Select one with "
             "--port."
         )
-    return next(iter(running), place)
+    return next(iter(running), cluster_dir)
 
 
-def _running(place: Path) -> list[Broker]:
-    return [each for each in _brokers(place, load_plan(place)) if each.pid() is not None]
+def _list_running_brokers(cluster_dir: Path) -> list[LocalBroker]:
+    return [
+        each
+        for each in _list_brokers(cluster_dir, load_cluster_layout(cluster_dir))
+        if each.read_pid() is not None
+    ]
 
 
-def _broker_status(broker: Broker) -> BrokerStatus:
-    pid = broker.pid()
-    up = pid is not None and answers(broker.address)
+def _probe_broker_status(broker: LocalBroker) -> BrokerStatus:
+    pid = broker.read_pid()
+    up = pid is not None and is_broker_responding(broker.address)
     return BrokerStatus(broker.node.node, broker.node.port, pid, up)
 
 
-def _brokers(place: Path, plan: Plan | None) -> list[Broker]:
-    return [] if plan is None else [Broker(node, place) for node in plan.nodes]
+def _list_brokers(cluster_dir: Path, layout: ClusterLayout | None) -> list[LocalBroker]:
+    return [] if layout is None else [LocalBroker(node, cluster_dir) for node in layout.nodes]
 
 
-def _pointer(port: int) -> Path:
-    return cache_directory() / "kafka" / "ports" / str(port)
+def _get_port_file(port: int) -> Path:
+    return ensure_cache_directory() / "kafka" / "ports" / str(port)

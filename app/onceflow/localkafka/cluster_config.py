@@ -1,12 +1,12 @@
-"""The plan that a cluster's directory keeps, and the configuration and ports of each broker.
+"""The layout that is stored in a cluster's directory, and each broker's configuration and ports.
 
-A directory keeps its number of brokers for ever, and its ports as long as they are free, so that
-clients find the cluster again after a restart. Every setting of ``server.properties`` that differs
-from Kafka's default has its reason here.
+A directory keeps its number of brokers permanently, and its ports as long as they are free, so that
+clients find the cluster again after a restart. Every setting in ``server.properties`` that differs
+from Kafka's default has a comment here that explains why.
 
-Ports are taken from below the range that the system gives to outgoing connections. From within it a
-broker that is down for a moment could lose its port to any client; on one machine even to its own
-client, whose attempt to connect may be given that very port and so connect to itself.
+Ports are chosen below the system's ephemeral range. Within that range, a broker that is briefly
+down could lose its port to any client. That includes its own client on the same machine, whose
+connection attempt may be assigned that very port and so connect to itself.
 """
 
 from __future__ import annotations
@@ -29,17 +29,19 @@ from onceflow.errors import ConfigError, Unreachable
 
 PORT_FIRST = 15_000
 PORT_LAST = 32_000
-"""Linux gives out 32768-60999 and macOS 49152-65535 to outgoing connections by default."""
+"""The highest port that is chosen automatically. It is below the default ephemeral range:
+32768-60999 on Linux, and 49152-65535 on macOS.
+"""
 
-_ATTEMPTS = 500
-"""Tries to find a free port; only a machine with nearly all of them in use needs more than ten."""
+_PORT_ATTEMPTS = 500
+"""Maximum attempts to find free ports. More than ten are needed only if few ports are free."""
 
 
-def is_free(port: int, host: str = "127.0.0.1") -> bool:
-    """Whether a server could listen on ``port`` of this machine's ``host`` at this moment."""
+def is_port_free(port: int, host: str = "127.0.0.1") -> bool:
+    """Return whether a server could currently listen on ``port`` of the local address ``host``."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
-        # As Java does; without this a port that was in use a minute ago looks taken.
+        # Java sets this too. Without it, a recently used port appears to be in use.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
@@ -49,31 +51,34 @@ def is_free(port: int, host: str = "127.0.0.1") -> bool:
 
 
 @functools.cache
-def _reservations() -> int:
-    """A file whose byte n is locked by the process that chose port n, until that process ends."""
+def _open_reservation_file() -> int:
+    """Open the lock file through which processes reserve TCP ports.
+
+    A process reserves port n by locking byte n of the file. The lock lasts until the process exits.
+    """
     path = Path(tempfile.gettempdir()) / f"onceflow-ports-{os.getuid()}"
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
-def _reserve(port: int) -> bool:
-    """Keep other processes from choosing ``port`` before a server listens there."""
+def _reserve_port(port: int) -> bool:
+    """Try to reserve ``port``, so that no other process picks it before a server binds it."""
     try:
-        fcntl.lockf(_reservations(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
+        fcntl.lockf(_open_reservation_file(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
     except BlockingIOError:
         return False
     return True
 
 
-def free_ports(count: int, avoid: frozenset[int] = frozenset()) -> list[int]:
-    """Choose ``count`` different free ports, none of ``avoid``."""
-    # The system's generator: processes that were forked from one must not choose alike.
+def find_free_ports(count: int, avoid: frozenset[int] = frozenset()) -> list[int]:
+    """Return ``count`` distinct free ports that are not in ``avoid``."""
+    # Use the system's generator, so that forked processes do not choose the same ports.
     source = random.SystemRandom()
     found: list[int] = []
-    for _ in range(_ATTEMPTS):
+    for _ in range(_PORT_ATTEMPTS):
         if len(found) == count:
             return found
         port = source.randint(PORT_FIRST, PORT_LAST)
-        if port not in avoid and port not in found and is_free(port) and _reserve(port):
+        if port not in avoid and port not in found and is_port_free(port) and _reserve_port(port):
             found.append(port)
     raise Unreachable(
         f"Not enough free TCP ports between {PORT_FIRST} and {PORT_LAST} ({count} needed). "
@@ -81,11 +86,11 @@ def free_ports(count: int, avoid: frozenset[int] = frozenset()) -> list[int]:
     )
 
 
-def require_free(port: int, hint: str) -> None:
+def check_port_is_free(port: int, hint: str) -> None:
     """Check that an explicitly requested port is free."""
     if not 0 < port < 2**16:
         raise ConfigError(f"{port} is not a TCP port. Choose one from 1 to 65535, {hint}.")
-    if not is_free(port):
+    if not is_port_free(port):
         raise ConfigError(
             f"Port {port} on 127.0.0.1 is in use, or this user may not bind it. No broker was "
             f"started. Stop the process that uses it, choose another port, {hint}."
@@ -93,10 +98,12 @@ def require_free(port: int, hint: str) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
-    """One broker of a cluster, which is a controller at the same time.
+class BrokerNode:
+    """One node of a local cluster, which is both a broker and a KRaft controller.
 
-    Fields: Kafka's node id (from 1), the clients' port, the controllers' port; of 127.0.0.1.
+    Fields:
+        node: Kafka's node id, starting at 1.
+        port, controller_port: the client and controller ports on 127.0.0.1.
     """
 
     node: int
@@ -104,15 +111,21 @@ class Node:
     controller_port: int
 
 
-def server_properties(
-    node: Node, nodes: Sequence[Node], data: Path, overrides: Mapping[str, str]
+def format_server_properties(
+    node: BrokerNode, nodes: Sequence[BrokerNode], data: Path, overrides: Mapping[str, str]
 ) -> str:
-    """Write the configuration of ``node`` in the cluster ``nodes``, with its files in ``data``."""
-    settings = {**_identity(node, nodes, data), **_behaviour(len(nodes)), **overrides}
+    """Return the contents of ``server.properties`` for one node of a cluster."""
+    settings = {
+        **_build_node_settings(node, nodes, data),
+        **_build_cluster_settings(len(nodes)),
+        **overrides,
+    }
     return "".join(f"{name}={value}\n" for name, value in settings.items())
 
 
-def _identity(node: Node, nodes: Sequence[Node], data: Path) -> dict[str, str]:
+def _build_node_settings(
+    node: BrokerNode, nodes: Sequence[BrokerNode], data: Path
+) -> dict[str, str]:
     voters = ",".join(f"{each.node}@127.0.0.1:{each.controller_port}" for each in nodes)
     clients = f"PLAINTEXT://127.0.0.1:{node.port}"
     return {
@@ -127,11 +140,11 @@ def _identity(node: Node, nodes: Sequence[Node], data: Path) -> dict[str, str]:
     }
 
 
-def _behaviour(brokers: int) -> dict[str, str]:
+def _build_cluster_settings(brokers: int) -> dict[str, str]:
     in_sync_min = str(min(2, brokers))
     replicas = str(brokers)
     return {
-        # Replicated as far as the cluster allows; Kafka's defaults want three brokers.
+        # Replicated as far as the cluster allows; Kafka's defaults require three brokers.
         "default.replication.factor": replicas,
         "min.insync.replicas": in_sync_min,
         "offsets.topic.replication.factor": replicas,
@@ -144,13 +157,13 @@ def _behaviour(brokers: int) -> dict[str, str]:
         "transaction.state.log.num.partitions": "4",
         "share.coordinator.state.topic.num.partitions": "4",
         "num.partitions": "4",
-        # A topic that appears by being named hides a spelling error and has the wrong partitions.
+        # An automatically created topic hides a spelling error and has the wrong partitions.
         "auto.create.topics.enable": "false",
-        # Three seconds of waiting for more members, at every first join of a group.
+        # By default, the first join of a group waits three seconds for more members.
         "group.initial.rebalance.delay.ms": "0",
         # Clients of the classic protocol may ask for short sessions, for quick fault tests.
         "group.min.session.timeout.ms": "1000",
-        # With KIP-848 the broker decides alone: sessions as short as onceflow's classic default.
+        # With KIP-848 the broker sets the session timeout; match onceflow's classic default.
         "group.consumer.session.timeout.ms": "10000",
         "group.consumer.min.session.timeout.ms": "1000",
         "group.consumer.heartbeat.interval.ms": "1000",
@@ -164,44 +177,46 @@ def _behaviour(brokers: int) -> dict[str, str]:
     }
 
 
-_FILE = "cluster.json"
+_LAYOUT_FILE = "cluster.json"
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """A cluster: Kafka's id of it, and its brokers.
+class ClusterLayout:
+    """The id and the brokers of a local cluster, as stored in its directory.
 
     Fields:
-        has_default_retention: whether its topics keep records for seven days, as in production. A
-            directory whose plan does not say so was filled under unlimited retention, and keeps
-            that, because Kafka would delete its older records.
+        has_default_retention: whether topics retain records for seven days, as in production. A
+            directory whose file lacks this field was created with unlimited retention. It keeps
+            that setting, because Kafka would otherwise delete its older records.
     """
 
     cluster_id: str
-    nodes: tuple[Node, ...]
+    nodes: tuple[BrokerNode, ...]
     has_default_retention: bool = True
 
     @property
     def settings(self) -> dict[str, str]:
-        """The broker settings that belong to the cluster's data."""
+        """Broker settings that must stay the same for the lifetime of the cluster's data."""
         return {} if self.has_default_retention else {"log.retention.ms": "-1"}
 
     @property
     def bootstrap(self) -> str:
-        """The addresses that a client is given, comma separated."""
+        """The bootstrap servers, as comma-separated ``host:port`` addresses."""
         return ",".join(f"127.0.0.1:{node.port}" for node in self.nodes)
 
 
-def load_plan(directory: Path) -> Plan | None:
-    """Read the plan of ``directory``; None where no cluster was ever started in it."""
-    path = directory / _FILE
+def load_cluster_layout(directory: Path) -> ClusterLayout | None:
+    """Read the layout stored in ``directory``; return None if no cluster was ever started there."""
+    path = directory / _LAYOUT_FILE
     try:
         content = orjson.loads(path.read_bytes())
         nodes = tuple(
-            Node(int(each["node"]), int(each["port"]), int(each["controller_port"]))
+            BrokerNode(int(each["node"]), int(each["port"]), int(each["controller_port"]))
             for each in content["nodes"]
         )
-        return Plan(str(content["cluster_id"]), nodes, content.get("has_default_retention") is True)
+        return ClusterLayout(
+            str(content["cluster_id"]), nodes, content.get("has_default_retention") is True
+        )
     except FileNotFoundError:
         return None
     except (orjson.JSONDecodeError, KeyError, TypeError, ValueError) as error:
@@ -211,14 +226,14 @@ def load_plan(directory: Path) -> Plan | None:
         ) from error
 
 
-def save_plan(directory: Path, plan: Plan) -> None:
-    """Write the plan of ``directory``, whole or not at all."""
-    partial = directory / f"{_FILE}.part"
-    partial.write_bytes(orjson.dumps(asdict(plan), option=orjson.OPT_INDENT_2))
-    partial.rename(directory / _FILE)
+def save_cluster_layout(directory: Path, layout: ClusterLayout) -> None:
+    """Write the layout to ``directory`` atomically."""
+    partial = directory / f"{_LAYOUT_FILE}.part"
+    partial.write_bytes(orjson.dumps(asdict(layout), option=orjson.OPT_INDENT_2))
+    partial.rename(directory / _LAYOUT_FILE)
 
 
-def make_plan(previous: Plan | None, brokers: int, port: int) -> Plan:
+def choose_cluster_layout(previous: ClusterLayout | None, brokers: int, port: int) -> ClusterLayout:
     """Choose ports for a cluster that is about to start."""
     if previous is not None and len(previous.nodes) != brokers:
         raise ConfigError(
@@ -229,22 +244,30 @@ def make_plan(previous: Plan | None, brokers: int, port: int) -> Plan:
     if port:
         ports = [port + index for index in range(brokers)]
         for each in ports:
-            require_free(each, "or pass 0 to pick a free port")
+            check_port_is_free(each, "or pass 0 to pick a free port")
     else:
-        ports = _kept_or_free([node.port for node in previous.nodes] if previous else [], brokers)
-    kept = [node.controller_port for node in previous.nodes] if previous else []
-    controllers = _kept_or_free(kept, brokers, frozenset(ports))
-    nodes = tuple(Node(index + 1, ports[index], controllers[index]) for index in range(brokers))
-    return replace(previous, nodes=nodes) if previous else Plan(_new_cluster_id(), nodes)
+        ports = _reuse_or_find_ports(
+            [node.port for node in previous.nodes] if previous else [], brokers
+        )
+    previous_controllers = [node.controller_port for node in previous.nodes] if previous else []
+    controllers = _reuse_or_find_ports(previous_controllers, brokers, frozenset(ports))
+    nodes = tuple(
+        BrokerNode(index + 1, ports[index], controllers[index]) for index in range(brokers)
+    )
+    return (
+        replace(previous, nodes=nodes) if previous else ClusterLayout(_generate_cluster_id(), nodes)
+    )
 
 
-def _kept_or_free(kept: list[int], count: int, avoid: frozenset[int] = frozenset()) -> list[int]:
-    if kept and all(is_free(port) and port not in avoid for port in kept):
-        return kept
-    return free_ports(count, avoid)
+def _reuse_or_find_ports(
+    previous: list[int], count: int, avoid: frozenset[int] = frozenset()
+) -> list[int]:
+    if previous and all(is_port_free(port) and port not in avoid for port in previous):
+        return previous
+    return find_free_ports(count, avoid)
 
 
-def _new_cluster_id() -> str:
+def _generate_cluster_id() -> str:
     # Kafka's own form: 16 random bytes in URL-safe base64 without padding. A leading hyphen would
     # look like an option to Kafka's storage tool, hence the letter.
     return "k" + base64.urlsafe_b64encode(uuid.uuid4().bytes).decode()[:21]

@@ -3,7 +3,7 @@
 A listening port says little about Kafka in KRaft mode: the broker may still be fenced, and the
 topics behind groups and transactions are created at their first use. So a cluster is ready when
 every broker lists all brokers, a group and a transaction coordinator are found, and a producer id
-is given.
+is issued.
 
 aiokafka's protocol classes encode the requests, which go over a plain socket so that no event loop
 is needed. They are imported on first use, because every worker's supervisor imports this package.
@@ -20,68 +20,68 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any
 
-from onceflow.ids import Address
+from onceflow.ids import ListenerAddress
 
 if TYPE_CHECKING:
     from aiokafka.protocol.api import RequestStruct
 
-_ANSWER_BYTES_MIN = 4
-"""An answer begins with a correlation id."""
+_RESPONSE_BYTES_MIN = 4
+"""Minimum size of a Kafka response: the correlation id at its start."""
 
-_ANSWER_BYTES_MAX = 1 << 20
-"""Answers here are some hundred bytes; anything larger comes from something other than Kafka."""
+_RESPONSE_BYTES_MAX = 1 << 20
+"""Maximum size of a probe response. Kafka's responses have only a few hundred bytes."""
 
 
 class CoordinatorKind(IntEnum):
-    """Whose coordinator FindCoordinator looks for, with the protocol's numbers."""
+    """The key type of a FindCoordinator request, with the protocol's values."""
 
     GROUP = 0
     TRANSACTION = 1
 
 
 @dataclass(frozen=True, slots=True)
-class Cluster:
-    """What a broker knows about its cluster: the living brokers by id, and the cluster's id."""
+class ClusterMetadata:
+    """A broker's view of its cluster: the cluster id, and the live brokers by id."""
 
     cluster_id: str
-    brokers: dict[int, Address]
+    brokers: dict[int, ListenerAddress]
 
 
-class ProtocolError(Exception):
-    """The answer is an error of Kafka, or not Kafka's at all. Reaction: ask again, or give up."""
+class KafkaProbeError(Exception):
+    """A readiness probe got a Kafka error code or an invalid response. It may be retried."""
 
 
-def metadata(address: Address, timeout_s: float) -> Cluster:
-    """Ask a broker which brokers live.
+def fetch_metadata(address: ListenerAddress, timeout_s: float) -> ClusterMetadata:
+    """Send a Metadata request, and return the live brokers.
 
     Raises:
-        ProtocolError: the answer is not Kafka's.
+        ProtocolError: the response does not come from Kafka.
     """
     from aiokafka.protocol.metadata import MetadataRequest_v4  # noqa: PLC0415 - slow import
 
     request = MetadataRequest_v4(topics=[], allow_auto_topic_creation=False)
-    response = _ask(address, request, timeout_s)
-    brokers = {node: Address(host, port) for node, host, port, _ in response.brokers or ()}
-    return Cluster(response.cluster_id or "", brokers)
+    response = _send_request(address, request, timeout_s)
+    brokers = {node: ListenerAddress(host, port) for node, host, port, _ in response.brokers or ()}
+    return ClusterMetadata(response.cluster_id or "", brokers)
 
 
 def find_coordinator(
-    address: Address, kind: CoordinatorKind, key: str, timeout_s: float
-) -> Address:
-    """Ask for the coordinator of a group or a transactional id; the first time creates its topic.
+    address: ListenerAddress, kind: CoordinatorKind, key: str, timeout_s: float
+) -> ListenerAddress:
+    """Find a group or transaction coordinator. The first request creates its internal topic.
 
     Raises:
         ProtocolError: there is no coordinator yet.
     """
     from aiokafka.protocol.coordination import FindCoordinatorRequest_v1  # noqa: PLC0415 - slow import
 
-    response = _ask(address, FindCoordinatorRequest_v1(key, kind), timeout_s)
-    _check(response.error_code, f"the {kind.name.lower()} coordinator")
-    return Address(response.host, response.port)
+    response = _send_request(address, FindCoordinatorRequest_v1(key, kind), timeout_s)
+    _check_error_code(response.error_code, f"the {kind.name.lower()} coordinator")
+    return ListenerAddress(response.host, response.port)
 
 
-def init_producer_id(coordinator: Address, transactional_id: str, timeout_s: float) -> None:
-    """Begin the life of a transactional producer, which fails until transactions can be written.
+def init_producer_id(coordinator: ListenerAddress, transactional_id: str, timeout_s: float) -> None:
+    """Send an InitProducerId request, which fails until the cluster can serve transactions.
 
     Raises:
         ProtocolError: it cannot serve transactions yet.
@@ -91,28 +91,28 @@ def init_producer_id(coordinator: Address, transactional_id: str, timeout_s: flo
     request = InitProducerIdRequest_v0(
         transactional_id=transactional_id, transaction_timeout_ms=10_000
     )
-    _check(_ask(coordinator, request, timeout_s).error_code, "a producer id")
+    _check_error_code(_send_request(coordinator, request, timeout_s).error_code, "a producer id")
 
 
-def _ask(address: Address, request: RequestStruct, timeout_s: float) -> Any:
+def _send_request(address: ListenerAddress, request: RequestStruct, timeout_s: float) -> Any:
     """Send a request on a new connection, and return the decoded response."""
     header = request.build_request_header(correlation_id=1, client_id="onceflow-localkafka")
     frame = header.encode() + request.encode()
     with socket.create_connection(address, timeout=timeout_s) as connection:
         connection.sendall(len(frame).to_bytes(4) + frame)
-        size = int.from_bytes(_receive(connection, 4), signed=True)
-        if not _ANSWER_BYTES_MIN <= size <= _ANSWER_BYTES_MAX:
-            raise ProtocolError(f"port {address.port} does not use the Kafka protocol")
-        body = _receive(connection, size)[_ANSWER_BYTES_MIN:]
+        size = int.from_bytes(_receive_exactly(connection, 4), signed=True)
+        if not _RESPONSE_BYTES_MIN <= size <= _RESPONSE_BYTES_MAX:
+            raise KafkaProbeError(f"port {address.port} does not use the Kafka protocol")
+        body = _receive_exactly(connection, size)[_RESPONSE_BYTES_MIN:]
     try:
         return request.RESPONSE_TYPE.decode(body)
     except ValueError as error:
-        raise ProtocolError(
+        raise KafkaProbeError(
             "the response is truncated; check that this port belongs to a Kafka broker"
         ) from error
 
 
-def _receive(connection: socket.socket, count: int) -> bytes:
+def _receive_exactly(connection: socket.socket, count: int) -> bytes:
     parts: list[bytes] = []
     missing = count
     while missing:
@@ -124,30 +124,32 @@ def _receive(connection: socket.socket, count: int) -> bytes:
     return b"".join(parts)
 
 
-def _check(error: int, what: str) -> None:
+def _check_error_code(error: int, what: str) -> None:
     if error:
-        raise ProtocolError(f"the request for {what} failed with Kafka error code {error}")
+        raise KafkaProbeError(f"the request for {what} failed with Kafka error code {error}")
 
 
 _PROBE_ID = "onceflow-localkafka-probe"
-"""Group and transactional id of the probes; no transaction is ever begun with it."""
+"""Group id and transactional id of the readiness probes, which never begin a transaction."""
 
-_PAUSE_S = 0.1
-"""Between two attempts; a broker takes two seconds to start, so this costs little."""
+_RETRY_DELAY_S = 0.1
+"""Delay between attempts. A broker takes two seconds to start, so this adds little."""
 
-_ANSWER_S = 2.0
-"""Bound of one request; a healthy broker answers within milliseconds."""
+_REQUEST_TIMEOUT_S = 2.0
+"""Timeout of one request. A healthy broker responds within milliseconds."""
 
-_PATIENCE_S = 10.0
-"""How long a broker may stand still, with its machine, before it is taken for dead."""
+_LIVENESS_TIMEOUT_S = 10.0
+"""How long a broker or its machine may stall before the broker is considered dead."""
 
 
-def wait_ready(addresses: Sequence[Address], timeout_s: float, check: Callable[[], None]) -> str:
+def wait_for_cluster_ready(
+    addresses: Sequence[ListenerAddress], timeout_s: float, check: Callable[[], None]
+) -> str:
     """Wait until the brokers at ``addresses`` form a cluster that serves transactions.
 
     Args:
-        addresses: one per broker; all of them must be listed by all.
-        timeout_s: bound of the whole wait.
+        addresses: one address per broker; every broker must list all of them as live.
+        timeout_s: the total time to wait.
         check: called between attempts; raises to end the wait, as when a broker has died.
 
     Returns:
@@ -156,44 +158,46 @@ def wait_ready(addresses: Sequence[Address], timeout_s: float, check: Callable[[
     deadline = time.monotonic() + timeout_s
     while True:
         try:
-            return probe(addresses)
-        except (OSError, ProtocolError) as error:
+            return probe_readiness(addresses)
+        except (OSError, KafkaProbeError) as error:
             obstacle = str(error)
         check()
         if time.monotonic() > deadline:
             raise TimeoutError(obstacle)
-        time.sleep(_PAUSE_S)
+        time.sleep(_RETRY_DELAY_S)
 
 
-def probe(addresses: Sequence[Address]) -> str:
-    """Ask once whether the cluster is ready; returns its id."""
+def probe_readiness(addresses: Sequence[ListenerAddress]) -> str:
+    """Check once that the cluster is ready, and return its id. Raise if it is not."""
     cluster_id = ""
     for address in addresses:
-        cluster = metadata(address, _ANSWER_S)
+        cluster = fetch_metadata(address, _REQUEST_TIMEOUT_S)
         missing = set(addresses) - set(cluster.brokers.values())
         if missing:
-            raise ProtocolError(
+            raise KafkaProbeError(
                 f"the broker on port {address.port} does not list {sorted(missing)} as live"
             )
         cluster_id = cluster.cluster_id
-    find_coordinator(addresses[0], CoordinatorKind.GROUP, _PROBE_ID, _ANSWER_S)
-    coordinator = find_coordinator(addresses[0], CoordinatorKind.TRANSACTION, _PROBE_ID, _ANSWER_S)
-    init_producer_id(coordinator, _PROBE_ID, _ANSWER_S)
+    find_coordinator(addresses[0], CoordinatorKind.GROUP, _PROBE_ID, _REQUEST_TIMEOUT_S)
+    coordinator = find_coordinator(
+        addresses[0], CoordinatorKind.TRANSACTION, _PROBE_ID, _REQUEST_TIMEOUT_S
+    )
+    init_producer_id(coordinator, _PROBE_ID, _REQUEST_TIMEOUT_S)
     return cluster_id
 
 
-def answers(address: Address) -> bool:
-    """Whether a Kafka broker answers at ``address`` within `_PATIENCE_S`."""
+def is_broker_responding(address: ListenerAddress) -> bool:
+    """Return whether a Kafka broker responds at ``address`` within `_LIVENESS_TIMEOUT_S`."""
     try:
-        metadata(address, _PATIENCE_S)
-    except (OSError, ProtocolError):
+        fetch_metadata(address, _LIVENESS_TIMEOUT_S)
+    except (OSError, KafkaProbeError):
         return False
     return True
 
 
-def lists_itself(address: Address) -> bool:
-    """Whether the broker at ``address`` answers and counts itself among the living."""
+def has_joined_cluster(address: ListenerAddress) -> bool:
+    """Return whether the broker at ``address`` responds and lists itself as a live broker."""
     try:
-        return address in metadata(address, _ANSWER_S).brokers.values()
-    except (OSError, ProtocolError):
+        return address in fetch_metadata(address, _REQUEST_TIMEOUT_S).brokers.values()
+    except (OSError, KafkaProbeError):
         return False

@@ -1,1 +1,1 @@
-"""What workers and members of a group show: metrics, health, logs and the status page's data."""
+"""Observability of workers and coordinator nodes: metrics, health, logs and status page data."""

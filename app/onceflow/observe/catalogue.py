@@ -1,14 +1,15 @@
-"""The catalogues of metrics, of workers and of members of a replicated group, as data.
+"""The definitions of all metrics of workers and coordinator nodes.
 
 Rules of this file, checked by the catalogue's tests: the prefix is ``onceflow_``; units are base
-units and end the name (``_seconds``, ``_bytes``, ``_ratio``); counters end in ``_total``; every
-label's values are bounded by something that is small by nature (topics, partitions, tasks, tables,
-members of an enum). Dashboards and alerts may name only what stands here. The metrics of librdkafka
-itself stand in ``statistics.py``, because their names are foreign.
+units and end the name (``_seconds``, ``_bytes``, ``_ratio``); counters end in
+``_total``; every label's values are bounded by something that is small by nature (topics,
+partitions, tasks, tables, members of an enum). Dashboards and alerts may use only the metrics
+defined here. Those of librdkafka itself are in ``rdkafka_metrics.py``, because their names are
+foreign.
 
-A member counts in a plain table, without a metrics library. Each name of that table stands here
-with the prefix ``onceflow_meta_``, and beside them only what has labels: who the member is, its
-role, and how long its disk takes.
+A coordinator node keeps its counters in a plain dict, without a metrics library. Each of them is
+defined here with the prefix ``onceflow_meta_``, along with the labelled metrics: the node's
+identity, its role, and its disk latency.
 
 Naming: https://prometheus.io/docs/practices/naming/
 """
@@ -20,7 +21,7 @@ from enum import StrEnum
 
 
 class MetricKind(StrEnum):
-    """How a metric changes: only up, up and down, as a distribution, or never."""
+    """The Prometheus type of a metric."""
 
     COUNTER = "counter"
     GAUGE = "gauge"
@@ -29,7 +30,7 @@ class MetricKind(StrEnum):
 
 
 class TransactionOutcome(StrEnum):
-    """How a commit epoch ended."""
+    """The outcome of a commit epoch."""
 
     COMMITTED = "committed"
     ABORTED = "aborted"
@@ -37,22 +38,22 @@ class TransactionOutcome(StrEnum):
 
 
 class RebalanceKind(StrEnum):
-    """What a rebalance did to this worker."""
+    """The effect of a rebalance on this worker."""
 
     ASSIGNED = "assigned"
-    """Its duration ends when records are processed."""
+    """Partitions were assigned. The rebalance duration is measured until processing starts."""
     REVOKED = "revoked"
     LOST = "lost"
 
 
 class DropReason(StrEnum):
-    """Why a record had no effect although it was read."""
+    """The reason why a consumed record was dropped."""
 
     SKIPPED = "skipped"
 
 
-class BranchEnd(StrEnum):
-    """How a worker ended a branch that another incarnation left in a two-phase sink."""
+class BranchResolution(StrEnum):
+    """The outcome of a prepared sink transaction that another worker instance left behind."""
 
     COMMITTED = "committed"
     ROLLED_BACK = "rolled_back"
@@ -60,15 +61,15 @@ class BranchEnd(StrEnum):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MetricSpec:
-    """One metric of the catalogue; compared by identity, so that a look-up by it is cheap.
+    """The definition of one metric; compared by identity, so that lookups are cheap.
 
     Attributes:
         name: full name, as scraped; it ends in the metric's base unit.
         meaning: the help text: what the metric measures, and what to compare it with.
         labels: names of its labels, in the order in which values are given.
         buckets: upper bounds of a histogram, in the metric's unit.
-        kind: how it moves.
-        unit: of its values; empty for numbers of things.
+        kind: its Prometheus type.
+        unit: the unit of its values; empty for plain counts.
     """
 
     name: str
@@ -83,7 +84,7 @@ _KINDS = {"total": MetricKind.COUNTER, "info": MetricKind.INFO}
 _UNITS = ("seconds", "bytes", "ratio")
 
 
-def metric(series: str, meaning: str, buckets: tuple[float, ...] = ()) -> MetricSpec:
+def define_metric(series: str, meaning: str, buckets: tuple[float, ...] = ()) -> MetricSpec:
     """Describe a metric; ``series`` is written as ``name{label,label}``."""
     name, _, labels = series.removesuffix("}").partition("{")
     words = name.split("_")
@@ -95,308 +96,308 @@ def metric(series: str, meaning: str, buckets: tuple[float, ...] = ()) -> Metric
 
 
 EPOCH_BUCKETS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0)
-"""From the cheapest step of a commit (about 1 ms) to the default transaction timeout (30 s)."""
+"""Histogram buckets from the cheapest commit step (1 ms) to the transaction timeout (30 s)."""
 
 LONG_BUCKETS_S = (0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
-"""For what Kafka's timeouts bound: rebalances, and polls up to ``max.poll.interval.ms``."""
+"""Histogram buckets for rebalances, and for polls up to ``max.poll.interval.ms``."""
 
-BUILD_INFO = metric(
+BUILD_INFO = define_metric(
     "onceflow_build_info{app,worker,version,python,librdkafka}",
     "Always 1. The labels identify the application, the worker, and the versions of onceflow, "
     "Python and librdkafka.",
 )
-WORKER_STATE = metric(
+WORKER_STATE = define_metric(
     "onceflow_worker_state{state}", "1 for the current state of the worker, 0 for the other states."
 )
-UPGRADE_ROLE = metric(
+UPGRADE_ROLE = define_metric(
     "onceflow_upgrade_role{role,lineage,other}",
     "Always 1. The labels are the role of this version in a blue/green upgrade (active, draining, "
     "standby, ready or inactive; active without an upgrade), the id of the application's first "
     "version, and the id of the other version of the upgrade.",
 )
-STANDSTILL = metric(
+STALL_SECONDS = define_metric(
     "onceflow_standstill_seconds",
     "How long the worker has been stalled: the time for which work has waited without progress, "
     "once that exceeds the stall threshold; otherwise 0.",
 )
-POLL_INTERVAL = metric(
+POLL_INTERVAL = define_metric(
     "onceflow_poll_interval_seconds",
     "Time since the last poll of the Kafka consumer, sampled periodically. The consumer leaves "
     "its group if this exceeds max.poll.interval.ms.",
     LONG_BUCKETS_S,
 )
-INVARIANT_VIOLATIONS = metric(
+INVARIANT_VIOLATIONS = define_metric(
     "onceflow_invariant_violations_total",
     "Failed internal consistency checks. Each is a bug in onceflow and stops the worker.",
 )
-SERIES_REFUSED = metric(
+SERIES_REFUSED = define_metric(
     "onceflow_metric_series_refused_total{metric}",
     'Measurements recorded under the label value "other" because the metric reached its '
     "cardinality limit.",
 )
-TASKS = metric(
+TASKS = define_metric(
     "onceflow_tasks{role,state}", "Number of tasks assigned to this worker, by role and state."
 )
 ACTIVE_ROLE = "active"
 """Role of a task that owns its partitions."""
-RECORDS_CONSUMED = metric(
+RECORDS_CONSUMED = define_metric(
     "onceflow_records_consumed_total{topic,partition}",
     "Records passed to agents, including records reprocessed after an aborted transaction.",
 )
-RUNS_CONSUMED = metric(
+RUNS_CONSUMED = define_metric(
     "onceflow_batches_consumed_total{topic,partition}",
     "Batches (consecutive records of one partition) passed to agents.",
 )
-RECORDS_PRODUCED = metric(
+RECORDS_PRODUCED = define_metric(
     "onceflow_records_produced_total{topic}",
     "Records passed to the producer, including those of aborted transactions.",
 )
-RECORDS_DROPPED = metric(
+RECORDS_DROPPED = define_metric(
     "onceflow_records_dropped_total{reason}", "Records that were consumed and dropped, by reason."
 )
-RECORD_FAILURES = metric(
+RECORD_FAILURES = define_metric(
     "onceflow_record_failures_total{topic}",
     "Failed attempts to process a record: an agent raised or timed out, or a sink rejected its "
     "rows.",
 )
-DEAD_LETTERS = metric(
+DEAD_LETTERS = define_metric(
     "onceflow_dead_letters_total{topic}",
     "Records written to the dead-letter queue, by source topic.",
 )
-RECORD_LATENCY = metric(
+RECORD_LATENCY = define_metric(
     "onceflow_record_latency_seconds",
     "Time from receiving a record until it is processed, without the commit. There is one "
     "observation per batch, for its oldest record.",
     EPOCH_BUCKETS_S,
 )
-RECORDS_IN_FLIGHT = metric(
+RECORDS_IN_FLIGHT = define_metric(
     "onceflow_records_in_flight",
     "Records fetched but not yet processed. Backpressure pauses partitions at in_flight_records.",
 )
-IN_FLIGHT_BYTES = metric(
+IN_FLIGHT_BYTES = define_metric(
     "onceflow_in_flight_bytes",
     "Size of the keys and values fetched but not yet processed. Backpressure pauses partitions at "
     "in_flight_bytes.",
 )
-OFFSET_LAG = metric(
+OFFSET_LAG = define_metric(
     "onceflow_offset_lag{topic,partition}",
     "Consumer lag: the offsets up to the last stable offset of the partition that are not yet "
     "processed.",
 )
-TIME_LAG = metric(
+TIME_LAG = define_metric(
     "onceflow_time_lag_seconds{topic,partition}",
     "Consumer lag in time: the age of the next unprocessed record by its Kafka timestamp, or 0 if "
     "there is no lag.",
 )
-EVENT_TIME_WATERMARK = metric(
+EVENT_TIME_WATERMARK = define_metric(
     "onceflow_event_time_watermark_timestamp_seconds{task,store}",
     "Newest event time that a windowed table has seen, as a Unix timestamp.",
 )
-WINDOWS_CLOSED = metric(
+WINDOWS_CLOSED = define_metric(
     "onceflow_windows_closed_total{store}",
     "Windows closed and deleted, and timers fired, including those of aborted transactions.",
 )
-EVENT_CLOCK = metric(
+EVENT_CLOCK = define_metric(
     "onceflow_event_clock_timestamp_seconds{topic,partition}",
     "Stream time of an input partition, as a Unix timestamp. The slowest partition determines "
     "when windows with a grace period close.",
 )
-LATE_RECORDS = metric(
+LATE_RECORDS = define_metric(
     "onceflow_late_records_total{store}",
     "Late records, which arrived after one of their windows had closed, including those of "
     "aborted transactions.",
 )
-LATE_LOOKUPS = metric(
+LATE_LOOKUPS = define_metric(
     "onceflow_late_lookups_total{store}",
     "Lookups in a versioned table that failed because the requested time is older than its "
     "history.",
 )
-PAIRS_JOINED = metric(
+PAIRS_JOINED = define_metric(
     "onceflow_pairs_joined_total{store}",
     "Matches emitted by a join. In a table-table join, each update of a match counts.",
 )
-JOINED_ALONE = metric(
+JOINED_UNMATCHED = define_metric(
     "onceflow_joined_alone_total{store}",
     "Unmatched records or table entries emitted by a left or outer join, including those of "
     "aborted transactions.",
 )
-ROWS_UNTOLD = metric(
+JOIN_UPDATES_PENDING = define_metric(
     "onceflow_rows_untold{task,store}",
     "Right-side updates of a foreign-key join that have not yet reached all matching left "
     "entries. The value is capped at 1,000.",
 )
-RECORDS_WAITING = metric(
+RECORDS_WAITING = define_metric(
     "onceflow_records_waiting{topic}",
     "Fetched records that wait for a table to catch up with their timestamp (after= of an agent).",
 )
-WAITS_GIVEN_UP = metric(
+TABLE_WAITS_EXPIRED = define_metric(
     "onceflow_waits_given_up_total{topic}",
     "Records processed before their table had caught up, because the timeout wait= expired "
     "(after= of an agent).",
 )
-CALLS_RUNNING = metric(
+CALLS_RUNNING = define_metric(
     "onceflow_calls_running{agent}",
     "Async I/O calls (ahead=) in progress. Compare it with the concurrency limit at_once=.",
 )
-CALL_DURATION = metric(
+CALL_DURATION = define_metric(
     "onceflow_call_duration_seconds{agent}",
     "Duration of async I/O calls (ahead=), including failed calls.",
     LONG_BUCKETS_S,
 )
-CALL_FAILURES = metric(
+CALL_FAILURES = define_metric(
     "onceflow_call_failures_total{agent}",
     "Async I/O calls (ahead=) that raised or exceeded the timeout call_timeout_s=.",
 )
-RECORDS_AHEAD = metric(
+RECORDS_AHEAD = define_metric(
     "onceflow_records_ahead_total{topic}",
     "Records that did not advance the watermark because their event time is more than "
     "clock_ahead_ms in the future.",
 )
-TRANSACTIONS = metric(
+TRANSACTIONS = define_metric(
     "onceflow_transactions_total{outcome}", "Kafka transactions (epochs), by outcome."
 )
-TRANSACTION_DURATION = metric(
+TRANSACTION_DURATION = define_metric(
     "onceflow_transaction_duration_seconds{phase}",
     "Time that an epoch spends in each phase.",
     EPOCH_BUCKETS_S,
 )
-COMMIT_EPOCH_DURATION = metric(
+COMMIT_EPOCH_DURATION = define_metric(
     "onceflow_commit_epoch_duration_seconds",
     "Total duration of an epoch, which is the sum of its phases.",
     EPOCH_BUCKETS_S,
 )
-TRANSACTION_OPEN_AGE = metric(
+TRANSACTION_OPEN_AGE = define_metric(
     "onceflow_transaction_open_age_seconds",
     "Age of the open Kafka transaction, measured from when it was last empty. Kafka aborts it at "
     "the transaction timeout.",
 )
-LAST_COMMIT = metric(
+LAST_COMMIT = define_metric(
     "onceflow_last_commit_timestamp_seconds{task}",
     "Time of the last commit of the task, as a Unix timestamp.",
 )
-GATE_CLOSED_RATIO = metric(
+GATE_CLOSED_RATIO = define_metric(
     "onceflow_gate_closed_ratio",
     "Fraction of the last ten seconds in which processing was paused for commits.",
 )
-GATE_CLOSED_SECONDS = metric(
+GATE_CLOSED_SECONDS = define_metric(
     "onceflow_gate_closed_seconds_total", "Total time for which processing was paused for commits."
 )
-REBALANCES = metric(
+REBALANCES = define_metric(
     "onceflow_rebalances_total{kind}",
     "Changes of the partition assignment of this worker, by kind.",
 )
-REBALANCE_DURATION = metric(
+REBALANCE_DURATION = define_metric(
     "onceflow_rebalance_duration_seconds",
     "Time from a rebalance notification until this worker has handled it. For an assignment, it "
     "ends when processing starts.",
     LONG_BUCKETS_S,
 )
-RESTORE_REMAINING = metric(
+RESTORE_REMAINING = define_metric(
     "onceflow_restore_remaining_records{task,store}",
     "Changelog records that remain to be restored before the task can run.",
 )
-COPY_LAG = metric(
+COPY_LAG = define_metric(
     "onceflow_upgrade_copy_lag{task,store}",
     "Changelog offsets of the active version that this standby has yet to copy into a carried "
     "table, in a blue/green upgrade.",
 )
-STORE_BYTES = metric(
+STORE_BYTES = define_metric(
     "onceflow_store_bytes{task,store}", "Size of the state store of a table on disk."
 )
-DATA_DIRECTORY_FREE = metric(
+DATA_DIRECTORY_FREE = define_metric(
     "onceflow_data_directory_free_bytes",
     "Free space on the file system of the state stores. A full disk stops the worker without data "
     "loss.",
 )
-ROCKSDB_MEMTABLES = metric(
+ROCKSDB_MEMTABLES = define_metric(
     "onceflow_rocksdb_memtables_bytes{task,store}",
     "Memory used by the RocksDB write buffers (memtables) of a table.",
 )
-ROCKSDB_PENDING_COMPACTION = metric(
+ROCKSDB_PENDING_COMPACTION = define_metric(
     "onceflow_rocksdb_pending_compaction_bytes{task,store}",
     "Bytes that RocksDB compaction still has to rewrite. Writes stall if this keeps growing.",
 )
-ROCKSDB_BACKGROUND_ERRORS = metric(
+ROCKSDB_BACKGROUND_ERRORS = define_metric(
     "onceflow_rocksdb_background_errors{task,store}",
     "Errors in RocksDB flushes and compactions since the store was opened. Any error indicates a "
     "disk fault.",
 )
-ROCKSDB_BLOCK_CACHE = metric(
+ROCKSDB_BLOCK_CACHE = define_metric(
     "onceflow_rocksdb_block_cache_bytes",
     "Memory used by the RocksDB block cache, which all state stores of the process share.",
 )
-BRANCHES_IN_DOUBT = metric(
+BRANCHES_IN_DOUBT = define_metric(
     "onceflow_branches_in_doubt",
     "Epochs of this worker that are, or may be, prepared in two-phase-commit sinks and are not "
     "yet committed or rolled back there.",
 )
-BRANCH_OLDEST_AGE = metric(
+BRANCH_OLDEST_AGE = define_metric(
     "onceflow_branch_oldest_age_seconds",
     "Age of the oldest in-doubt transaction of this worker. More than a few seconds means that a "
     "sink is not responding.",
 )
-PARTITIONS_HELD_BACK = metric(
+PARTITIONS_HELD_BACK = define_metric(
     "onceflow_partitions_held_back",
     "Input partitions that are paused because a two-phase-commit sink does not accept their rows.",
 )
-BRANCH_PREPARE_DURATION = metric(
+BRANCH_PREPARE_DURATION = define_metric(
     "onceflow_branch_prepare_seconds{participant}",
     "Time that a two-phase-commit sink takes to write and prepare the rows of an epoch.",
     EPOCH_BUCKETS_S,
 )
-BRANCH_COMMIT_DURATION = metric(
+BRANCH_COMMIT_DURATION = define_metric(
     "onceflow_branch_commit_seconds{participant}",
     "Time from the Kafka commit until the rows are visible in a two-phase-commit sink, including "
     "retries.",
     EPOCH_BUCKETS_S,
 )
-BRANCHES_RESOLVED = metric(
+BRANCHES_RESOLVED = define_metric(
     "onceflow_branches_resolved_total{outcome}",
     "Prepared transactions resolved in two-phase-commit sinks after a worker died or a PREPARE "
     "arrived late, by outcome.",
 )
-PARTICIPANT_FAILURES = metric(
+PARTICIPANT_FAILURES = define_metric(
     "onceflow_participant_failures_total{participant}",
     "Requests to a two-phase-commit or outbox sink that got no response or have an unknown "
     "result. They are retried.",
 )
-OUTBOX_LAG = metric(
+OUTBOX_LAG = define_metric(
     "onceflow_outbox_lag{sink}",
     "Outbox messages that are committed in Kafka but that this worker has not yet applied to the "
     "sink. The transaction marker of an epoch counts as one.",
 )
-OUTBOX_TIME_LAG = metric(
+OUTBOX_TIME_LAG = define_metric(
     "onceflow_outbox_lag_seconds{sink}",
     "Age of the oldest outbox message that could not be applied yet, or 0 if there is none.",
 )
-OUTBOX_APPLY_DURATION = metric(
+OUTBOX_APPLY_DURATION = define_metric(
     "onceflow_outbox_apply_seconds{sink}",
     "Duration of one local transaction in the target of an outbox sink.",
     EPOCH_BUCKETS_S,
 )
-OUTBOX_APPLIED = metric(
+OUTBOX_APPLIED = define_metric(
     "onceflow_outbox_applied_total{sink}",
     "Outbox messages applied to the sink. Each yield of an agent is one message, unless it is "
     "large.",
 )
-OUTBOX_REFUSED = metric(
+OUTBOX_REFUSED = define_metric(
     "onceflow_outbox_refused_total{sink}",
     "Outbox messages that the target rejected because of their data, and that were set aside.",
 )
-HEURISTIC_OUTCOMES = metric(
+HEURISTIC_OUTCOMES = define_metric(
     "onceflow_heuristic_outcomes_total",
     "Heuristic outcomes: prepared transactions that a sink lost, or ended contrary to the outcome "
     "in Kafka. Each stops the worker.",
 )
-COORDINATOR_CONNECTED = metric(
+COORDINATOR_CONNECTED = define_metric(
     "onceflow_coordinator_connected",
     "1 if the coordinator cluster responded to the last report of this worker, otherwise 0.",
 )
-COORDINATOR_WAITING = metric(
+COORDINATOR_WAITING = define_metric(
     "onceflow_coordinator_waiting",
     "Status changes of two-phase-commit transactions that are queued for the coordinator cluster.",
 )
-COORDINATOR_LOST = metric(
+COORDINATOR_LOST = define_metric(
     "onceflow_coordinator_lost_total",
     "Status changes that are missing from the coordinator's transaction log, because the worker's "
     "queue was full or the coordinator rejected them.",
@@ -405,33 +406,33 @@ COORDINATOR_LOST = metric(
 CATALOGUE: tuple[MetricSpec, ...] = tuple(
     each for each in list(globals().values()) if isinstance(each, MetricSpec)
 )
-"""Every metric of a worker with our prefix; what is not here cannot be measured."""
+"""Every ``onceflow_`` metric of a worker; only these can be updated."""
 
-AUDIT_DIFFERENCES = metric(
+AUDIT_DIFFERENCES = define_metric(
     "onceflow_audit_differences{app}",
     "Table entries that differ from the state recomputed from the input, in the last audit.",
 )
-AUDIT_TIMESTAMP = metric(
+AUDIT_TIMESTAMP = define_metric(
     "onceflow_audit_timestamp_seconds{app}",
     "Time at which the last audit finished, as a Unix timestamp.",
 )
 
 AUDIT_CATALOGUE = (AUDIT_DIFFERENCES, AUDIT_TIMESTAMP)
-"""What ``onceflow audit --metrics`` writes."""
+"""The metrics that ``onceflow audit --metrics`` writes."""
 
 
-PREFIX = "onceflow_meta_"
+NODE_METRIC_PREFIX = "onceflow_meta_"
 
-MEMBER_INFO = metric(
+MEMBER_INFO = define_metric(
     "onceflow_meta_info{cluster,member,engine,version}",
     "Always 1. The labels identify the coordinator cluster, the node, its consensus protocol and "
     "its onceflow version.",
 )
-MEMBER_ROLE = metric(
+MEMBER_ROLE = define_metric(
     "onceflow_meta_role{role}",
     "1 for the current role of the node, 0 for the other roles. A healthy cluster has one leader.",
 )
-MEMBER_APPEND_DURATION = metric(
+MEMBER_APPEND_DURATION = define_metric(
     "onceflow_meta_append_seconds",
     "Time from submitting a log write until it is durable. There is one observation per write, "
     "which can hold many commands.",
@@ -488,8 +489,10 @@ _MEANINGS = {
     "recorded_workers": "Workers whose lease at the coordinator has not expired.",
 }
 
-MEMBER_NUMBERS = tuple(metric(PREFIX + name, meaning) for name, meaning in _MEANINGS.items())
-"""What a member's own table holds, and its record of transactions."""
+MEMBER_NUMBERS = tuple(
+    define_metric(NODE_METRIC_PREFIX + name, meaning) for name, meaning in _MEANINGS.items()
+)
+"""The metrics for a coordinator node's own counters and for its transaction log."""
 
 MEMBER_CATALOGUE = (MEMBER_INFO, MEMBER_ROLE, MEMBER_APPEND_DURATION, *MEMBER_NUMBERS)
-"""Every metric of a member; what is not here is not shown."""
+"""Every metric of a coordinator node; only these are exported."""

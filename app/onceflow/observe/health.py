@@ -1,10 +1,10 @@
-"""Decides whether this worker lives and whether it is ready, each with the reasons.
+"""Computes this worker's liveness and readiness, each with its reasons.
 
-Live means that the process does its work at all: the poll thread and the event loop gave a sign of
-life within their bounds. It never depends on Kafka, because restarting workers does not mend a
-broker. Ready means that every assigned task runs; a restoring worker lives and is not ready.
+Live means that the poll thread and the event loop have sent a heartbeat within their timeouts. It
+never depends on Kafka, because restarting workers does not fix a broker. Ready means that every
+assigned task is running; a restoring worker is live but not ready.
 
-The engine reports from its threads; the HTTP thread asks. Must not import anything of Kafka.
+The engine reports from its threads, and the HTTP thread reads. Must not import any Kafka code.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
-from onceflow.decisions.upgrade.cutover import SILENT, Role, Stage
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
 from onceflow.environment import env
 from onceflow.ids import TaskId
 from onceflow.observe.redaction import redact_text
-from onceflow.safe_text import message_of
+from onceflow.safe_text import format_error_message
 
 
 class WorkerState(StrEnum):
@@ -34,7 +34,7 @@ class WorkerState(StrEnum):
 
 
 class TaskState(StrEnum):
-    """Steps of a task from its assignment on, in this order."""
+    """The states that a task passes through after its assignment, in order."""
 
     TAKING_OVER = "taking_over"
     RESTORING = "restoring"
@@ -42,31 +42,31 @@ class TaskState(StrEnum):
 
 
 ROLE_NAMES: Final = {
-    Stage.SPEAKS: "active",
-    Stage.FINISHES: "draining",
-    Stage.FOLLOWS: "standby",
-    Stage.READY: "ready",
-    Stage.RESTS: "inactive",
+    UpgradeStage.ACTIVE: "active",
+    UpgradeStage.DRAINING: "draining",
+    UpgradeStage.SHADOW: "standby",
+    UpgradeStage.READY: "ready",
+    UpgradeStage.INACTIVE: "inactive",
 }
 """The roles of a version in a blue/green upgrade, as health checks and metrics name them."""
 
 
-class Heartbeat(StrEnum):
-    """Parts of a worker that give signs of life."""
+class HeartbeatSource(StrEnum):
+    """The parts of a worker that send heartbeats."""
 
     POLL = "poll"
     LOOP = "loop"
 
 
-class Reason(StrEnum):
-    """Why a verdict is negative or has a warning; the values are an interface for scripts."""
+class HealthReason(StrEnum):
+    """The reason for a failed health check or a warning; scripts depend on the values."""
 
     POLL_STALLED = "poll_thread_stalled"
     LOOP_STALLED = "event_loop_stalled"
     FATAL = "fatal_error"
     NOT_ASSIGNED = "no_assignment_yet"
     TASK_NOT_RUNNING = "task_not_running"
-    STANDS_STILL = "stands_still"
+    STALLED = "stands_still"
     STOPPING = "stopping"
     AUTHENTICATION_FAILING = "authentication_failing"
     KAFKA_UNREACHABLE = "kafka_unreachable"
@@ -74,50 +74,62 @@ class Reason(StrEnum):
 
 
 _ADVICE = {
-    Reason.POLL_STALLED: "the process is stuck or starved of CPU: take a stack dump and restart it",
-    Reason.LOOP_STALLED: (
+    HealthReason.POLL_STALLED: (
+        "the process is stuck or starved of CPU: take a stack dump and restart it"
+    ),
+    HealthReason.LOOP_STALLED: (
         "an agent is blocking the event loop: make the blocking call asynchronous or move it to a "
         "thread"
     ),
-    Reason.FATAL: (
+    HealthReason.FATAL: (
         "read the error in the log; after exit code 4, fix the cause before you restart (see "
         "app/docs/troubleshooting.md)"
     ),
-    Reason.NOT_ASSIGNED: (
+    HealthReason.NOT_ASSIGNED: (
         "the consumer group has not assigned partitions to this worker yet: check that the broker "
         "is reachable"
     ),
-    Reason.TASK_NOT_RUNNING: (
+    HealthReason.TASK_NOT_RUNNING: (
         "wait; onceflow_restore_remaining_records shows the progress of a restore"
     ),
-    Reason.STANDS_STILL: (
+    HealthReason.STALLED: (
         "read the warnings in the log; the worker exits by itself if a restart may resolve the "
         "stall"
     ),
-    Reason.STOPPING: "no action is needed: the worker drains, commits and exits",
-    Reason.AUTHENTICATION_FAILING: (
+    HealthReason.STOPPING: "no action is needed: the worker drains, commits and exits",
+    HealthReason.AUTHENTICATION_FAILING: (
         "the worker keeps retrying; if this lasts, check the credentials and the token service "
         "(see app/docs/security.md)"
     ),
-    Reason.KAFKA_UNREACHABLE: (
+    HealthReason.KAFKA_UNREACHABLE: (
         "check the brokers and the network; the worker resumes by itself, and no data is lost"
     ),
-    Reason.NOT_ACTIVE: (
+    HealthReason.NOT_ACTIVE: (
         "send requests to the active version; 'onceflow upgrade status' shows the roles"
     ),
 }
-_STALLED = {Heartbeat.POLL: Reason.POLL_STALLED, Heartbeat.LOOP: Reason.LOOP_STALLED}
+_STALLED = {
+    HeartbeatSource.POLL: HealthReason.POLL_STALLED,
+    HeartbeatSource.LOOP: HealthReason.LOOP_STALLED,
+}
 
-POLL_BOUND_S = 300.0
-"""Default of librdkafka's ``max.poll.interval.ms``: past it the group has expelled us anyway."""
+POLL_TIMEOUT_S = 300.0
+"""How long the poll thread may go without a heartbeat before the liveness check fails.
 
-LOOP_BOUND_S = 60.0
-"""Four times the default record bound: until then the engine itself can still act."""
+It equals the default ``max.poll.interval.ms``. After that time, the group has removed the worker
+anyway.
+"""
+
+LOOP_TIMEOUT_S = 60.0
+"""How long the event loop may go without a heartbeat before the liveness check fails.
+
+It is four times the default processing timeout, so that the engine can act first.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class HealthVerdict:
-    """An answer and the JSON-able document that explains it."""
+    """The result of a health check, and the JSON document that explains it."""
 
     ok: bool
     document: dict[str, object]
@@ -125,7 +137,7 @@ class HealthVerdict:
 
 @dataclass(slots=True)
 class _TaskHealth:
-    """State of one task, since when, and changelog records still to be replayed."""
+    """A task's state, the time at which it began, and the records left to restore."""
 
     state: TaskState
     since_s: float
@@ -133,8 +145,8 @@ class _TaskHealth:
 
 
 @dataclass(slots=True)
-class _Facts:
-    """What the engine reported last; guarded by the health's lock."""
+class _ReportedHealth:
+    """The engine's most recent reports; guarded by the lock of `WorkerHealth`."""
 
     worker_state: WorkerState = WorkerState.STARTING
     assigned: bool = False
@@ -143,15 +155,15 @@ class _Facts:
     fatal: str | None = None
     stands: str = ""
     disconnected: str = ""
-    role: Role | None = None
+    role: UpgradeRole | None = None
 
 
-def task_name(task: TaskId) -> str:
-    """Name a task as metrics, logs and health do: partition count, then partition number."""
+def format_task_name(task: TaskId) -> str:
+    """Return a task's name for metrics, logs and health: ``<partition count>_<number>``."""
     return f"{task.partition_count}_{task.number}"
 
 
-class Health:
+class WorkerHealth:
     """The worker's health; every method may be called from any thread.
 
     Attributes:
@@ -162,21 +174,24 @@ class Health:
     def __init__(
         self,
         *,
-        poll_bound_s: float = POLL_BOUND_S,
-        loop_bound_s: float = LOOP_BOUND_S,
+        poll_timeout_s: float = POLL_TIMEOUT_S,
+        loop_timeout_s: float = LOOP_TIMEOUT_S,
         clock: Callable[[], float] | None = None,
     ) -> None:
-        """Start with both heartbeats fresh, so that a start gets the whole bound as patience."""
+        """Start with fresh heartbeats, so that startup gets the full timeouts."""
         self._clock = clock = clock or env.monotonic
-        self._bounds_s = {Heartbeat.POLL: poll_bound_s, Heartbeat.LOOP: loop_bound_s}
+        self._timeouts_s = {
+            HeartbeatSource.POLL: poll_timeout_s,
+            HeartbeatSource.LOOP: loop_timeout_s,
+        }
         begun_s = clock()
-        self._beats_s = dict.fromkeys(Heartbeat, begun_s)
+        self._beats_s = dict.fromkeys(HeartbeatSource, begun_s)
         self._lock = env.lock()
-        self._facts = _Facts()
+        self._facts = _ReportedHealth()
         self.authentication_failure: Callable[[], str] = str
 
-    def beat(self, source: Heartbeat) -> None:
-        """Record a sign of life. One dictionary store: cheap enough for every poll."""
+    def record_heartbeat(self, source: HeartbeatSource) -> None:
+        """Record a heartbeat; cheap enough to call on every poll."""
         self._beats_s[source] = self._clock()
 
     def worker(self, state: WorkerState) -> None:
@@ -184,13 +199,13 @@ class Health:
         with self._lock:
             self._facts.worker_state = state
 
-    def role(self, role: Role) -> None:
+    def role(self, role: UpgradeRole) -> None:
         """Record the role of this version in a blue/green upgrade."""
         with self._lock:
             self._facts.role = role
 
-    def assigned(self, tasks: Iterable[TaskId]) -> None:
-        """Replace the set of tasks: kept ones keep their state, others begin by taking over."""
+    def set_assigned_tasks(self, tasks: Iterable[TaskId]) -> None:
+        """Replace the task set. Existing ones keep their state; new ones start as TAKING_OVER."""
         at_s = self._clock()
         with self._lock:
             known = self._facts.tasks
@@ -200,7 +215,7 @@ class Health:
             self._facts.assigned = True
 
     def task(self, task: TaskId, state: TaskState, remaining_records: int | None = None) -> None:
-        """Record a task's state. A task that is not assigned is ignored: it has just been lost."""
+        """Record a task's state; a task that is no longer assigned is ignored."""
         at_s = self._clock()
         with self._lock:
             health = self._facts.tasks.get(task)
@@ -210,11 +225,11 @@ class Health:
                 health.state, health.since_s = state, at_s
             health.remaining_records = remaining_records
 
-    def task_states(self) -> dict[TaskId, TaskState]:
+    def get_task_states(self) -> dict[TaskId, TaskState]:
         with self._lock:
             return {task: health.state for task, health in self._facts.tasks.items()}
 
-    def tasks_by_state(self) -> Counter[TaskState]:
+    def count_tasks_by_state(self) -> Counter[TaskState]:
         """Return how many tasks are in each state; states without a task are left out."""
         with self._lock:
             return Counter(health.state for health in self._facts.tasks.values())
@@ -225,58 +240,70 @@ class Health:
         with self._lock:
             self._facts.last_commit_s = at_s
 
-    def stands(self, why: str) -> None:
-        """Record what has waited for too long, and the reason; "" if nothing has."""
+    def set_stall_reason(self, why: str) -> None:
+        """Record why the worker is stalled; "" if it is not."""
         with self._lock:
             self._facts.stands = redact_text(why)
 
-    def disconnected(self, why: str) -> None:
+    def set_outage_reason(self, why: str) -> None:
         """Record why the worker waits for Kafka; "" if it does not."""
         with self._lock:
             self._facts.disconnected = why
 
-    def fatal(self, error: BaseException) -> None:
+    def record_fatal_error(self, error: BaseException) -> None:
         """Record the error that ends this worker; the first one is kept."""
         with self._lock:
             if self._facts.fatal is None:
-                self._facts.fatal = redact_text(f"{type(error).__name__}: {message_of(error)}")
+                self._facts.fatal = redact_text(
+                    f"{type(error).__name__}: {format_error_message(error)}"
+                )
             self._facts.worker_state = WorkerState.FAILED
 
     @property
     def is_fatal(self) -> bool:
-        """Whether an error ends this worker."""
+        """Whether a fatal error has been recorded."""
         with self._lock:
             return self._facts.fatal is not None
 
-    def live(self) -> HealthVerdict:
+    def check_liveness(self) -> HealthVerdict:
         """Return whether the process should be left running. Independent of Kafka's state."""
         with self._lock:
-            reasons = self._dead() or self._stalled()
+            reasons = self._get_fatal_reasons() or self._get_heartbeat_reasons()
         return HealthVerdict(
             not reasons,
             {
                 "status": "live" if not reasons else "not_live",
                 "reasons": reasons,
-                "heartbeats": self._heartbeats(),
+                "heartbeats": self._describe_heartbeats(),
             },
         )
 
-    def ready(self) -> HealthVerdict:
+    def check_readiness(self) -> HealthVerdict:
         """Return whether every assigned task runs, and makes progress if it has work.
 
         A worker that is assigned no task is ready, and so is one whose version is not active.
         """
-        return self._readiness(self._not_ready)
+        return self._build_readiness_verdict(self._get_unready_reasons)
 
     def active(self) -> HealthVerdict:
-        """Return whether the worker is ready, and its version is the one that emits output."""
-        return self._readiness(lambda at_s: self._not_ready(at_s) + self._not_active())
+        """Return whether the worker is ready and belongs to the active application version."""
+        return self._build_readiness_verdict(
+            lambda at_s: self._get_unready_reasons(at_s) + self._get_inactive_reasons()
+        )
 
-    def _readiness(self, find_reasons: Callable[[float], list[dict[str, str]]]) -> HealthVerdict:
+    def _build_readiness_verdict(
+        self, find_reasons: Callable[[float], list[dict[str, str]]]
+    ) -> HealthVerdict:
         at_s, failure = self._clock(), self.authentication_failure()
-        warnings = [_reason("kafka", Reason.AUTHENTICATION_FAILING, failure)] if failure else []
+        warnings = (
+            [_build_reason("kafka", HealthReason.AUTHENTICATION_FAILING, failure)]
+            if failure
+            else []
+        )
         with self._lock:
-            reasons = self._dead() or self._stalled() + find_reasons(at_s)
+            reasons = self._get_fatal_reasons() or self._get_heartbeat_reasons() + find_reasons(
+                at_s
+            )
             facts = self._facts
             document: dict[str, object] = {
                 "status": "ready" if not reasons else "not_ready",
@@ -286,75 +313,83 @@ class Health:
                 "reasons": reasons,
                 "warnings": warnings,
                 "tasks": {
-                    task_name(task): _task_document(health, at_s)
+                    format_task_name(task): _describe_task(health, at_s)
                     for task, health in sorted(facts.tasks.items())
                 },
                 "last_commit_age_s": (
                     None if facts.last_commit_s is None else round(at_s - facts.last_commit_s, 3)
                 ),
-                "heartbeats": self._heartbeats(),
+                "heartbeats": self._describe_heartbeats(),
             }
         return HealthVerdict(not reasons, document)
 
-    def _heartbeats(self) -> dict[str, dict[str, float]]:
+    def _describe_heartbeats(self) -> dict[str, dict[str, float]]:
         at_s = self._clock()
         return {
             source.value: {
                 "age_s": round(at_s - self._beats_s[source], 3),
-                "bound_s": self._bounds_s[source],
+                "bound_s": self._timeouts_s[source],
             }
-            for source in Heartbeat
+            for source in HeartbeatSource
         }
 
-    def _dead(self) -> list[dict[str, str]]:
-        """Return why the worker has ended, if its process goes on; the caller holds the lock."""
+    def _get_fatal_reasons(self) -> list[dict[str, str]]:
+        """Return the fatal error as a reason, if there is one; the caller holds the lock."""
         fatal = self._facts.fatal
-        return [] if fatal is None else [_reason("worker", Reason.FATAL, fatal)]
+        return [] if fatal is None else [_build_reason("worker", HealthReason.FATAL, fatal)]
 
-    def _stalled(self) -> list[dict[str, str]]:
+    def _get_heartbeat_reasons(self) -> list[dict[str, str]]:
         at_s = self._clock()
         reasons: list[dict[str, str]] = []
-        for source, bound_s in self._bounds_s.items():
+        for source, timeout_s in self._timeouts_s.items():
             age_s = at_s - self._beats_s[source]
-            if age_s > bound_s:
-                why = f"no heartbeat for {age_s:.1f} s (timeout {bound_s:.1f} s)"
-                reasons.append(_reason(source.value, _STALLED[source], why))
+            if age_s > timeout_s:
+                why = f"no heartbeat for {age_s:.1f} s (timeout {timeout_s:.1f} s)"
+                reasons.append(_build_reason(source.value, _STALLED[source], why))
         return reasons
 
-    def _not_active(self) -> list[dict[str, str]]:
+    def _get_inactive_reasons(self) -> list[dict[str, str]]:
         role = self._facts.role
-        if role is None or role.stage not in SILENT:
+        if role is None or role.stage not in SHADOW_STAGES:
             return []
         why = f"its role is {ROLE_NAMES[role.stage]}, so its output is discarded"
-        return [_reason("version", Reason.NOT_ACTIVE, why)]
+        return [_build_reason("version", HealthReason.NOT_ACTIVE, why)]
 
-    def _not_ready(self, at_s: float) -> list[dict[str, str]]:
+    def _get_unready_reasons(self, at_s: float) -> list[dict[str, str]]:
         """Collect the reasons why the worker is not ready; the caller holds the lock."""
         facts = self._facts
         reasons: list[dict[str, str]] = []
         if facts.worker_state is WorkerState.STOPPING:
-            reasons.append(_reason("worker", Reason.STOPPING, "the worker was asked to stop"))
+            reasons.append(
+                _build_reason("worker", HealthReason.STOPPING, "the worker was asked to stop")
+            )
         if facts.disconnected:
-            reasons.append(_reason("worker", Reason.KAFKA_UNREACHABLE, facts.disconnected))
+            reasons.append(
+                _build_reason("worker", HealthReason.KAFKA_UNREACHABLE, facts.disconnected)
+            )
         if facts.stands:
-            reasons.append(_reason("worker", Reason.STANDS_STILL, facts.stands))
+            reasons.append(_build_reason("worker", HealthReason.STALLED, facts.stands))
         if not facts.assigned:
             why = f"no partitions assigned yet, worker is {facts.worker_state.value}"
-            reasons.append(_reason("worker", Reason.NOT_ASSIGNED, why))
+            reasons.append(_build_reason("worker", HealthReason.NOT_ASSIGNED, why))
         for task, health in sorted(facts.tasks.items()):
             if health.state is not TaskState.RUNNING:
                 why = f"{health.state.value} for {at_s - health.since_s:.1f} s"
                 if health.remaining_records is not None:
                     why += f", changelog records remaining: {health.remaining_records}"
-                reasons.append(_reason(f"task {task_name(task)}", Reason.TASK_NOT_RUNNING, why))
+                reasons.append(
+                    _build_reason(
+                        f"task {format_task_name(task)}", HealthReason.TASK_NOT_RUNNING, why
+                    )
+                )
         return reasons
 
 
-def _reason(what: str, reason: Reason, why: str) -> dict[str, str]:
+def _build_reason(what: str, reason: HealthReason, why: str) -> dict[str, str]:
     return {"what": what, "reason": reason.value, "why": why, "do": _ADVICE[reason]}
 
 
-def _task_document(health: _TaskHealth, at_s: float) -> dict[str, object]:
+def _describe_task(health: _TaskHealth, at_s: float) -> dict[str, object]:
     return {
         "state": health.state.value,
         "for_s": round(at_s - health.since_s, 3),

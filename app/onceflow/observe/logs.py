@@ -1,14 +1,14 @@
 """Logging: one pipeline for our events and for the lines of every library.
 
-Our rooms log events with keys through ``EventLogger``; Faust, mode, aiohttp and librdkafka log
-sentences through the standard library. Both end in one handler: a JSON line each, or the same for
-people on a terminal. Keys are an interface: ``ts level event logger`` on every line, ``app
-worker_id incarnation`` once the worker is known, ``task commit_epoch topic partition offset`` where
-they matter, durations end in ``_s``.
+onceflow logs structured events through ``EventLogger``; Faust, mode, aiohttp and librdkafka log
+plain messages through the standard library. Both go to one handler, which writes JSON lines, or a
+readable form on a terminal. Keys are an interface: ``ts level event logger`` on every line,
+``app worker_id incarnation`` once the worker is known, ``task commit_epoch topic partition offset``
+where they matter, durations end in ``_s``.
 
 Secrets are hidden in every line, whichever library wrote it. An event is one line, whatever text it
-contains. For people, only an event begins at the margin; the lines of a stack are indented. People
-see the events of every start, and lines of libraries below a warning, only with the level DEBUG.
+contains. In the console format, only events start at the margin; tracebacks are indented. Routine
+startup events, and library messages below WARNING, appear there only at level DEBUG.
 
 Logging never raises into the code that logs.
 """
@@ -30,40 +30,40 @@ from typing import Any, Final, NamedTuple, TextIO, cast
 from onceflow.environment import env
 from onceflow.ids import LogFormat
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.redaction import HIDDEN, is_secret, redact
-from onceflow.safe_text import json_of, on_one_line, readable
+from onceflow.observe.redaction import HIDDEN, is_secret_name, redact
+from onceflow.safe_text import escape_controls, format_json, format_one_line
 
 
 class EventLine(NamedTuple):
-    """The message of a log record. As a text, for other formatters, it begins with the event."""
+    """The structured message of a log record: an event and its keys."""
 
     event: LogEvent
     keys: Mapping[str, object]
 
     def __str__(self) -> str:
         keys = (
-            f"{key}={HIDDEN if is_secret(key) else _quoted(redact(value))}"
+            f"{key}={HIDDEN if is_secret_name(key) else _quote_if_needed(redact(value))}"
             for key, value in self.keys.items()
         )
-        return on_one_line(" ".join([self.event.value, *keys]))
+        return format_one_line(" ".join([self.event.value, *keys]))
 
 
-def _quoted(value: object) -> str:
+def _quote_if_needed(value: object) -> str:
     text = str(value)
     return repr(text) if " " in text or not text else text
 
 
-INSTALLED: Final = (
+LIBRARY_PATHS: Final = (
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
     str(Path(__file__).parents[2]),
 )
-"""Where the code of Python, of libraries and of this package lies."""
+"""The directories that contain Python's, third-party and onceflow's own code."""
 
 LIBRDKAFKA_LOGGER: Final = "onceflow.kafka.librdkafka"
 """Name of the standard logger that Kafka clients get as ``logger=``."""
 
 _LIBRARIES: Final = frozenset({"aiokafka", "faust", "mode", "onceflow"})
-"""Names of their loggers; under ours, sentences come only from Faust's classes."""
+"""The root logger names of libraries; plain messages under ``onceflow`` come from Faust."""
 
 _ROUTINE: Final = frozenset(
     {
@@ -80,9 +80,9 @@ _ROUTINE: Final = frozenset(
         LogEvent.WORKER_STOPPED,
     }
 )
-"""Events of every start and stop."""
+"""The events of every normal start and stop, which the console hides by default."""
 
-_OF_THE_PROCESS: Final = frozenset(
+_CONSOLE_HIDDEN_KEYS: Final = frozenset(
     {
         "app",
         "event",
@@ -96,35 +96,35 @@ _OF_THE_PROCESS: Final = frozenset(
         "worker_id",
     }
 )
-"""Keys that say the same on every line, or stand elsewhere in it."""
+"""Keys that the console format omits: they are constant, or printed separately."""
 
 STACK_BEGINS: Final = "Traceback (most recent call last):"
 
 _REPEAT_S: Final = 30.0
-"""How often the same failure to reach Kafka is logged; one librdkafka client does the same."""
+"""The minimum interval between identical Kafka outage messages, as in librdkafka."""
 
-_LISTED: Final = 4
-"""Longer lists end with their length."""
+_LIST_ITEMS_MAX: Final = 4
+"""The number of list items shown on the console; longer lists end with their length."""
 
 _MARGIN: Final = " " * 4
 
 _COLOURS: Final = {"warning": "\x1b[33m", "error": "\x1b[31m", "critical": "\x1b[31m"}
 
 
-def is_for_people(record: logging.LogRecord) -> bool:
+def should_show_on_console(record: logging.LogRecord) -> bool:
     """Return whether a line is important enough to be shown on a terminal."""
-    said = cast("object", record.msg)
-    event = said.event if isinstance(said, EventLine) else None
+    message = cast("object", record.msg)
+    event = message.event if isinstance(message, EventLine) else None
     if record.levelno >= logging.WARNING:
         if record.name == LIBRDKAFKA_LOGGER:
-            return False  # it reports each attempt; our events report lasting failures
-        return event is not LogEvent.HTTP_PORT_TAKEN  # the address stands in the line of the start
+            return False  # it reports each attempt; our events report persistent failures
+        return event is not LogEvent.HTTP_PORT_TAKEN  # the startup message shows the address
     if event is None:
         return record.name.partition(".")[0] not in _LIBRARIES
     return event not in _ROUTINE
 
 
-class OutageFilter(logging.Filter):
+class RepeatedOutageLogFilter(logging.Filter):
     """Passes each report of an unreachable broker at most once in `_REPEAT_S`.
 
     Every retry and every new client would otherwise report it again.
@@ -135,9 +135,9 @@ class OutageFilter(logging.Filter):
         self._passed_s: dict[str, float] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        said = cast("object", record.msg)
-        if isinstance(said, EventLine) and said.event is LogEvent.KAFKA_UNREACHABLE:
-            report = str(said.keys.get("error"))
+        message = cast("object", record.msg)
+        if isinstance(message, EventLine) and message.event is LogEvent.KAFKA_UNREACHABLE:
+            report = str(message.keys.get("error"))
         elif record.name == LIBRDKAFKA_LOGGER and record.getMessage().startswith("FAIL "):
             report = record.getMessage().rpartition("]: ")[2].partition(" (after ")[0]
         else:
@@ -148,75 +148,82 @@ class OutageFilter(logging.Filter):
         return report not in recent
 
 
-def clock(moment: datetime) -> str:
-    """Return the time of day where the reader is."""
-    return moment.astimezone().strftime("%H:%M:%S")
+def format_local_time(timestamp: datetime) -> str:
+    """Format a timestamp as the local time of day."""
+    return timestamp.astimezone().strftime("%H:%M:%S")
 
 
-class Screen:
-    """Writes a line; the last step of its way."""
+class ConsoleRenderer:
+    """Formats a log line for a terminal."""
 
     def __init__(self, *, is_coloured: bool) -> None:
         self._is_coloured = is_coloured
 
     def __call__(self, line: dict[str, object]) -> str:
         level = str(line["level"])
-        said = on_one_line(line.get("message") or str(line["event"]).replace("_", " "))
+        message = format_one_line(line.get("message") or str(line["event"]).replace("_", " "))
         if level in _COLOURS:
-            said = f"{level}: {said}"
+            message = f"{level}: {message}"
             if self._is_coloured:
-                said = f"{_COLOURS[level]}{said}\x1b[0m"
-        about = [f"{key}={_word(line[key])}" for key in line if key not in _OF_THE_PROCESS]
-        time = clock(datetime.fromisoformat(str(line["ts"])))
-        text = "  ".join([time, said, on_one_line(" ".join(about))]).rstrip()
+                message = f"{_COLOURS[level]}{message}\x1b[0m"
+        about = [
+            f"{key}={_format_console_value(line[key])}"
+            for key in line
+            if key not in _CONSOLE_HIDDEN_KEYS
+        ]
+        time = format_local_time(datetime.fromisoformat(str(line["ts"])))
+        text = "  ".join([time, message, format_one_line(" ".join(about))]).rstrip()
         trace = line.get("exception") or line.get("stack")
         if not trace:
             return text
-        return f"{text}\n{indent(readable(without_libraries(str(trace))), _MARGIN)}"
+        return f"{text}\n{indent(escape_controls(strip_library_frames(str(trace))), _MARGIN)}"
 
 
-def _word(value: object) -> str:
+def _format_console_value(value: object) -> str:
     if isinstance(value, (list, tuple)):
         each = [str(one) for one in cast("list[object]", value)]
-        first = ",".join(each[:_LISTED]) or "none"
-        return first if len(each) <= _LISTED else f"{first},… ({len(each)})"
+        first = ",".join(each[:_LIST_ITEMS_MAX]) or "none"
+        return first if len(each) <= _LIST_ITEMS_MAX else f"{first},… ({len(each)})"
     if isinstance(value, float):
         return f"{value:.3g}"
-    return _quoted(value)
+    return _quote_if_needed(value)
 
 
-def without_libraries(error: str) -> str:
+def strip_library_frames(error: str) -> str:
     """Return the text of an error without the frames of Python, libraries and this package."""
-    kept, is_own = list[str](), True
+    lines, is_own = list[str](), True
     for line in error.rstrip().split("\n"):
         if line.startswith('  File "'):
-            is_own = not line.removeprefix('  File "').startswith(INSTALLED)
+            is_own = not line.removeprefix('  File "').startswith(LIBRARY_PATHS)
         elif not line.startswith("    "):
             is_own = True
         if is_own:
-            kept.append(line)
-    if not any(line.startswith('  File "') for line in kept):
-        # No line of the application has raised it, so that what the last error says is all.
-        while STACK_BEGINS in kept[:-1]:
-            del kept[: kept.index(STACK_BEGINS) + 1]
-    return "\n".join(kept)
+            lines.append(line)
+    if not any(line.startswith('  File "') for line in lines):
+        # No frame belongs to the application, so keep only the last error's message.
+        while STACK_BEGINS in lines[:-1]:
+            del lines[: lines.index(STACK_BEGINS) + 1]
+    return "\n".join(lines)
 
 
 _QUIET_LIBRARIES = ("aiohttp.access", "asyncio", "aiokafka")
 """Libraries that log routine work at INFO or below; their warnings stay."""
 
 _process_keys: dict[str, str] = {}
-"""Keys of all lines whose context has none, because threads do not inherit context variables."""
+"""The default log keys of the process, because threads do not inherit context variables."""
 
 _successors: dict[object, str] = {}
-"""The incarnation that has replaced each former one, which tasks and threads keep as a key."""
+"""Maps each former worker instance id (incarnation) to the id that replaced it.
+
+Running tasks and threads still hold the old id in their log context.
+"""
 
 _screen: TextIO | None = None
-"""Where lines for people go; None if they are for machines."""
+"""The stream for console output; None if logs are JSON."""
 
 
 _context_keys: ContextVar[dict[str, object]] = ContextVar("log_keys")
-"""Keys of the lines of what runs in this context."""
+"""The log keys of the current context."""
 
 
 class EventLogger:
@@ -250,35 +257,36 @@ class EventLogger:
     def _log(self, level: int, event: LogEvent, keys: dict[str, Any]) -> None:
         if self._logger.isEnabledFor(level):
             error = keys.pop("exc_info", None)
-            # Its own keys come first, and count more.
-            line = EventLine(event, {**keys, **_surrounding(), **keys})
+            # The event's own keys come first, and override those of the context.
+            line = EventLine(event, {**keys, **_get_context_keys(), **keys})
             self._logger.log(level, line, exc_info=error, stacklevel=3)
 
 
-def librdkafka_logger() -> logging.Logger:
+def get_librdkafka_logger() -> logging.Logger:
     """Return the standard logger to pass to Kafka clients as ``logger=``."""
     return logging.getLogger(LIBRDKAFKA_LOGGER)
 
 
-def bind_process(*, app: str, worker_id: str, incarnation: str) -> None:
-    """Put application, worker and incarnation on every line of the process, from any thread.
+def bind_process_log_keys(*, app: str, worker_id: str, incarnation: str) -> None:
+    """Add the application, worker id and incarnation to the log lines of all threads.
 
-    With several applications in a process, lines have the keys of that in whose context they are
-    written, or ``-``: call it wherever one begins to act in a context that others have used.
+    With several applications in a process, a line gets the keys of the application in whose context
+    it is written, or ``-``. So call this whenever an application starts to run in a context that
+    others have used.
     """
     keys = {"app": app, "worker_id": worker_id, "incarnation": incarnation}
     _context_keys.set({**_context_keys.get({}), **keys})
-    is_alone = _latest(_process_keys.get("incarnation", incarnation)) == incarnation
+    is_alone = _get_latest_incarnation(_process_keys.get("incarnation", incarnation)) == incarnation
     _process_keys.update(keys if is_alone else dict.fromkeys(keys, "-"))
 
 
 def rename_incarnation(previous: str, incarnation: str) -> None:
-    """Put a worker's new incarnation on all lines that would have the previous one."""
+    """Make log lines show a worker's new instance id instead of the previous id."""
     _successors[previous] = incarnation
 
 
-def keeping_keys(main: Callable[[], None]) -> Callable[[], None]:
-    """Return a function that runs ``main`` on a new thread with the log keys of this context."""
+def with_current_log_keys(main: Callable[[], None]) -> Callable[[], None]:
+    """Wrap a thread's ``main`` function so that it inherits the current log keys."""
     keys = _context_keys.get({})
 
     def run() -> None:
@@ -289,8 +297,8 @@ def keeping_keys(main: Callable[[], None]) -> Callable[[], None]:
 
 
 @contextmanager
-def bound(*, task: str | None = None, commit_epoch: int | None = None) -> Generator[None]:
-    """Put a task's name or a commit epoch on the lines of this context, not on other threads'."""
+def bind_log_keys(*, task: str | None = None, commit_epoch: int | None = None) -> Generator[None]:
+    """Add a task name or a commit epoch to the log lines of the current context only."""
     keys = {"task": task, "commit_epoch": commit_epoch}
     given = {key: value for key, value in keys.items() if value is not None}
     token = _context_keys.set({**_context_keys.get({}), **given})
@@ -300,17 +308,18 @@ def bound(*, task: str | None = None, commit_epoch: int | None = None) -> Genera
         _context_keys.reset(token)
 
 
-def announce(sentence: str) -> None:
-    """Show people a sentence, whatever the level; if lines are JSON, events say the same."""
+def print_to_console(sentence: str) -> None:
+    """Print a message in console format, at any log level; do nothing if logs are JSON."""
     if _screen is not None:
         print(
-            f"{clock(datetime.fromtimestamp(env.time(), UTC))}  {on_one_line(sentence)}",
+            f"{format_local_time(datetime.fromtimestamp(env.time(), UTC))}  "
+            f"{format_one_line(sentence)}",
             file=_screen,
             flush=True,
         )
 
 
-def configure(
+def configure_logging(
     *,
     level: str = "INFO",
     log_format: LogFormat = LogFormat.AUTO,
@@ -318,16 +327,18 @@ def configure(
 ) -> None:
     """Set up logging of the process; a second call replaces the first.
 
-    ``level`` is the least level of a line. Without a ``stream`` lines go to standard output.
+    ``level`` is the minimum level that is logged. Without a ``stream`` lines go to standard output.
     """
     target = sys.stdout if stream is None else stream
-    logging.config.dictConfig(logging_config(level=level, log_format=log_format, stream=target))
+    logging.config.dictConfig(
+        build_logging_config(level=level, log_format=log_format, stream=target)
+    )
 
 
-def logging_config(
+def build_logging_config(
     *, level: str = "INFO", log_format: LogFormat = LogFormat.AUTO, stream: TextIO | None = None
 ) -> dict[str, object]:
-    """Return the same set-up as a ``dictConfig``.
+    """Return the logging configuration as a dictionary for ``dictConfig``.
 
     Faust configures logging itself when a worker starts and drops every handler it finds; its
     setting ``logging_config`` takes this, so that its lines and ours stay in one pipeline.
@@ -338,16 +349,16 @@ def logging_config(
     )
     global _screen  # noqa: PLW0603 - a process has one
     _screen = target if for_people else None
-    render = Screen(is_coloured=target.isatty()) if for_people else json_of
-    filters: list[Any] = [is_for_people] if for_people and level.upper() != "DEBUG" else []
+    render = ConsoleRenderer(is_coloured=target.isatty()) if for_people else format_json
+    filters: list[Any] = [should_show_on_console] if for_people and level.upper() != "DEBUG" else []
     if level.upper() != "DEBUG":
-        filters.append(OutageFilter())
+        filters.append(RepeatedOutageLogFilter())
     quiet = {name: {"level": "WARNING"} for name in _QUIET_LIBRARIES}
     return {
         "version": 1,
         "disable_existing_loggers": False,
         "formatters": {
-            "onceflow": {"()": _Formatter, "render": render},
+            "onceflow": {"()": _LogLineFormatter, "render": render},
         },
         "handlers": {
             "onceflow": {
@@ -362,8 +373,8 @@ def logging_config(
     }
 
 
-class _Formatter(logging.Formatter):
-    """Makes the line of an event, or of a library's sentence."""
+class _LogLineFormatter(logging.Formatter):
+    """Formats an event, or a library's message, as one redacted log line."""
 
     def __init__(self, render: Callable[[dict[str, object]], str]) -> None:
         super().__init__()
@@ -371,35 +382,37 @@ class _Formatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the text of a record, without secrets."""
-        said = cast("object", record.msg)
-        if not isinstance(said, EventLine):  # a sentence is no event, because those are constants
-            keys = {"message": record.getMessage(), **_surrounding()}
-            said = EventLine(LogEvent.LIBRARY_LOG, keys)
+        message = cast("object", record.msg)
+        if not isinstance(
+            message, EventLine
+        ):  # a sentence is no event, because those are constants
+            keys = {"message": record.getMessage(), **_get_context_keys()}
+            message = EventLine(LogEvent.LIBRARY_LOG, keys)
         line = {
             "ts": f"{datetime.fromtimestamp(record.created, UTC):%Y-%m-%dT%H:%M:%S.%fZ}",
             "level": record.levelname.lower(),
-            "event": said.event.value,
+            "event": message.event.value,
             "logger": record.name,
-            **said.keys,
+            **message.keys,
         }
         if record.exc_info and record.exc_info[0] is not None:
             line["exception"] = self.formatException(record.exc_info)
         if record.stack_info:
             line["stack"] = record.stack_info
         return self._render(
-            {key: HIDDEN if is_secret(key) else redact(value) for key, value in line.items()}
+            {key: HIDDEN if is_secret_name(key) else redact(value) for key, value in line.items()}
         )
 
 
-def _surrounding() -> dict[str, object]:
+def _get_context_keys() -> dict[str, object]:
     """Return the keys of the process and of the present context."""
     keys = {**_process_keys, **_context_keys.get({})}
     if "incarnation" in keys:
-        keys["incarnation"] = _latest(keys["incarnation"])
+        keys["incarnation"] = _get_latest_incarnation(keys["incarnation"])
     return keys
 
 
-def _latest(incarnation: object) -> object:
+def _get_latest_incarnation(incarnation: object) -> object:
     while incarnation in _successors:
         incarnation = _successors[incarnation]
     return incarnation

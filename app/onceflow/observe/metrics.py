@@ -1,4 +1,4 @@
-"""What a worker measures: one object per process, updated once per batch, commit or rebalance.
+"""A worker's metrics: one object per process, updated once per batch, commit or rebalance.
 
 All measurements arrive through ``metrics.update(catalogue.DEAD_LETTERS, 1, topic)``. It is not
 meant to be called per record, though a call costs less than a microsecond. Any thread may call it;
@@ -36,27 +36,27 @@ from onceflow.limits import GATE_WINDOW_S, METRIC_SERIES_MAX
 from onceflow.observe import catalogue
 from onceflow.observe.catalogue import MetricKind, MetricSpec, RebalanceKind, TransactionOutcome
 from onceflow.observe.health import TaskState
-from onceflow.observe.rdkafka_metrics import StatisticsCollector
-from onceflow.safe_text import utf8
+from onceflow.observe.rdkafka_metrics import RdkafkaStatisticsCollector
+from onceflow.safe_text import encode_utf8
 
 OVERFLOW_LABEL = "other"
-"""Value of every label of the series for measurements beyond the bound."""
+"""The label value of the series that collects measurements beyond the cardinality limit."""
 
 
-class Series:
+class MetricSeries:
     """All series of one metric.
 
     Threads: a look-up that misses may run twice at the same time; both get the same series.
 
     Attributes:
-        updates: by label values the function that takes a measurement: it adds to a counter, sets a
+        updates: the update function of each series, by label values. It adds to a counter, sets a
             gauge, or observes in a histogram.
     """
 
     def __init__(
         self, spec: MetricSpec, registry: CollectorRegistry, overflowed: Callable[[], None]
     ) -> None:
-        """Register the metric; ``overflowed`` is called for each measurement beyond the bound."""
+        """Register the metric; ``overflowed`` is called for each update beyond the limit."""
         self.updates: dict[tuple[str | int, ...], Callable[[float], None]] = {}
         self.labels = spec.labels
         self._overflowed = overflowed
@@ -70,40 +70,42 @@ class Series:
         else:
             self._metric = Gauge(spec.name, spec.meaning, spec.labels, registry=registry)
 
-    def resolve(self, labels: tuple[str | int, ...]) -> Callable[[float], None]:
-        """Return the function that takes measurements with these label values, which are new."""
+    def create_updater(self, labels: tuple[str | int, ...]) -> Callable[[float], None]:
+        """Create the series with these label values, and return its update function."""
         if len(self.updates) >= METRIC_SERIES_MAX:
             self._overflowed()
-            return _update(self._metric.labels(*(OVERFLOW_LABEL for _ in labels)))
-        update = _update(self._metric.labels(*_written(labels)) if labels else self._metric)
+            return _get_update_function(self._metric.labels(*(OVERFLOW_LABEL for _ in labels)))
+        update = _get_update_function(
+            self._metric.labels(*_format_labels(labels)) if labels else self._metric
+        )
         self.updates[labels] = update
         return update
 
-    def forget(self, labels: tuple[str | int, ...]) -> None:
+    def remove_series(self, labels: tuple[str | int, ...]) -> None:
         """Remove the series whose label values begin with these, if there are any."""
         is_one = len(labels) == len(self.labels)
         for values in [labels] if is_one else [*self.updates]:
             if values[: len(labels)] == labels and self.updates.pop(values, None) is not None:
-                self._metric.remove(*_written(values))
+                self._metric.remove(*_format_labels(values))
 
 
-def _written(labels: tuple[str | int, ...]) -> list[str]:
-    """Return label values as they can be served, in UTF-8."""
-    return [utf8(str(each)).decode() for each in labels]
+def _format_labels(labels: tuple[str | int, ...]) -> list[str]:
+    """Convert label values to strings that are valid UTF-8."""
+    return [encode_utf8(str(each)).decode() for each in labels]
 
 
-def _update(series: Counter | Gauge | Histogram) -> Callable[[float], None]:
+def _get_update_function(series: Counter | Gauge | Histogram) -> Callable[[float], None]:
     if isinstance(series, Counter):
         return series.inc
     return series.observe if isinstance(series, Histogram) else series.set
 
 
 EXPOSITION_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-"""Content type of ``exposition()``: the format that every scraper reads."""
+"""Content type of ``render_prometheus()``: the format that every scraper reads."""
 
 
-class _GateWindow:
-    """Closings of the gate within the last seconds, for the share of time it is closed."""
+class _CommitPauseRatio:
+    """Tracks the fraction of recent time in which processing was paused for commits."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -111,15 +113,17 @@ class _GateWindow:
         self._begun_s = clock()
         self._closings: deque[tuple[float, float]] = deque()
 
-    def closed(self, closed_s: float) -> None:
-        """Note a closing that has just ended."""
+    def record_closed(self, closed_s: float) -> None:
+        """Record a period of ``closed_s`` seconds that has just ended."""
         at_s = self._clock()
         with self._lock:
             self._closings.append((at_s, closed_s))
             self._trim(at_s)
 
     def ratio(self) -> float:
-        """Return the closed share of the window, or of the time since the start if shorter."""
+        """Return the fraction of the last ``GATE_WINDOW_S`` seconds in which processing was paused.
+        Shortly after startup, use the time since the start.
+        """
         at_s = self._clock()
         with self._lock:
             self._trim(at_s)
@@ -132,8 +136,8 @@ class _GateWindow:
             self._closings.popleft()
 
 
-class _WithoutCreated(Collector):
-    """A registry without the creation times, which double the number of series and are of no use.
+class _CreatedSeriesFilter(Collector):
+    """Removes the useless ``_created`` samples, which double the number of series.
 
     The client library can switch them off only for the whole process, users' metrics included.
     """
@@ -148,18 +152,18 @@ class _WithoutCreated(Collector):
 
 
 class WorkerMetrics:
-    """Everything that a worker measures."""
+    """The Prometheus registry and all metrics of one worker."""
 
     def __init__(self, *, clock: Callable[[], float] | None = None) -> None:
         self._clock = clock = clock or env.monotonic
-        self._gate = _GateWindow(clock)
+        self._gate = _CommitPauseRatio(clock)
         self._opened_s: float | None = None
         self._registry = CollectorRegistry()
         ProcessCollector(registry=self._registry)
-        self.statistics = StatisticsCollector()
+        self.statistics = RdkafkaStatisticsCollector()
         self._registry.register(self.statistics)
         self._series = {
-            spec: Series(
+            spec: MetricSeries(
                 spec, self._registry, partial(self.update, catalogue.SERIES_REFUSED, 1, spec.name)
             )
             for spec in catalogue.CATALOGUE
@@ -170,7 +174,7 @@ class WorkerMetrics:
             (catalogue.TRANSACTIONS, catalogue.TransactionOutcome),
             (catalogue.REBALANCES, catalogue.RebalanceKind),
             (catalogue.RECORDS_DROPPED, catalogue.DropReason),
-            (catalogue.BRANCHES_RESOLVED, catalogue.BranchEnd),
+            (catalogue.BRANCHES_RESOLVED, catalogue.BranchResolution),
         ):
             for value in values:
                 self.update(spec, 0, value)
@@ -187,20 +191,22 @@ class WorkerMetrics:
             labels: values of its labels, in the catalogue's order.
         """
         series = self._series[spec]
-        (series.updates.get(labels) or series.resolve(labels))(value)
+        (series.updates.get(labels) or series.create_updater(labels))(value)
 
-    def forget(self, **labels: str | int) -> None:
-        """Forget the gauges of a task or partition that left: its new owner reports them."""
+    def remove_gauges(self, **labels: str | int) -> None:
+        """Remove the gauges with these labels, such as those of a revoked task or partition."""
         names, values = (*labels,), (*labels.values(),)
         for spec, series in self._series.items():
             if spec.kind is MetricKind.GAUGE and spec.labels[: len(names)] == names:
-                series.forget(values)
+                series.remove_series(values)
 
-    def transaction_empty(self) -> None:
-        """Record that the transaction is still empty: brokers learn of it only later."""
+    def mark_transaction_empty(self) -> None:
+        """Reset the age of the open transaction to zero. Brokers do not know of a transaction until
+        it has records.
+        """
         self._opened_s = self._clock()
 
-    def commit_finished(
+    def record_epoch_end(
         self, outcome: TransactionOutcome, phases: Mapping[str, float], closed_s: float
     ) -> None:
         """Count the end of a commit epoch."""
@@ -210,19 +216,19 @@ class WorkerMetrics:
             self.update(catalogue.TRANSACTION_DURATION, duration_s, phase)
         self.update(catalogue.COMMIT_EPOCH_DURATION, sum(phases.values()))
         self.update(catalogue.GATE_CLOSED_SECONDS, closed_s)
-        self._gate.closed(closed_s)
+        self._gate.record_closed(closed_s)
 
-    def rebalanced(self, kind: RebalanceKind, took_s: float) -> None:
+    def record_rebalance(self, kind: RebalanceKind, took_s: float) -> None:
         """Count a change of the assignment, and how long this worker's part of it took."""
         self.update(catalogue.REBALANCES, 1, kind)
         self.update(catalogue.REBALANCE_DURATION, took_s)
 
-    def exposition(self) -> bytes:
-        """Render everything in Prometheus' text format, of ``EXPOSITION_CONTENT_TYPE``."""
+    def render_prometheus(self) -> bytes:
+        """Render all metrics in Prometheus' text format; see ``EXPOSITION_CONTENT_TYPE``."""
         self.update(catalogue.GATE_CLOSED_RATIO, self._gate.ratio())
-        self.update(catalogue.TRANSACTION_OPEN_AGE, self._open_age_s())
-        return generate_latest(_WithoutCreated(self._registry))
+        self.update(catalogue.TRANSACTION_OPEN_AGE, self._open_transaction_age_s())
+        return generate_latest(_CreatedSeriesFilter(self._registry))
 
-    def _open_age_s(self) -> float:
+    def _open_transaction_age_s(self) -> float:
         opened_s = self._opened_s
         return 0.0 if opened_s is None else self._clock() - opened_s

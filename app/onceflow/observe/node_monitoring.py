@@ -1,9 +1,9 @@
-"""What a member of the replicated group shows: counts for Prometheus, health, and its status page.
+"""A coordinator node's Prometheus metrics, health checks and status page data.
 
-The member's loop publishes a table of numbers several times a second; the HTTP thread renders the
-last one. So no other thread reads the member itself, and a table that is not renewed shows that the
-loop stands still. Whole values are replaced, never changed, as in ``board``. The
-fields of ``MemberDocument`` are an interface (``/status.json``).
+The node's event loop publishes its values several times a second, and the HTTP thread renders the
+latest ones. So no other thread reads the node itself, and stale values reveal a stalled loop.
+Values are replaced, never modified, as in ``status_snapshot``. The fields of ``NodeStatusDocument``
+are an interface (``/status.json``).
 """
 
 from __future__ import annotations
@@ -30,19 +30,25 @@ from onceflow.observe.catalogue import (
     MEMBER_INFO,
     MEMBER_NUMBERS,
     MEMBER_ROLE,
-    PREFIX,
+    NODE_METRIC_PREFIX,
     MetricKind,
 )
 from onceflow.observe.health import HealthVerdict
-from onceflow.observe.status_snapshot import DOCUMENT_FORMAT, InDoubtRow, MemberRow, Rows
+from onceflow.observe.status_snapshot import (
+    DOCUMENT_FORMAT,
+    CoordinatorNodeRow,
+    InDoubtRow,
+    TruncatedRows,
+)
 
 STALLED_S = 10.0
-"""Age of the last table from which on the loop counts as stuck: far above any pause of a member
-that still does its work, such as loading a large state."""
+"""How old a node's last report may be before its event loop counts as stalled. This is much longer
+than any normal pause, such as loading a large state.
+"""
 
 
-class MemberReason(StrEnum):
-    """Why a verdict on a member is negative; the values are an interface for scripts."""
+class NodeHealthReason(StrEnum):
+    """Why a node's health check fails; the values are an interface for scripts."""
 
     LOOP_STALLED = "event_loop_stalled"
     STARTING = "starting"
@@ -50,8 +56,8 @@ class MemberReason(StrEnum):
     NOT_CAUGHT_UP = "not_caught_up"
 
 
-class MemberRole(StrEnum):
-    """What a member does in the present term."""
+class NodeRole(StrEnum):
+    """A node's role in the current term."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre_candidate"
@@ -60,8 +66,8 @@ class MemberRole(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class MemberIdentity:
-    """Identifies the member and its group, and the build that it runs."""
+class NodeIdentity:
+    """Identifies a node, its cluster, and the build that it runs."""
 
     cluster: str
     member: str
@@ -70,11 +76,13 @@ class MemberIdentity:
 
 
 @dataclass(frozen=True, slots=True)
-class Durations:
-    """How long writes took.
+class WriteLatencyHistogram:
+    """A histogram of the time that log writes take.
 
-    counts: how many lie at or below each bound of ``MEMBER_APPEND_DURATION`` and above the one
-        before, then those above the last. total_s: the sum of all.
+    Fields:
+        counts: the writes in each bucket of ``MEMBER_APPEND_DURATION``, not cumulative, followed by
+            those above the last bucket.
+        total_s: the sum of all durations.
     """
 
     counts: tuple[int, ...]
@@ -82,14 +90,15 @@ class Durations:
 
 
 @dataclass(frozen=True, slots=True)
-class MemberSeen:
-    """One report of the member's loop for people; indexes are those of its log.
+class NodeStatusDetails:
+    """A node's details for the status page; indexes refer to its Raft log.
 
     Fields:
         first_index, last_index: the entries that its log still has.
-        sessions: open sessions of clients. clients: connections of clients.
-        in_doubt: unfinished two-phase epochs in the register, the oldest first.
-        heuristic, contradicted: outcomes that a person has to look into.
+        sessions: the open client sessions.
+        clients: the open client connections.
+        in_doubt: unfinished two-phase epochs in the transaction log, the oldest first.
+        heuristic, contradicted: outcomes that an operator must investigate.
     """
 
     id: int
@@ -106,8 +115,8 @@ class MemberSeen:
     is_joint: bool
     sessions: int
     clients: int
-    members: tuple[MemberRow, ...]
-    in_doubt: Rows[InDoubtRow]
+    members: tuple[CoordinatorNodeRow, ...]
+    in_doubt: TruncatedRows[InDoubtRow]
     heuristic: int
     contradicted: int
     workers: int
@@ -115,7 +124,7 @@ class MemberSeen:
 
 @dataclass(frozen=True, slots=True)
 class LeaderChange:
-    """A leader (None: there was none), since when (Unix time), and in which term."""
+    """A change of leader: its Unix time, the term, and the new leader (None if absent)."""
 
     at_unix_s: float
     term: int
@@ -123,8 +132,8 @@ class LeaderChange:
 
 
 @dataclass(frozen=True, slots=True)
-class MemberDocument:
-    """Everything that a member shows; ``member`` is None before its loop's first report.
+class NodeStatusDocument:
+    """A node's ``/status.json``; ``member`` is None before its loop's first report.
 
     ``leader_changes``: since this process started, the last one first.
     """
@@ -136,36 +145,36 @@ class MemberDocument:
     reasons: tuple[str, ...]
     uptime_s: float
     facts_age_s: float | None
-    member: MemberSeen | None
+    member: NodeStatusDetails | None
     leader_changes: tuple[LeaderChange, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class MemberFacts:
-    """One report of the member's loop.
+class NodeReport:
+    """One report from the node's event loop.
 
     numbers: counts and states by name, without the prefix.
     raft_leader: id of the leader; None while none is known.
     lag_entries: committed entries that are not applied here.
     role: its present role.
     appends: how long writes took to be durable; None if it is not known.
-    seen: what people are shown; None for a member without a page.
+    seen: the details for the status page; None for a node without one.
     """
 
     numbers: Mapping[str, float]
     raft_leader: int | None
     lag_entries: int
-    role: MemberRole = MemberRole.FOLLOWER
-    appends: Durations | None = None
-    seen: MemberSeen | None = None
+    role: NodeRole = NodeRole.FOLLOWER
+    appends: WriteLatencyHistogram | None = None
+    seen: NodeStatusDetails | None = None
 
 
-class MemberView:
-    """All that a member shows. ``publish`` is called by its loop, the rest by any thread."""
+class NodeMonitor:
+    """Serves node metrics, health and status. The loop calls ``publish``; any thread may read."""
 
     def __init__(
         self,
-        identity: MemberIdentity,
+        identity: NodeIdentity,
         *,
         max_lag_entries: int,
         clock: Callable[[], float] | None = None,
@@ -173,15 +182,15 @@ class MemberView:
         self.identity = identity
         self._clock = clock = clock or env.monotonic
         self._max_lag_entries = max_lag_entries
-        self._facts: MemberFacts | None = None
+        self._facts: NodeReport | None = None
         self._changes: tuple[LeaderChange, ...] = ()
         self._started_s = self._published_s = clock()
         self._registry = CollectorRegistry()
         ProcessCollector(registry=self._registry)
-        self._registry.register(_Numbers(self))
+        self._registry.register(_NodeMetricsCollector(self))
 
-    def publish(self, facts: MemberFacts, at_unix_s: float = 0.0) -> None:
-        """Show ``facts`` from now on; ``at_unix_s`` is their Unix time."""
+    def publish(self, facts: NodeReport, at_unix_s: float = 0.0) -> None:
+        """Replace the node's current report; ``at_unix_s`` is the report's Unix time."""
         before, seen = None if self._facts is None else self._facts.seen, facts.seen
         if seen is not None and (
             before is None or (before.term, before.raft_leader) != (seen.term, seen.raft_leader)
@@ -192,37 +201,39 @@ class MemberView:
         self._published_s = self._clock()
 
     @property
-    def facts(self) -> MemberFacts | None:
-        """The last facts; None before the first."""
+    def facts(self) -> NodeReport | None:
+        """The most recent report; None before the first."""
         return self._facts
 
-    def exposition(self) -> bytes:
-        """Render everything in Prometheus' text format, of ``EXPOSITION_CONTENT_TYPE``."""
+    def render_prometheus(self) -> bytes:
+        """Render all metrics in Prometheus' text format; see ``EXPOSITION_CONTENT_TYPE``."""
         return generate_latest(self._registry)
 
-    def live(self) -> HealthVerdict:
-        """Return whether the member's loop runs; if not, the process should be restarted."""
-        return self._verdict([MemberReason.LOOP_STALLED] if self._is_stalled else [])
+    def check_liveness(self) -> HealthVerdict:
+        """Return whether the node's event loop runs; if not, restart the process."""
+        return self._build_verdict([NodeHealthReason.LOOP_STALLED] if self._is_stalled else [])
 
-    def ready(self) -> HealthVerdict:
-        """Return whether the member can serve: there is a leader, and the member is not behind."""
+    def check_readiness(self) -> HealthVerdict:
+        """Return whether the node can serve requests: it knows a leader and is caught up."""
         facts = self._facts
-        reasons: list[MemberReason] = [MemberReason.LOOP_STALLED] if self._is_stalled else []
+        reasons: list[NodeHealthReason] = (
+            [NodeHealthReason.LOOP_STALLED] if self._is_stalled else []
+        )
         if facts is None:
-            reasons.append(MemberReason.STARTING)
+            reasons.append(NodeHealthReason.STARTING)
         else:
             if facts.raft_leader is None:
-                reasons.append(MemberReason.NO_LEADER)
+                reasons.append(NodeHealthReason.NO_LEADER)
             if facts.lag_entries > self._max_lag_entries:
-                reasons.append(MemberReason.NOT_CAUGHT_UP)
-        return self._verdict(reasons)
+                reasons.append(NodeHealthReason.NOT_CAUGHT_UP)
+        return self._build_verdict(reasons)
 
-    def document(self) -> MemberDocument:
-        """Return everything that the page shows at this moment."""
-        live, ready = self.live(), self.ready()
+    def build_document(self) -> NodeStatusDocument:
+        """Build the node's current status document."""
+        live, ready = self.check_liveness(), self.check_readiness()
         seen = None if self._facts is None else self._facts.seen
         now_s = self._clock()
-        return MemberDocument(
+        return NodeStatusDocument(
             kind="member",
             format=DOCUMENT_FORMAT,
             is_live=live.ok,
@@ -238,7 +249,7 @@ class MemberView:
     def _is_stalled(self) -> bool:
         return self._clock() - self._published_s > STALLED_S
 
-    def _verdict(self, reasons: list[MemberReason]) -> HealthVerdict:
+    def _build_verdict(self, reasons: list[NodeHealthReason]) -> HealthVerdict:
         facts = self._facts
         return HealthVerdict(
             ok=not reasons,
@@ -251,27 +262,27 @@ class MemberView:
         )
 
 
-class _Numbers(Collector):
-    """The last facts as metrics; before the first ones only the member's identity."""
+class _NodeMetricsCollector(Collector):
+    """Exports the last report as metrics; before the first one, only the node's identity."""
 
-    def __init__(self, view: MemberView) -> None:
-        self._view = view
+    def __init__(self, monitor: NodeMonitor) -> None:
+        self._monitor = monitor
 
     def collect(self) -> Iterator[Metric]:
-        identity, facts = self._view.identity, self._view.facts
+        identity, facts = self._monitor.identity, self._monitor.facts
         info = InfoMetricFamily(MEMBER_INFO.name.removesuffix("_info"), MEMBER_INFO.meaning)
         info.add_metric([], asdict(identity))
         yield info
         if facts is None:
             return
         roles = GaugeMetricFamily(MEMBER_ROLE.name, MEMBER_ROLE.meaning, labels=MEMBER_ROLE.labels)
-        for role in MemberRole:
+        for role in NodeRole:
             roles.add_metric([role.value], float(facts.role is role))
         yield roles
         if facts.appends is not None:
-            yield _histogram(facts.appends)
+            yield _build_write_latency_histogram(facts.appends)
         for spec in MEMBER_NUMBERS:
-            value = facts.numbers.get(spec.name.removeprefix(PREFIX))
+            value = facts.numbers.get(spec.name.removeprefix(NODE_METRIC_PREFIX))
             if value is None:
                 continue
             counts = spec.kind is MetricKind.COUNTER
@@ -279,7 +290,7 @@ class _Numbers(Collector):
             yield make(spec.name, spec.meaning, value=value)
 
 
-def _histogram(durations: Durations) -> Metric:
+def _build_write_latency_histogram(durations: WriteLatencyHistogram) -> Metric:
     below = list(accumulate(durations.counts))
     bounds = [*map(str, MEMBER_APPEND_DURATION.buckets), "+Inf"]
     return HistogramMetricFamily(

@@ -1,4 +1,4 @@
-"""librdkafka's own statistics as metrics, ``rdkafka_*``: read at the scrape, not when they come.
+"""Exports librdkafka's statistics as ``rdkafka_*`` metrics, parsed at scrape time.
 
 The engine hands over each statistics document (``stats_cb``) whole; only the newest of each client
 is kept, and parsed at a scrape, so a statistics interval costs one dictionary store. The fields are
@@ -23,7 +23,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from onceflow.limits import METRIC_SERIES_MAX
-from onceflow.observe.catalogue import MetricKind, MetricSpec, metric
+from onceflow.observe.catalogue import MetricKind, MetricSpec, define_metric
 
 Statistics = Mapping[str, object]
 """One parsed statistics document, or a block of it."""
@@ -37,9 +37,9 @@ _US = 1e-6
 
 @dataclass(frozen=True, slots=True)
 class StatisticsField:
-    """The place of a number within its block, and the metric that it becomes.
+    """The path of a value within a statistics block, and the metric that exports it.
 
-    A field whose value is a word becomes the label ``state`` of a metric that is 1.
+    A string value is exported as the label ``state`` of a sample with the value 1.
     """
 
     spec: MetricSpec
@@ -47,39 +47,43 @@ class StatisticsField:
     scale: float = 1.0
 
 
-def _field(series: str, meaning: str, *path: str, scale: float = 1.0) -> StatisticsField:
-    return StatisticsField(metric(f"rdkafka_{series}", meaning), path, scale)
+def _define_field(series: str, meaning: str, *path: str, scale: float = 1.0) -> StatisticsField:
+    return StatisticsField(define_metric(f"rdkafka_{series}", meaning), path, scale)
 
 
 CLIENT_FIELDS = (
-    _field("queued_messages{client}", "Messages in the producer's queues.", "msg_cnt"),
-    _field("queued_bytes{client}", "Size of the messages in the producer's queues.", "msg_size"),
-    _field(
+    _define_field("queued_messages{client}", "Messages in the producer's queues.", "msg_cnt"),
+    _define_field(
+        "queued_bytes{client}", "Size of the messages in the producer's queues.", "msg_size"
+    ),
+    _define_field(
         "queued_events{client}",
         "Events, such as delivery reports and errors, waiting for the worker to poll them.",
         "replyq",
     ),
-    _field("requests_sent_total{client}", "Requests sent to brokers.", "tx"),
-    _field("responses_received_total{client}", "Responses received from brokers.", "rx"),
-    _field("messages_sent_total{client}", "Messages sent to brokers.", "txmsgs"),
-    _field("messages_received_total{client}", "Messages received from brokers.", "rxmsgs"),
+    _define_field("requests_sent_total{client}", "Requests sent to brokers.", "tx"),
+    _define_field("responses_received_total{client}", "Responses received from brokers.", "rx"),
+    _define_field("messages_sent_total{client}", "Messages sent to brokers.", "txmsgs"),
+    _define_field("messages_received_total{client}", "Messages received from brokers.", "rxmsgs"),
 )
 GROUP_FIELDS = (
-    _field(
+    _define_field(
         "group_state{client,state}",
         "1 for the current state of the consumer group client.",
         "state",
     ),
-    _field(
+    _define_field(
         "group_join_state{client,state}", "1 for the consumer's current join state.", "join_state"
     ),
-    _field("group_rebalances_total{client}", "Rebalances seen by the client.", "rebalance_cnt"),
-    _field(
+    _define_field(
+        "group_rebalances_total{client}", "Rebalances seen by the client.", "rebalance_cnt"
+    ),
+    _define_field(
         "group_assigned_partitions{client}",
         "Partitions assigned to the consumer.",
         "assignment_size",
     ),
-    _field(
+    _define_field(
         "group_rebalance_age_seconds{client}",
         "Time since the last rebalance.",
         "rebalance_age",
@@ -87,83 +91,89 @@ GROUP_FIELDS = (
     ),
 )
 EOS_FIELDS = (
-    _field(
+    _define_field(
         "eos_idempotence_state{client,state}",
         "1 for the current state of the idempotent producer.",
         "idemp_state",
     ),
-    _field(
+    _define_field(
         "eos_idempotence_state_age_seconds{client}",
         "Time since the state of the idempotent producer last changed.",
         "idemp_stateage",
         scale=_MS,
     ),
-    _field(
+    _define_field(
         "eos_transaction_state{client,state}",
         "1 for the current transaction state of the producer.",
         "txn_state",
     ),
-    _field(
+    _define_field(
         "eos_transaction_state_age_seconds{client}",
         "Time since the transaction state last changed.",
         "txn_stateage",
         scale=_MS,
     ),
-    _field("eos_may_produce{client}", "1 while the transaction accepts messages.", "txn_may_enq"),
-    _field("eos_producer_id{client}", "Producer id; -1 if none is assigned.", "producer_id"),
-    _field(
+    _define_field(
+        "eos_may_produce{client}", "1 while the transaction accepts messages.", "txn_may_enq"
+    ),
+    _define_field("eos_producer_id{client}", "Producer id; -1 if none is assigned.", "producer_id"),
+    _define_field(
         "eos_producer_epoch{client}",
         "Kafka's producer epoch. Fencing increments it.",
         "producer_epoch",
     ),
-    _field(
+    _define_field(
         "eos_producer_ids_total{client}",
         "Producer ids acquired, including the first one at startup.",
         "epoch_cnt",
     ),
 )
 BROKER_FIELDS = (
-    _field(
+    _define_field(
         "broker_state{client,broker,state}",
         "1 for the current state of the broker connection.",
         "state",
     ),
-    _field("broker_requests_waiting{client,broker}", "Requests waiting to be sent.", "outbuf_cnt"),
-    _field("broker_responses_awaited{client,broker}", "Requests in flight.", "waitresp_cnt"),
-    _field(
+    _define_field(
+        "broker_requests_waiting{client,broker}", "Requests waiting to be sent.", "outbuf_cnt"
+    ),
+    _define_field("broker_responses_awaited{client,broker}", "Requests in flight.", "waitresp_cnt"),
+    _define_field(
         "broker_send_errors_total{client,broker}", "Errors while sending to the broker.", "txerrs"
     ),
-    _field(
+    _define_field(
         "broker_receive_errors_total{client,broker}",
         "Errors while receiving from the broker.",
         "rxerrs",
     ),
-    _field("broker_retries_total{client,broker}", "Request retries.", "txretries"),
-    _field("broker_timeouts_total{client,broker}", "Requests that timed out.", "req_timeouts"),
-    _field("broker_connects_total{client,broker}", "Connection attempts.", "connects"),
-    _field("broker_disconnects_total{client,broker}", "Connections lost.", "disconnects"),
-    _field(
+    _define_field("broker_retries_total{client,broker}", "Request retries.", "txretries"),
+    _define_field(
+        "broker_timeouts_total{client,broker}", "Requests that timed out.", "req_timeouts"
+    ),
+    _define_field("broker_connects_total{client,broker}", "Connection attempts.", "connects"),
+    _define_field("broker_disconnects_total{client,broker}", "Connections lost.", "disconnects"),
+    _define_field(
         "broker_rtt_avg_seconds{client,broker}",
         "Mean round-trip time to the broker.",
         "rtt",
         "avg",
         scale=_US,
     ),
-    _field(
+    _define_field(
         "broker_rtt_p99_seconds{client,broker}",
         "99th percentile of the round-trip time to the broker.",
         "rtt",
         "p99",
         scale=_US,
     ),
-    _field(
+    _define_field(
         "broker_queue_p99_seconds{client,broker}",
         "99th percentile of the time that requests wait in the output queue.",
         "outbuf_latency",
         "p99",
         scale=_US,
     ),
-    _field(
+    _define_field(
         "broker_throttle_avg_seconds{client,broker}",
         "Mean time for which the broker throttled requests because of a quota.",
         "throttle",
@@ -172,20 +182,22 @@ BROKER_FIELDS = (
     ),
 )
 CONSUMED_FIELDS = (
-    _field(
+    _define_field(
         "partition_fetched{client,topic,partition}",
         "Fetched messages not yet consumed.",
         "fetchq_cnt",
     ),
-    _field(
+    _define_field(
         "partition_fetched_bytes{client,topic,partition}",
         "Size of the fetched messages not yet consumed.",
         "fetchq_size",
     ),
 )
 PRODUCED_FIELDS = (
-    _field("partition_queued{client,topic,partition}", "Messages waiting to be sent.", "msgq_cnt"),
-    _field(
+    _define_field(
+        "partition_queued{client,topic,partition}", "Messages waiting to be sent.", "msgq_cnt"
+    ),
+    _define_field(
         "partition_in_flight{client,topic,partition}",
         "Messages sent but not yet acknowledged.",
         "msgs_inflight",
@@ -203,17 +215,17 @@ STATISTICS_CATALOGUE: tuple[MetricSpec, ...] = tuple(
 """Every metric with librdkafka's prefix."""
 
 
-class StatisticsCollector(Collector):
+class RdkafkaStatisticsCollector(Collector):
     """Renders the newest statistics of each client at every scrape."""
 
     def __init__(self) -> None:
         self._latest: dict[str, Document] = {}
 
     def update(self, client: str, document: Document) -> None:
-        """Keep the document as the newest one of ``client``; it must not be changed after."""
+        """Store a client's latest statistics document, which must not be modified later."""
         self._latest[client] = document
 
-    def forget(self, client: str) -> None:
+    def remove_client(self, client: str) -> None:
         """Drop a client that was closed; nothing happens if it is not known."""
         self._latest.pop(client, None)
 
@@ -221,39 +233,45 @@ class StatisticsCollector(Collector):
         """Yield one family for each field that any client reports."""
         families: dict[str, CounterMetricFamily | GaugeMetricFamily] = {}
         for client, latest in self._latest.copy().items():
-            document = _mapping(orjson.loads(latest) if isinstance(latest, str | bytes) else latest)
-            _add(families, CLIENT_FIELDS, document, client)
-            _add(families, GROUP_FIELDS, _block(document, "cgrp"), client)
-            _add(families, EOS_FIELDS, _block(document, "eos"), client)
-            for name, broker in _block(document, "brokers").items():
-                _add(families, BROKER_FIELDS, _mapping(broker), client, name)
+            document = _as_mapping(
+                orjson.loads(latest) if isinstance(latest, str | bytes) else latest
+            )
+            _add_samples(families, CLIENT_FIELDS, document, client)
+            _add_samples(families, GROUP_FIELDS, _get_statistics_block(document, "cgrp"), client)
+            _add_samples(families, EOS_FIELDS, _get_statistics_block(document, "eos"), client)
+            for name, broker in _get_statistics_block(document, "brokers").items():
+                _add_samples(families, BROKER_FIELDS, _as_mapping(broker), client, name)
             fields = PRODUCED_FIELDS if document.get("type") == "producer" else CONSUMED_FIELDS
-            for topic, block in _block(document, "topics").items():
-                for number, partition in _block(_mapping(block), "partitions").items():
+            for topic, block in _get_statistics_block(document, "topics").items():
+                for number, partition in _get_statistics_block(
+                    _as_mapping(block), "partitions"
+                ).items():
                     if number != "-1":
-                        _add(families, fields, _mapping(partition), client, topic, number)
+                        _add_samples(
+                            families, fields, _as_mapping(partition), client, topic, number
+                        )
         yield from families.values()
 
 
-def _mapping(value: object) -> Statistics:
+def _as_mapping(value: object) -> Statistics:
     return cast("Statistics", value) if isinstance(value, Mapping) else {}
 
 
-def _block(statistics: Statistics, name: str) -> Statistics:
-    return _mapping(statistics.get(name))
+def _get_statistics_block(statistics: Statistics, name: str) -> Statistics:
+    return _as_mapping(statistics.get(name))
 
 
-def _add(
+def _add_samples(
     families: dict[str, CounterMetricFamily | GaugeMetricFamily],
     fields: tuple[StatisticsField, ...],
     block: Statistics,
     *labels: str,
 ) -> None:
-    """Add the samples of one block, within the bound on series."""
+    """Add the samples of one statistics block, up to the cardinality limit."""
     for field in fields:
         value: object = block
         for step in field.path:
-            value = _mapping(value).get(step)
+            value = _as_mapping(value).get(step)
         if value is None:
             continue
         spec = field.spec

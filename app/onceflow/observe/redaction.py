@@ -1,4 +1,4 @@
-"""Takes secrets out of what is logged or shown: by the name of an option, and within texts.
+"""Removes secrets from logged or displayed data, by option name and by patterns in text.
 
 A value is hidden when its name suggests a secret, whatever the value is, so that more is hidden
 than must be (``sasl.mechanism`` too): a log is read by more people than a configuration file. For
@@ -15,25 +15,27 @@ from collections.abc import Mapping
 from typing import cast
 
 HIDDEN = "***"
-"""What stands in place of a secret."""
+"""The placeholder that replaces a secret."""
 
 _DEPTH_MAX = 6
-"""Nesting that is searched; what lies deeper is hidden whole, so that nothing slips through."""
+"""The maximum nesting depth that is searched; deeper values are hidden entirely."""
 
-_REVEALING = (
-    r"password|passwd|passphrase|authorization|secret|token|sasl|ssl[._-]?key|api[._-]?key"
+_SECRET_NAME_PATTERN = (
+    r"password|passwd|passphrase|authorization|secret|token|sasl|ssl[._-]?key|api[._-]?key"  # noqa: S105 - names, not a secret
     r"|credential|auth[._-]user[._-]info"
 )
-_REVEALING_NAME = re.compile(_REVEALING, re.IGNORECASE)
+_SECRET_NAME = re.compile(_SECRET_NAME_PATTERN, re.IGNORECASE)
 _STEMS = ("api", "auth", "credential", "passphrase", "passw", "sasl", "secret", "ssl", "token")
-"""Every name of a secret contains one of them. Most texts contain none, which is a quick check."""
+"""Substrings that are used to skip text without secrets quickly. Every secret option name contains
+one of them.
+"""
 
 _LOGIN = re.compile(
     # A user's name may have an @ itself, as in shop@server:password@host.
     r"(?:://[^\s/?#:@]*(?:@[^\s/?#:@]*(?=:[^\s/?#@]*@))?:)|%3A%2F%2F[^\s/?#:@]*?%3A",
     re.IGNORECASE,
 )
-"""Between a URL's scheme and a password, or a port. Also in a URL that is itself encoded."""
+"""Matches a URL from its scheme to the colon before a password or port, even if encoded."""
 _NEXT_URL = re.compile(r"://|%3A%2F%2F|\n", re.IGNORECASE)
 _ENCODED = re.compile(r"""[^\s&'"]*""")
 _PORT = re.compile(r"""\d{1,5}(?:[^\w\s@'"\\][^\s@'"\\]*)?\\?(?=[\s'"]|$)""")
@@ -41,7 +43,7 @@ _WEB_PORT = re.compile(r"\d{1,5}(?=[/?#])")
 _UNTIL_QUOTE = {
     quote: re.compile(rf"(?:[^{quote}\\]|\\.)*{quote}", re.DOTALL) for quote in ("'", '"')
 }
-_OF_SCHEMES = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789+.-:_"
+_SCHEME_CHARS = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789+.-:_"
 
 _AUTHORIZATION = re.compile(
     r"""(?:authorization["']?\s*[:=]\s*["']?[\w-]+|\b(?P<scheme>bearer|basic))"""
@@ -50,58 +52,62 @@ _AUTHORIZATION = re.compile(
 )
 _WORD = re.compile(r"[a-z]{1,15}\W*")
 _CUT_LOGIN = re.compile(r"\w+://[^/?#]*:[^/?#]*(?:[/#][^?]*@|[^?]*\?[^=]*@)")
-"""An @ behind the host, unless it is in the value of an option, as in ?user=shop@server."""
+"""Matches a URL with an @ after its apparent host, which suggests an unescaped password. An @ in an
+option such as ?user=shop@server does not count.
+"""
 _MARKS = r"[\"'`\xab\xbb\u2018-\u201f\u2039\u203a]"
-"""Quotation marks of the languages that libraries speak."""
+"""Quotation marks of the languages in which libraries report errors."""
 _QUOTATION = re.compile(f"{_MARKS}.*{_MARKS}", re.DOTALL)
 _JWT = re.compile(r"(?<![\w-])eyJ[\w-]++\.eyJ[\w-]++\.[\w-]*")
 _PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END[^\n]*|\Z)", re.DOTALL)
 
 # Bounded repetitions, because texts may quote records of a megabyte without a space.
-_GIVEN = r"""[\w.-]{0,64}\\?["']?\s*(?:=|%3D|:(?!//))(?!\s*(?:YES|NO)\))\s*"""
-"""The exception is for MySQL, whose refusals say whether there was a password (YES), not which."""
+_NAME_SUFFIX = r"""[\w.-]{0,64}\\?["']?\s*(?:=|%3D|:(?!//))(?!\s*(?:YES|NO)\))\s*"""
+"""Matches the rest of a secret's name and its separator. It excludes MySQL's "(using password:
+YES)", which reveals nothing.
+"""
 _QUOTED = r""""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|\\"[^"]*"|["'].*"""
 _ASSIGNMENT = re.compile(
-    rf"""(?P<name>(?:{_REVEALING}){_GIVEN})(?:{_QUOTED}"""
+    rf"""(?P<name>(?:{_SECRET_NAME_PATTERN}){_NAME_SUFFIX})(?:{_QUOTED}"""
     r"""|(?:[^\s,;&})\]]|[,;&})\]](?![\s,;&})\]"':.]|$|[\w.-]{1,64}["']?\s?[=:]))+)""",
     re.IGNORECASE,
 )
 _CONNECTION_STRING = re.compile(r"\b(?:host|hostaddr|port|dbname|user)\s?=", re.IGNORECASE)
-_ITS_PASSWORD = re.compile(
-    rf"(?P<name>passw{_GIVEN})(?:{_QUOTED}|\S.*?(?=\s\w{{1,64}}\s?=|$))",
+_DSN_PASSWORD = re.compile(
+    rf"(?P<name>passw{_NAME_SUFFIX})(?:{_QUOTED}|\S.*?(?=\s\w{{1,64}}\s?=|$))",
     re.IGNORECASE | re.MULTILINE,
 )
 
 
-def is_secret(name: str) -> bool:
+def is_secret_name(name: str) -> bool:
     """Return whether an option, key or variable of this name holds a secret."""
-    return _REVEALING_NAME.search(name) is not None
+    return _SECRET_NAME.search(name) is not None
 
 
 def redact_text(text: str) -> str:
-    """Hide private keys, JWTs, passwords in URLs, logins of HTTP, and values of secret names."""
+    """Hide private keys, JWTs, URL passwords, HTTP credentials and secret options."""
     if "PRIVATE KEY" in text:
         text = _PRIVATE_KEY.sub(HIDDEN, text)
     if ".eyJ" in text:
         text = _JWT.sub(HIDDEN, text)
     if "@" in text or "%40" in text:
-        text = _without_logins(text)
+        text = _redact_url_passwords(text)
     lowered = text.lower()
     if "authorization" in lowered or "basic" in lowered or "bearer" in lowered:
-        text = _AUTHORIZATION.sub(_without_value, text)
+        text = _AUTHORIZATION.sub(_redact_authorization, text)
     if any(stem in lowered for stem in _STEMS):
         if _CONNECTION_STRING.search(text):
-            text = _ITS_PASSWORD.sub(rf"\g<name>{HIDDEN}", text)
+            text = _DSN_PASSWORD.sub(rf"\g<name>{HIDDEN}", text)
         text = _ASSIGNMENT.sub(rf"\g<name>{HIDDEN}", text)
     return text
 
 
-def without_quotes(text: str) -> str:
-    """Return a parser's error without its quotations: they may be parts of a password in a DSN."""
+def redact_quotations(text: str) -> str:
+    """Hide the quoted text in a parser's error, which may be part of a DSN's password."""
     return _QUOTATION.sub(HIDDEN, text)
 
 
-def has_cut_login(url: str) -> bool:
+def has_unescaped_login(url: str) -> bool:
     """Return whether a URL's login has a /, ? or # that is not percent-encoded.
 
     A program that reads such a URL takes a part of the password for the host, the port or the path,
@@ -110,21 +116,21 @@ def has_cut_login(url: str) -> bool:
     return _CUT_LOGIN.match(url) is not None
 
 
-def _without_logins(text: str) -> str:
+def _redact_url_passwords(text: str) -> str:
     """Hide the text between the user's name and the host of URLs."""
-    kept: list[str] = []
-    shown = 0
+    pieces: list[str] = []
+    copied = 0
     for login in _LOGIN.finditer(text):
         begin = login.end()
-        end = _end_of_password(text, login)
+        end = _find_password_end(text, login)
         if end > begin:
-            kept += [text[shown:begin], HIDDEN]
-            shown = end
-    return "".join([*kept, text[shown:]])
+            pieces += [text[copied:begin], HIDDEN]
+            copied = end
+    return "".join([*pieces, text[copied:]])
 
 
-def _end_of_password(text: str, login: re.Match[str]) -> int:
-    """Return where the @ before the host is, or -1 if no password is there."""
+def _find_password_end(text: str, login: re.Match[str]) -> int:
+    """Return the index of the @ that ends a URL's password, or -1 if there is none."""
     begin = login.end()
     further = _NEXT_URL.search(text, begin)
     limit = len(text) if further is None else further.start()
@@ -135,7 +141,7 @@ def _end_of_password(text: str, login: re.Match[str]) -> int:
     is_web = before.lower().endswith(("http", "https"))
     if _PORT.match(text, begin, limit) or (is_web and _WEB_PORT.match(text, begin, limit)):
         return -1
-    quoted = _UNTIL_QUOTE.get(before.rstrip(_OF_SCHEMES)[-1:])
+    quoted = _UNTIL_QUOTE.get(before.rstrip(_SCHEME_CHARS)[-1:])
     closed = None if quoted is None else quoted.match(text, begin, limit)
     found = -1 if closed is None else text.rfind("@", begin, closed.end())
     if found < 0:
@@ -145,17 +151,17 @@ def _end_of_password(text: str, login: re.Match[str]) -> int:
     return found
 
 
-def _without_value(found: re.Match[str]) -> str:
-    """Hide the value of HTTP's Authorization, unless it is a word of a sentence."""
+def _redact_authorization(found: re.Match[str]) -> str:
+    """Hide an HTTP Authorization value, unless the match is just ordinary prose."""
     value = found["value"]
     if str(found["scheme"]).lower() == "basic":
-        is_login = b":" in _decoded(value)
+        is_login = b":" in _try_decode_base64(value)
     else:
         is_login = _WORD.fullmatch(value) is None
     return found[0][: -len(value)] + HIDDEN if is_login else found[0]
 
 
-def _decoded(value: str) -> bytes:
+def _try_decode_base64(value: str) -> bytes:
     try:
         return binascii.a2b_base64(value.encode() + b"==")
     except (binascii.Error, UnicodeEncodeError):
@@ -173,7 +179,7 @@ def redact(value: object, depth: int = 0) -> object:
     if isinstance(value, Mapping):
         items = cast("Mapping[object, object]", value).items()
         return {
-            str(key): HIDDEN if is_secret(str(key)) else redact(each, depth + 1)
+            str(key): HIDDEN if is_secret_name(str(key)) else redact(each, depth + 1)
             for key, each in items
         }
     if isinstance(value, list | tuple | set | frozenset):

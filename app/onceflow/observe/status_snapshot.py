@@ -1,9 +1,9 @@
-"""What a worker shows people: plain values that its main loop publishes and other threads read.
+"""A worker's status page data: plain values that its event loop publishes and other threads read.
 
 The main loop replaces whole values and never changes a published one, so that the HTTP thread reads
 without a lock and without waiting. An epoch costs one small tuple; the rest is published about once
-a second. Everything is bounded: a long list is cut to its worst rows, with the number of all. The
-fields of ``WorkerDocument`` are an interface (``/status.json``).
+a second. Everything is bounded: a long list is truncated to its worst rows, and stored with its
+total length. The fields of ``WorkerStatusDocument`` are an interface (``/status.json``).
 
 Must never import an engine, and nothing here makes requests.
 """
@@ -18,18 +18,18 @@ from typing import Generic, Literal, TypeVar, cast
 
 from onceflow.environment import env
 from onceflow.limits import PAGE_EPOCHS_KEPT, PAGE_ROWS_MAX, PAGE_TEXT_CHARS_MAX
-from onceflow.observe.health import Health
+from onceflow.observe.health import WorkerHealth
 from onceflow.observe.redaction import redact_text
-from onceflow.safe_text import moment
+from onceflow.safe_text import format_timestamp
 
 
 @dataclass(frozen=True, slots=True)
 class FailingAgentRow:
-    """An agent that gave up records.
+    """An agent that has dead-lettered records.
 
     Fields:
         agent: its name; "" for a stream that is read outside of agents.
-        since_unix_s, last_unix_s: when it gave up the first one and the last one.
+        since_unix_s, last_unix_s: when it dead-lettered the first and the last record.
     """
 
     agent: str
@@ -41,16 +41,16 @@ class FailingAgentRow:
 
     @property
     def what(self) -> str:
-        """Return how many records the agent gave up, since when, and the last error."""
+        """A summary: how many records the agent dead-lettered, since when, and the last error."""
         records = f"{self.records:,} record{'' if self.records == 1 else 's'}"
-        since = moment(self.since_unix_s)
+        since = format_timestamp(self.since_unix_s)
         return f"{records} dead-lettered since {since} UTC; last error: {self.last_error}"
 
 
-def with_one_more(
+def count_agent_failure(
     before: FailingAgentRow | None, agent: str, error: str, at_s: float
 ) -> FailingAgentRow:
-    """Return the agent's row with one more given-up record, at ``at_s`` in Unix time."""
+    """Return the agent's row with one more dead-lettered record, at ``at_s`` in Unix time."""
     records, since_s = (0, at_s) if before is None else (before.records, before.since_unix_s)
     do = (
         "fix the agent or its sink's database table, as the error indicates; then replay the "
@@ -60,21 +60,20 @@ def with_one_more(
 
 
 TREND_S = 600.0
-"""How far the trend goes back: long enough to show where a trouble began."""
+"""How far the trend goes back: long enough to show when a problem began."""
 
 SAMPLE_S = 5.0
-"""Time between two rows; some 120 of them are as fine as a phone's screen."""
+"""The interval between trend samples; about 120 samples suit a phone's screen."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrendRow:
-    """The state at a moment ``age_s`` ago.
+    """One sample of the trend, taken ``age_s`` seconds ago.
 
     Fields:
-        records_per_s: committed records, on average since the row before.
-        offset_lag: records that waited at that moment.
-        unmeasured_partitions: partitions that are missing in ``offset_lag``, because the number of
-            their waiting records was not known yet.
+        records_per_s: the average rate of committed records since the previous sample.
+        offset_lag: the total lag in records.
+        unmeasured_partitions: the number of partitions whose lag was unknown and is not included.
     """
 
     age_s: float
@@ -83,8 +82,8 @@ class TrendRow:
     unmeasured_partitions: int = 0
 
 
-class Trend:
-    """The last minutes, as a row every few seconds. ``rows`` may be called from any thread."""
+class ThroughputTrend:
+    """The last minutes' throughput and lag, sampled every few seconds. ``rows`` is thread-safe."""
 
     def __init__(self) -> None:
         self._records = 0
@@ -95,8 +94,8 @@ class Trend:
         """Count records of an epoch that was committed."""
         self._records += records
 
-    def measured(self, offset_lag: int, now_s: float, unmeasured_partitions: int = 0) -> None:
-        """Record how many records wait at a moment (monotonic, s), if a row is due."""
+    def record_sample(self, offset_lag: int, now_s: float, unmeasured_partitions: int = 0) -> None:
+        """Record the lag and throughput at ``now_s`` (monotonic), if a sample is due."""
         if self._since_s is None:
             self._since_s, self._records = now_s, 0
         took_s = now_s - self._since_s
@@ -121,31 +120,31 @@ class Trend:
 Row = TypeVar("Row")
 
 DOCUMENT_FORMAT = 1
-"""Version of the documents: raised when a field is removed or changes its meaning."""
+"""The status documents' version; incremented when a field is removed or changes meaning."""
 
 
-def shortened(text: str) -> str:
-    """Return a text as it may be shown: without secrets, and not longer than a few lines."""
+def redact_and_truncate(text: str) -> str:
+    """Prepare text for display: hide secrets, and limit it to a few lines."""
     safe = redact_text(text)
     return safe if len(safe) <= PAGE_TEXT_CHARS_MAX else safe[: PAGE_TEXT_CHARS_MAX - 1] + "…"
 
 
 @dataclass(frozen=True, slots=True)
-class Rows(Generic[Row]):
-    """The rows of a list that are shown, and how many there are."""
+class TruncatedRows(Generic[Row]):
+    """The displayed rows of a list, and the list's total length."""
 
     count: int = 0
     rows: tuple[Row, ...] = ()
 
 
-def first_of(rows: Iterable[Row], limit: int = PAGE_ROWS_MAX) -> Rows[Row]:
-    """Show the first ``limit`` rows."""
+def truncate_rows(rows: Iterable[Row], limit: int = PAGE_ROWS_MAX) -> TruncatedRows[Row]:
+    """Return the first ``limit`` rows, together with the total count."""
     every = tuple(rows)
-    return Rows(len(every), every[:limit])
+    return TruncatedRows(len(every), every[:limit])
 
 
 class NodeKind(StrEnum):
-    """What a node of the drawn topology is."""
+    """The kind of a node in the topology diagram."""
 
     TOPIC = "topic"
     AGENT = "agent"
@@ -155,10 +154,10 @@ class NodeKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
-    """Something that records go through or into. ``id`` is unique within a topology.
+class DiagramNode:
+    """A topic, agent, table, sink or join in the diagram. ``id`` is unique within a topology.
 
-    ``label`` is what people call it, if that is not its name.
+    ``label`` is its display name, if that differs from its name.
     """
 
     id: str
@@ -169,24 +168,24 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True)
-class Edge:
-    """The way of records from one node to another, by their ids."""
+class DiagramEdge:
+    """A flow of records between two nodes, given by their ids."""
 
     source: str
     target: str
 
 
 @dataclass(frozen=True, slots=True)
-class Diagram:
-    """The parts of an application; ``node_count`` is the number of all nodes, shown or not."""
+class TopologyDiagram:
+    """The displayed nodes and edges of an app; ``node_count`` includes hidden nodes."""
 
     node_count: int = 0
-    nodes: tuple[Node, ...] = ()
-    edges: tuple[Edge, ...] = ()
+    nodes: tuple[DiagramNode, ...] = ()
+    edges: tuple[DiagramEdge, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
+class WorkerIdentity:
     """Identifies a worker."""
 
     app: str = ""
@@ -202,10 +201,11 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class EndedEpoch:
-    """A commit epoch that ended: how, when (Unix time), and seconds by phase in their order.
+    """A finished commit epoch: its outcome, its end time, and the duration of each phase.
 
-    ``closed_s``: how long no record was processed because of it. ``records``: number of records
-    that it committed.
+    Fields:
+        closed_s: how long processing was paused for its commit.
+        records: the number of records that it committed.
     """
 
     number: int
@@ -218,7 +218,7 @@ class EndedEpoch:
 
 
 class PartitionState(StrEnum):
-    """What happens to the records of a partition at the moment."""
+    """The current processing state of a partition."""
 
     RUNNING = "running"
     RESTORING = "restoring"
@@ -238,7 +238,7 @@ class PartitionRow:
         offset_lag, time_lag_s: records that are not committed, and the age of the oldest of them.
         event_time_unix_s: the watermark: the highest event time that the windows of its task have
             seen, or without windows the timestamp of the last record handed out. With
-            ``grace`` the clock of the partition.
+            ``grace`` the stream time of the partition.
         event_time_waits_for: the partition that the windows of the task wait for; "" if it is none
             or there are no windows with ``grace``.
     """
@@ -258,7 +258,7 @@ class PartitionRow:
 
 @dataclass(frozen=True, slots=True)
 class InDoubtRow:
-    """A two-phase epoch that is begun and has not ended, and the command that shows it."""
+    """An unfinished two-phase-commit epoch, and the CLI command that inspects it."""
 
     id: str
     worker: str
@@ -271,7 +271,7 @@ class InDoubtRow:
 
 @dataclass(frozen=True, slots=True)
 class RestoreRow:
-    """A table of a task that is being filled from its changelog."""
+    """The progress of restoring one table of a task from its changelog."""
 
     task: str
     table: str
@@ -283,7 +283,9 @@ class RestoreRow:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterRow:
-    """Records of a topic that this worker gave up since it started, and the last one of them."""
+    """Counts the records of one topic that this worker has dead-lettered since it started. It also
+    identifies the last such record.
+    """
 
     topic: str
     records: int
@@ -294,8 +296,8 @@ class DeadLetterRow:
 
 
 @dataclass(frozen=True, slots=True)
-class MemberRow:
-    """A member of the replicated group, as the member reports itself or as others report it."""
+class CoordinatorNodeRow:
+    """A coordinator node, as it reports itself or as other nodes report it."""
 
     id: int
     role: str
@@ -308,11 +310,11 @@ class MemberRow:
 
 
 @dataclass(frozen=True, slots=True)
-class GroupRow:
-    """The replicated group that keeps the transaction register.
+class CoordinatorClusterRow:
+    """The coordinator cluster, which holds the transaction log.
 
     ``is_connected``: whether it answered this worker's last report. ``waiting``: changes that are
-    still to be reported to it. ``lost``: changes that the register will lack.
+    still to be reported to it. ``lost``: changes that the transaction log will lack.
     """
 
     cluster: str
@@ -320,15 +322,18 @@ class GroupRow:
     waiting: int
     lost: int
     term: int | None = None
-    members: tuple[MemberRow, ...] = ()
+    members: tuple[CoordinatorNodeRow, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerRow:
-    """A worker of the application, as Kafka knows it; ``partitions`` counts those that it reads.
+    """A worker of the application, as its consumer group lists it.
 
-    ``worker_id`` is "" if it has no name, ``host`` the address that it connects from, ``url`` that
-    of its page, "" if it is not known.
+    Fields:
+        worker_id: its static instance id; "" if it has none.
+        host: the address that it connects from.
+        partitions: the number of partitions that it reads.
+        url: the URL of its status page; "" if unknown.
     """
 
     worker_id: str
@@ -339,32 +344,32 @@ class WorkerRow:
     url: str = ""
 
 
-_NO_WORKERS: Rows[WorkerRow] = Rows()
-_NO_NAMES: Rows[str] = Rows()
+_NO_WORKERS: TruncatedRows[WorkerRow] = TruncatedRows()
+_NO_NAMES: TruncatedRows[str] = TruncatedRows()
 
 
 @dataclass(frozen=True, slots=True)
-class CrewRow:
+class ConsumerGroupRow:
     """All workers of the application.
 
     Fields:
-        state: of the consumer group, as Kafka names it; "" if Kafka did not report it.
-        without_worker: partitions that no worker reads. None are named while they change hands.
+        state: the consumer group's state in Kafka; "" if Kafka did not report it.
+        without_worker: partitions that no worker reads. Empty during a rebalance.
     """
 
     state: str = ""
     why: str = ""
-    workers: Rows[WorkerRow] = _NO_WORKERS
-    without_worker: Rows[str] = _NO_NAMES
+    workers: TruncatedRows[WorkerRow] = _NO_WORKERS
+    without_worker: TruncatedRows[str] = _NO_NAMES
 
 
-_NO_PARTITIONS: Rows[PartitionRow] = Rows()
-_NONE_IN_DOUBT: Rows[InDoubtRow] = Rows()
+_NO_PARTITIONS: TruncatedRows[PartitionRow] = TruncatedRows()
+_NONE_IN_DOUBT: TruncatedRows[InDoubtRow] = TruncatedRows()
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerFacts:
-    """The data that is collected when somebody reads it.
+    """The status data that is collected on request.
 
     ``commit_for_s``: for how long Kafka, or a sink, has been asked to commit; 0 between commits.
     ``commit_interval_s``: the present interval, which grows if commits are slow.
@@ -372,13 +377,13 @@ class WorkerFacts:
     lags are those of the others.
     """
 
-    partitions: Rows[PartitionRow] = _NO_PARTITIONS
+    partitions: TruncatedRows[PartitionRow] = _NO_PARTITIONS
     held_partitions: int = 0
     offset_lag: int = 0
     time_lag_s: float = 0.0
-    in_doubt: Rows[InDoubtRow] = _NONE_IN_DOUBT
-    group: GroupRow | None = None
-    crew: CrewRow | None = None
+    in_doubt: TruncatedRows[InDoubtRow] = _NONE_IN_DOUBT
+    group: CoordinatorClusterRow | None = None
+    crew: ConsumerGroupRow | None = None
     commit_for_s: float = 0.0
     commit_interval_s: float = 0.0
     unmeasured_partitions: int = 0
@@ -395,11 +400,12 @@ class Finding:
 
 
 @dataclass(frozen=True, slots=True)
-class WorkerDocument:
-    """Everything that a worker shows.
+class WorkerStatusDocument:
+    """A worker's ``/status.json``, from which the status page is rendered.
 
     Attributes:
-        role: of this version in a blue/green upgrade; "active" without one, None until it is known.
+        role: this version's role in a blue/green upgrade; "active" without one, None until it is
+            known.
         other_version: the id of the other version of the upgrade; "" if there is none.
         facts_age_s: how old the rows are, None before there were any. Above 5 s the event loop is
             stuck.
@@ -409,13 +415,13 @@ class WorkerDocument:
             ``unmeasured_partitions``, of which it is not known yet how many records wait.
         trend: the last ten minutes, the oldest first.
         epochs: the last 20; ``closed_s`` is how long no record was processed because of one.
-        group: the replicated group, and how many changes it was not told yet, or never will be.
+        group: the coordinator cluster, with the numbers of queued and of lost reports.
         crew: the workers of the application, and partitions without one; None at first.
     """
 
     kind: Literal["worker"]
     format: int
-    worker: Identity
+    worker: WorkerIdentity
     state: str
     is_live: bool
     is_ready: bool
@@ -431,111 +437,112 @@ class WorkerDocument:
     trend: tuple[TrendRow, ...]
     held_partitions: int
     dead_letters_total: int
-    topology: Diagram
-    partitions: Rows[PartitionRow]
+    topology: TopologyDiagram
+    partitions: TruncatedRows[PartitionRow]
     epochs: tuple[EndedEpoch, ...]
-    in_doubt: Rows[InDoubtRow]
-    restores: Rows[RestoreRow]
-    dead_letters: Rows[DeadLetterRow]
-    failing_agents: Rows[FailingAgentRow]
-    group: GroupRow | None
-    crew: CrewRow | None
+    in_doubt: TruncatedRows[InDoubtRow]
+    restores: TruncatedRows[RestoreRow]
+    dead_letters: TruncatedRows[DeadLetterRow]
+    failing_agents: TruncatedRows[FailingAgentRow]
+    group: CoordinatorClusterRow | None
+    crew: ConsumerGroupRow | None
     role: str | None = None
     other_version: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class _Restoring:
+class _RestoreProgress:
     remaining: int
     total: int
     begun_s: float
 
 
-class WorkerBoard:
-    """The board of one worker. ``document`` may be called from any thread, the rest by its loop."""
+class WorkerStatusBoard:
+    """Holds a worker's status snapshot, updated by its loop; `build_document` is thread-safe."""
 
-    def __init__(self, health: Health, *, clock: Callable[[], float] | None = None) -> None:
+    def __init__(self, health: WorkerHealth, *, clock: Callable[[], float] | None = None) -> None:
         self._health = health
         self._clock = clock = clock or env.monotonic
         self._started_s = clock()
-        self._identity = Identity()
-        self._topology = Diagram()
+        self._identity = WorkerIdentity()
+        self._topology = TopologyDiagram()
         self._epochs: tuple[EndedEpoch, ...] = ()
-        self._trend = Trend()
+        self._trend = ThroughputTrend()
         self._facts: tuple[float, WorkerFacts] | None = None
-        self._restores: dict[tuple[str, str], _Restoring] = {}
+        self._restores: dict[tuple[str, str], _RestoreProgress] = {}
         self._dead_letters: dict[str, DeadLetterRow] = {}
         self._failing_agents: dict[str, FailingAgentRow] = {}
 
-    def identify(self, identity: Identity) -> None:
+    def set_identity(self, identity: WorkerIdentity) -> None:
         self._identity = identity
 
     def rename_incarnation(self, incarnation: str) -> None:
-        """Show the worker's new incarnation."""
+        """Update the incarnation in the worker's identity."""
         self._identity = replace(self._identity, incarnation=incarnation)
 
-    def draw(self, topology: Diagram) -> None:
-        """Show the parts of the application."""
+    def set_topology(self, topology: TopologyDiagram) -> None:
+        """Replace the topology diagram."""
         self._topology = topology
 
-    def ended(self, ended: EndedEpoch) -> None:
+    def record_epoch(self, ended: EndedEpoch) -> None:
         """Add an epoch that ended; only the last ones are kept."""
         self._epochs = (ended, *self._epochs[: PAGE_EPOCHS_KEPT - 1])
         self._trend.committed(ended.records)
 
     def publish(self, facts: WorkerFacts) -> None:
-        """Show ``facts`` from this moment on."""
+        """Replace the published status data, and record the time."""
         self._facts = (self._clock(), facts)
 
-    def sample(self, offset_lag: int, unmeasured_partitions: int = 0) -> None:
-        """Add to the trend how many records wait at this moment, if a row is due."""
-        self._trend.measured(offset_lag, self._clock(), unmeasured_partitions)
+    def sample_lag(self, offset_lag: int, unmeasured_partitions: int = 0) -> None:
+        """Add the current total lag to the trend, if a sample is due."""
+        self._trend.record_sample(offset_lag, self._clock(), unmeasured_partitions)
 
-    def restoring(self, task: str, table: str, remaining: int) -> None:
-        """Show how many records a restore has left; with 0 it has ended."""
+    def update_restore_progress(self, task: str, table: str, remaining: int) -> None:
+        """Update the remaining records of a restore; 0 removes it as finished."""
         restores = dict(self._restores)
         known = restores.pop((task, table), None)
         if remaining > 0:
             begun_s = self._clock() if known is None else known.begun_s
             total = remaining if known is None else max(known.total, remaining)
-            restores[task, table] = _Restoring(remaining, total, begun_s)
+            restores[task, table] = _RestoreProgress(remaining, total, begun_s)
         self._restores = restores
 
-    def task_closed(self, task: str) -> None:
+    def remove_task_restores(self, task: str) -> None:
         """Remove the restores of a task that this worker no longer has."""
         if any(of == task for of, _ in self._restores):
             self._restores = {at: each for at, each in self._restores.items() if at[0] != task}
 
-    def dead_letter(
+    def record_dead_letter(
         self, topic: str, partition: int, offset: int, agent: str, error: str, at_s: float
     ) -> None:
-        """Count a record that an agent gave up, at ``at_s`` in Unix time."""
-        error = shortened(error)
+        """Count a record that an agent dead-lettered at ``at_s`` in Unix time."""
+        error = redact_and_truncate(error)
         known = self._dead_letters.get(topic)
         records = 1 if known is None else known.records + 1
         row = DeadLetterRow(topic, records, partition, offset, error, at_s)
         self._dead_letters = self._dead_letters | {topic: row}
-        failing = with_one_more(self._failing_agents.get(agent), agent, error, at_s)
+        failing = count_agent_failure(self._failing_agents.get(agent), agent, error, at_s)
         self._failing_agents = self._failing_agents | {agent: failing}
 
-    def document(self) -> WorkerDocument:
-        """Return everything that the worker shows at this moment."""
-        ready, live = self._health.ready(), self._health.live()
-        shown = ready.document
+    def build_document(self) -> WorkerStatusDocument:
+        """Build the worker's current status document."""
+        ready, live = self._health.check_readiness(), self._health.check_liveness()
+        readiness = ready.document
         at_s, facts = self._facts or (None, WorkerFacts())
         dead = sorted(self._dead_letters.values(), key=lambda row: -row.records)
         failing = sorted(self._failing_agents.values(), key=lambda row: -row.records)
-        return WorkerDocument(
+        return WorkerStatusDocument(
             kind="worker",
             format=DOCUMENT_FORMAT,
             worker=self._identity,
-            state=str(shown["worker"]),
+            state=str(readiness["worker"]),
             is_live=live.ok,
             is_ready=ready.ok,
-            reasons=findings(shown["reasons"]) + findings(shown["warnings"]),
+            reasons=build_health_findings(readiness["reasons"])
+            + build_health_findings(readiness["warnings"]),
             uptime_s=round(self._clock() - self._started_s, 3),
             facts_age_s=None if at_s is None else round(self._clock() - at_s, 3),
-            last_commit_age_s=cast("float | None", shown["last_commit_age_s"]),
+            last_commit_age_s=cast("float | None", readiness["last_commit_age_s"]),
             commit_for_s=facts.commit_for_s,
             commit_interval_s=facts.commit_interval_s,
             offset_lag=facts.offset_lag,
@@ -548,16 +555,16 @@ class WorkerBoard:
             partitions=facts.partitions,
             epochs=self._epochs,
             in_doubt=facts.in_doubt,
-            restores=self._restore_rows(),
-            dead_letters=first_of(dead),
-            failing_agents=first_of(failing),
+            restores=self._build_restore_rows(),
+            dead_letters=truncate_rows(dead),
+            failing_agents=truncate_rows(failing),
             group=facts.group,
             crew=facts.crew,
-            role=cast("str | None", shown["role"]),
-            other_version=str(shown["other_version"]),
+            role=cast("str | None", readiness["role"]),
+            other_version=str(readiness["other_version"]),
         )
 
-    def _restore_rows(self) -> Rows[RestoreRow]:
+    def _build_restore_rows(self) -> TruncatedRows[RestoreRow]:
         now_s, rows = self._clock(), list[RestoreRow]()
         for (task, table), each in self._restores.items():
             for_s = now_s - each.begun_s
@@ -573,13 +580,15 @@ class WorkerBoard:
                     None if left_s is None else round(left_s, 1),
                 )
             )
-        return first_of(sorted(rows, key=lambda row: -row.remaining_records))
+        return truncate_rows(sorted(rows, key=lambda row: -row.remaining_records))
 
 
-def findings(reasons: object) -> tuple[Finding, ...]:
-    """Return the first reasons of a negative verdict on a worker's health."""
+def build_health_findings(reasons: object) -> tuple[Finding, ...]:
+    """Convert the reasons of a health check into status page entries. Secrets are hidden, and the
+    number of entries is limited.
+    """
     found = cast("list[dict[str, str]]", reasons)
     return tuple(
-        Finding(each["what"], each["reason"], shortened(each["why"]), each["do"])
+        Finding(each["what"], each["reason"], redact_and_truncate(each["why"]), each["do"])
         for each in found[:PAGE_ROWS_MAX]
     )

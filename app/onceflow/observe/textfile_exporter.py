@@ -1,4 +1,4 @@
-"""Writes what commands measure into files, which Prometheus's node_exporter collects."""
+"""Writes the metrics of CLI commands to files for node_exporter's textfile collector."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from onceflow.observe.catalogue import MetricSpec
 
 
 def write_textfile(path: Path, values: Mapping[MetricSpec, float], app_id: str) -> None:
-    """Replace a file by one with these gauges of an application."""
+    """Write an application's gauges to a file, replacing its contents."""
     registry = CollectorRegistry()
     for spec, value in values.items():
         Gauge(spec.name, spec.meaning, spec.labels, registry=registry).labels(app_id).set(value)

@@ -1,8 +1,8 @@
-"""The work behind the operators' commands: check, lag, topology, state, dead letters, reset, txn.
+"""The logic behind the operator commands, with a module or subpackage for each command.
 
-Rules of this room:
+Rules for this package:
 
-- Functions return dataclasses and never print. ``onceflow.cli`` makes the output.
+- Functions return dataclasses and never print. ``onceflow.cli`` formats the output.
 - All requests to Kafka go through ``onceflow.kafka``.
 - Collecting facts and deciding are separate functions, so that decisions are tested without a
   broker.

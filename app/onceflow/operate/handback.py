@@ -1,8 +1,8 @@
-"""Prepares changelogs for stock Faust, so that an application can go back to it.
+"""Prepares changelogs so that an application can roll back to stock Faust.
 
 Stock Faust (at-least-once) has two problems with a changelog that was written in transactions:
 
-- If the log ends with a transaction marker, Faust waits for ever for a last record.
+- If the log ends with a transaction marker, Faust waits forever for a last record.
 - It reads records of aborted transactions as if they were committed.
 
 So, while all workers are stopped, this module appends to each changelog the committed value of
@@ -20,30 +20,36 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_layouts import SET_LAYOUTS
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig, Isolation
-from onceflow.operate.upgrade_lineage import copy_obstacles
+from onceflow.operate.upgrade_lineage import find_standby_copy_blockers
 from onceflow.state.restore import KeyLayout
-from onceflow.state.set_rows import ADD, DISCARD, fold_operations, operation_key, split_row
+from onceflow.state.set_rows import (
+    ADD,
+    DISCARD,
+    encode_operation_key,
+    fold_set_operations,
+    split_member_key,
+)
 
 _UNUSED_KEY = b'"onceflow: nobody has this key"'
 
 
-class HandedBack(NamedTuple):
+class HandbackResult(NamedTuple):
     """Number of records that were added to one changelog partition."""
 
     partition: Partition
     records: int
 
 
-async def hand_back(app: Any) -> list[HandedBack]:
+async def prepare_changelogs_for_faust(app: Any) -> list[HandbackResult]:
     """Prepare all changelogs of an application whose workers are stopped."""
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     config = runtime.clients.config
     group = await describe_group(runtime.clients.admin, app.conf.id)
     if group.members:
@@ -53,47 +59,53 @@ async def hand_back(app: Any) -> list[HandedBack]:
             "make the changelogs unreadable for Faust again. Stop all workers, and run the command "
             "again."
         )
-    if obstacles := await copy_obstacles(runtime):
+    if obstacles := await find_standby_copy_blockers(runtime):
         raise ConfigError(
             f"{app.conf.id} cannot be handed back to Faust yet: {'; '.join(obstacles)}. Nothing "
             "was changed. See app/docs/blue-green.md."
         )
-    done: list[HandedBack] = []
-    sources = {source.changelog_topic_name: source for source in runtime.state_registry.sources()}
-    for topic, description in (await runtime.clients.admin.topics(sources)).items():
+    results: list[HandbackResult] = []
+    sources = {
+        source.changelog_topic_name: source
+        for source in runtime.state_registry.list_state_sources()
+    }
+    for topic, description in (await runtime.clients.admin.describe_topics(sources)).items():
         for number in range(description.partition_count):
             partition = Partition(topic, number)
-            end = (await runtime.clients.admin.end_offsets([partition]))[partition]
+            end = (await runtime.clients.admin.fetch_end_offsets([partition]))[partition]
             records = await asyncio.to_thread(
-                _records_to_add, config, partition, end, sources[topic].layout
+                _compute_repair_records, config, partition, end, sources[topic].layout
             )
-            producer = runtime.clients.plain(topic)
+            producer = runtime.clients.get_plain_producer(topic)
             sent = [producer.send(topic, value, key, number) for key, value in records]
             await asyncio.gather(*sent)
-            done.append(HandedBack(partition, len(records)))
+            results.append(HandbackResult(partition, len(records)))
     await runtime.clients.stop()
-    return done
+    return results
 
 
-def _records_to_add(
+def _compute_repair_records(
     config: ClientConfig, partition: Partition, end: int, layout: KeyLayout
 ) -> list[tuple[bytes, bytes | None]]:
-    """Return the records after which a read_uncommitted reader restores the committed rows."""
+    """Return the records to append to a changelog so that Faust restores it correctly.
+
+    Faust also reads aborted records. The appended records overwrite them with the committed values.
+    """
     touched: set[bytes] = set()
-    last: LogRecord | None = None
-    last_committed: LogRecord | None = None
-    committed = _records_of(config, partition, "read_committed")
-    present = next(committed, None)
-    for record in _records_of(config, partition, "read_uncommitted"):
+    last: RawChangelogRecord | None = None
+    last_committed: RawChangelogRecord | None = None
+    committed = _read_log_records(config, partition, "read_committed")
+    next_committed = next(committed, None)
+    for record in _read_log_records(config, partition, "read_uncommitted"):
         last = record
-        while present is not None and present.offset < record.offset:
-            present = next(committed, None)
-        if present is not None and present.offset == record.offset:
+        while next_committed is not None and next_committed.offset < record.offset:
+            next_committed = next(committed, None)
+        if next_committed is not None and next_committed.offset == record.offset:
             last_committed = record
         else:
-            touched.update(_rows_of(record, layout))
+            touched.update(_get_changed_rows(record, layout))
     if touched:
-        return list(_as_they_are(config, partition, touched, layout))
+        return list(_rewrite_committed_state(config, partition, touched, layout))
     if last is None or last.offset + 1 == end:
         return []
     if last_committed is None or last_committed.key is None:
@@ -101,44 +113,46 @@ def _records_to_add(
     return [(last_committed.key, last_committed.value)]
 
 
-class LogRecord(NamedTuple):
-    """One record of a log."""
+class RawChangelogRecord(NamedTuple):
+    """The offset, key and value of one changelog record."""
 
     offset: int
     key: bytes | None
     value: bytes | None
 
 
-def _records_of(
+def _read_log_records(
     config: ClientConfig, partition: Partition, isolation: Isolation
-) -> Iterator[LogRecord]:
+) -> Iterator[RawChangelogRecord]:
     """Yield the records of a partition in order, up to its present end."""
     for runs, _ in read_to_end(config, partition, LOG_START, isolation):
         for run in runs:
-            yield from map(LogRecord, run.offsets, run.keys, run.values)
+            yield from map(RawChangelogRecord, run.offsets, run.keys, run.values)
 
 
-def _rows_of(record: LogRecord, layout: KeyLayout) -> Mapping[bytes, bytes | None]:
+def _get_changed_rows(
+    record: RawChangelogRecord, layout: KeyLayout
+) -> Mapping[bytes, bytes | None]:
     """Return the rows that a record changes, with their values."""
     if record.key is None:
         return {}
     if layout in SET_LAYOUTS:
-        return fold_operations([record.key], [record.value], windowed=SET_LAYOUTS[layout])
+        return fold_set_operations([record.key], [record.value], windowed=SET_LAYOUTS[layout])
     return {record.key: record.value}
 
 
-def _as_they_are(
+def _rewrite_committed_state(
     config: ClientConfig, partition: Partition, touched: set[bytes], layout: KeyLayout
 ) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield changelog records that set rows to their committed state."""
+    """Yield changelog records that reset the ``touched`` rows to their committed values."""
     state: dict[bytes, bytes | None] = dict.fromkeys(touched)
-    for record in _records_of(config, partition, "read_committed"):
-        rows = _rows_of(record, layout)
+    for record in _read_log_records(config, partition, "read_committed"):
+        rows = _get_changed_rows(record, layout)
         state.update((row, value) for row, value in rows.items() if row in touched)
     for row, value in state.items():
         if layout in SET_LAYOUTS:
-            bounds, inner, member = split_row(row, windowed=SET_LAYOUTS[layout])
+            bounds, inner, member = split_member_key(row, windowed=SET_LAYOUTS[layout])
             operation = DISCARD if value is None else ADD
-            yield operation_key(operation, bounds, inner), member
+            yield encode_operation_key(operation, bounds, inner), member
         else:
             yield row, value

@@ -1,4 +1,4 @@
-"""Lag of an application, from the committed offsets of its consumer group.
+"""Computes an application's consumer lag from the committed offsets of its group.
 
 *Lag* is the last stable offset minus the committed offset. Offsets beyond the last stable one
 belong to open transactions of producers, which a read_committed application cannot read yet. If
@@ -19,44 +19,62 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import NamedTuple
 
-from onceflow.decisions.commit.marker import Handover, KeptPosition, Marker, parse
+from onceflow.decisions.commit.marker import (
+    CommitMarker,
+    OffsetBackupRecord,
+    ReleaseState,
+    parse_marker,
+)
 from onceflow.decisions.commit.takeover import ResetPolicy
-from onceflow.engine.clients.context import positions_topic, wall_ms
-from onceflow.engine.clients.offset_backup import fold_positions, known_topics
-from onceflow.engine.runtime.topology_description import topology_of
+from onceflow.engine.clients.context import offset_backup_topic_name, wall_ms
+from onceflow.engine.clients.offset_backup import apply_backup_records, find_known_topics
+from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import Partition, is_same_topic
-from onceflow.kafka.admin import ABSENT, Admin, Group, describe_group
-from onceflow.kafka.changelog_reader import next_timestamps, read_to_end
+from onceflow.kafka.admin import ABSENT, ConsumerGroupInfo, KafkaAdmin, describe_group
+from onceflow.kafka.changelog_reader import fetch_next_timestamps, read_to_end
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import Committed, CommittedOffsets, Pending, Stability
+from onceflow.kafka.offsets import (
+    CommittedOffsetReader,
+    OffsetAndMetadata,
+    OffsetsPending,
+    OffsetStability,
+)
 from onceflow.limits import ADMIN_S_MAX
-from onceflow.operate.target import Target
+from onceflow.operate.target import CommandTarget
 
-_STABLE_S = 3.0
-"""How long to wait until no open transaction holds committed offsets. Transactions of living
-workers hold them for some milliseconds. One that takes longer is reported as pending."""
+_STABLE_OFFSETS_TIMEOUT_S = 3.0
+"""How long to wait for an open transaction before committed offsets are read.
+
+A running worker's transaction blocks the offsets for a few milliseconds. A transaction that takes
+longer is reported as pending.
+"""
 
 
-class LagState(StrEnum):
+class CommittedOffsetState(StrEnum):
     """State of a partition's committed offset."""
 
     COMMITTED = "committed"
     NOT_STARTED = "not_started"
     """The group never committed an offset. Lag counts from the offset at which it would start."""
     OUT_OF_LOG = "out_of_log"
-    """The log does not have the committed offset: records were deleted unread, or the topic is a
-    different one."""
+    """The committed offset is out of range, due to retention or a recreated topic."""
     NOT_OURS = "not_ours"
-    """Workers refuse the committed offset. Another program, a newer version, or an interrupted
-    reset wrote it."""
+    """Workers reject the committed offset, because another program, a newer release or an
+    interrupted reset wrote it.
+    """
     UNKNOWN = "unknown"
-    """Kafka has deleted the committed offset. The application had moved on from the position that
-    it kept itself."""
+    """The position is unknown, because Kafka has deleted the committed offset.
+
+    The offset backup does not help: the application had already advanced past it.
+    """
 
 
-class LogEnds(NamedTuple):
-    """Offsets of a partition's log. The last two differ while a producer's transaction is open."""
+class PartitionLogBounds(NamedTuple):
+    """A partition's log start offset, last stable offset and high watermark.
+
+    The last stable offset is below the high watermark while a producer's transaction is open.
+    """
 
     log_start: int
     last_stable: int
@@ -64,8 +82,8 @@ class LogEnds(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Owner:
-    """Group member that owns a partition."""
+class PartitionOwner:
+    """The consumer group member that owns a partition."""
 
     member_id: str
     client_id: str
@@ -74,8 +92,8 @@ class Owner:
 
 
 @dataclass(frozen=True, slots=True)
-class LastCommit:
-    """What the last commit of a partition says."""
+class LastCommitInfo:
+    """The metadata that a worker stored with a partition's latest committed offset."""
 
     incarnation: str
     commit_epoch: int
@@ -85,20 +103,20 @@ class LastCommit:
 
 @dataclass(frozen=True, slots=True)
 class PartitionLag:
-    """Lag of one partition. The fields are an interface: they are those of the JSON output.
+    """The lag of one partition. Its fields are the JSON output, a public interface.
 
     Attributes:
-        committed: committed offset, which is the next one to read; None: none yet.
+        committed: the committed offset, which is the next one to read; None if there is none yet.
         lag: last stable offset minus committed offset; 0 if only transaction markers are left.
         in_open_transactions: number of offsets beyond the last stable one.
         age_s: how long the next record has been waiting; None if there is none, or if its timestamp
             was not found in time.
-        last_commit: None if another program committed.
+        last_commit: the latest commit marker; None if another program committed the offset.
     """
 
     topic: str
     partition: int
-    state: LagState
+    state: CommittedOffsetState
     committed: int | None
     log_start: int
     last_stable_offset: int
@@ -106,20 +124,20 @@ class PartitionLag:
     lag: int
     in_open_transactions: int
     age_s: float | None
-    owner: Owner | None
-    last_commit: LastCommit | None
+    owner: PartitionOwner | None
+    last_commit: LastCommitInfo | None
 
 
 @dataclass(frozen=True, slots=True)
 class LagReport:
-    """Lag of an application. The fields are an interface: they are those of the JSON output.
+    """The lag of an application. Its fields are the JSON output, a public interface.
 
     Attributes:
         app: the application's id, which is also that of its consumer group.
-        group_state: Kafka's name of the state; ``absent`` if the group does not exist.
+        group_state: the consumer group's state in Kafka; ``absent`` if the group does not exist.
         is_pending: whether an open transaction may commit newer offsets.
         lag: sum of the lag of all partitions.
-        age_s: age of the record that has been waiting longest; None if none waits.
+        age_s: the age of the oldest unprocessed record; None if there is none.
     """
 
     app: str
@@ -130,52 +148,57 @@ class LagReport:
     partitions: Sequence[PartitionLag]
 
 
-def report_of(
+def build_lag_report(
     app: str, group_state: str, partitions: Sequence[PartitionLag], *, is_pending: bool
 ) -> LagReport:
-    """Return the lag of an application from that of its partitions."""
+    """Aggregate the lag of an application's partitions into a report."""
     ages_s = [each.age_s for each in partitions if each.age_s is not None]
     lag = sum(each.lag for each in partitions)
     return LagReport(app, group_state, is_pending, lag, max(ages_s, default=None), partitions)
 
 
-_REFUSALS = {
-    LagState.OUT_OF_LOG: "The committed offset of {} is not in the log: records were deleted "
-    "before they were processed, or the topic was recreated. Workers will not resume from this "
-    "offset. Find the cause, then set the offsets with 'onceflow reset'. See "
-    "app/docs/troubleshooting.md.",
-    LagState.NOT_OURS: "Workers of this version do not accept the committed offset of {}: it was "
-    "committed by another program, a newer onceflow release or an interrupted reset. 'onceflow "
-    "reset' without --execute shows which. If a reset was interrupted, run it again. See "
-    "app/docs/troubleshooting.md.",
-    LagState.UNKNOWN: "Kafka has deleted the committed offsets of {}, and the last worker was "
-    "killed while it was processing records. It had reached at least the offsets shown. Workers "
-    "will not resume from there; their error message gives the command that lets them continue. "
-    "See app/docs/troubleshooting.md.",
+_ERROR_BY_STATE = {
+    CommittedOffsetState.OUT_OF_LOG: (
+        "The committed offset of {} is not in the log: records were deleted before they were "
+        "processed, or the topic was recreated. Workers will not resume from this offset. Find "
+        "the cause, then set the offsets with 'onceflow reset'. See app/docs/troubleshooting.md."
+    ),
+    CommittedOffsetState.NOT_OURS: (
+        "Workers of this version do not accept the committed offset of {}: it was committed by "
+        "another program, a newer onceflow release or an interrupted reset. 'onceflow reset' "
+        "without --execute shows which. If a reset was interrupted, run it again. See "
+        "app/docs/troubleshooting.md."
+    ),
+    CommittedOffsetState.UNKNOWN: (
+        "Kafka has deleted the committed offsets of {}, and the last worker was killed while it "
+        "was processing records. It had reached at least the offsets shown. Workers will not "
+        "resume from there; their error message gives the command that lets them continue. See "
+        "app/docs/troubleshooting.md."
+    ),
 }
 
 
-def refuse(report: LagReport) -> None:
-    """Fail if workers refuse to continue at a committed offset, or if none ever ran."""
+def check_workers_can_resume(report: LagReport) -> None:
+    """Raise if workers would reject a committed offset, or if the application has never run."""
     states = {each.state for each in report.partitions}
-    if report.group_state == ABSENT and states <= {LagState.NOT_STARTED}:
+    if report.group_state == ABSENT and states <= {CommittedOffsetState.NOT_STARTED}:
         raise OnceflowError(
             f"{report.app} has never run on this cluster: there is no consumer group and no "
             "committed offset with that id. Start it with 'onceflow worker', or check the "
             "application id and --broker."
         )
-    for state, why in _REFUSALS.items():
+    for state, why in _ERROR_BY_STATE.items():
         if state in states:
             rows = [each for each in report.partitions if each.state is state]
             raise DataAtRisk(why.format(", ".join(f"{e.topic}[{e.partition}]" for e in rows)))
 
 
 @asynccontextmanager
-async def asking(
+async def open_admin_clients(
     config: ClientConfig, timeout_s: float = ADMIN_S_MAX
-) -> AsyncGenerator[tuple[Admin, CommittedOffsets]]:
-    """Open the clients with which Kafka is asked; ``timeout_s`` bounds each answer of the first."""
-    admin, offsets = Admin(config, timeout_s), CommittedOffsets(config)
+) -> AsyncGenerator[tuple[KafkaAdmin, CommittedOffsetReader]]:
+    """Open an admin client, with ``timeout_s`` per request, and a committed-offset reader."""
+    admin, offsets = KafkaAdmin(config, timeout_s), CommittedOffsetReader(config)
     try:
         yield admin, offsets
     finally:
@@ -183,81 +206,90 @@ async def asking(
         admin.close()
 
 
-async def read_lag(target: Target, group: str | None, timeout_s: float) -> LagReport:
-    """Return the lag of the target's application, or else of the one with the id ``group``.
+async def read_lag(target: CommandTarget, group: str | None, timeout_s: float) -> LagReport:
+    """Return the lag of the target's application, or of ``group`` if no application is loaded.
 
-    If only the id is known, partitions without a committed offset are missing.
+    If only the group id is known, partitions without a committed offset are omitted.
     """
-    topology = None if target.runtime is None else topology_of(target.runtime)
+    topology = None if target.runtime is None else describe_topology(target.runtime)
     app = (group or "") if topology is None else topology.app
     config = replace(target.config, group=app)
-    async with asking(config, timeout_s) as (admin, offsets):
-        known = await admin.partitions()
-        of_topics = {p for p in known if topology is not None and p.topic in topology.read_topics}
-        bound_s = min(_STABLE_S, timeout_s)
-        committed, is_pending = await read_decided(offsets, app, known, bound_s, timeout_s)
-        kept: Mapping[Partition, KeptPosition] = {}
-        if may_be_deleted(committed, of_topics):
-            kept = (await kept_positions(config, admin, app, known)).positions
-            kept = {p: at for p, at in kept.items() if committed[p].offset is None}
-            deleted = {p: Committed(at.offset, at.metadata) for p, at in kept.items()}
+    async with open_admin_clients(config, timeout_s) as (admin, offsets):
+        known = await admin.list_partitions()
+        input_partitions = {
+            p for p in known if topology is not None and p.topic in topology.read_topics
+        }
+        stable_timeout_s = min(_STABLE_OFFSETS_TIMEOUT_S, timeout_s)
+        committed, is_pending = await fetch_committed_offsets(
+            offsets, app, known, stable_timeout_s, timeout_s
+        )
+        backed_up: Mapping[Partition, OffsetBackupRecord] = {}
+        if may_offsets_have_expired(committed, input_partitions):
+            backed_up = (await load_offset_backup(config, admin, app, known)).positions
+            backed_up = {p: at for p, at in backed_up.items() if committed[p].offset is None}
+            deleted = {p: OffsetAndMetadata(at.offset, at.metadata) for p, at in backed_up.items()}
             committed = {**committed, **deleted}
-        wanted = of_topics | {p for p, at in committed.items() if at.offset is not None}
+        wanted = input_partitions | {p for p, at in committed.items() if at.offset is not None}
         stable, described, start, high = await asyncio.gather(
             admin.last_stable_offsets(wanted),
             describe_group(admin, app),
-            admin.earliest(wanted),
-            admin.end_offsets(wanted),
+            admin.fetch_start_offsets(wanted),
+            admin.fetch_end_offsets(wanted),
         )
-    ends = {p: LogEnds(start[p], stable[p], high[p]) for p in wanted}
+    ends = {p: PartitionLogBounds(start[p], stable[p], high[p]) for p in wanted}
     positions = {
-        p: position_of(committed[p].offset, ends[p], target.start_of(p.topic)) for p in wanted
+        p: resolve_start_offset(committed[p].offset, ends[p], target.get_reset_policy(p.topic))
+        for p in wanted
     }
     waiting = {p: at for p, at in positions.items() if start[p] <= at < stable[p]}
-    next_ms = await asyncio.to_thread(next_timestamps, config, waiting, timeout_s)
-    owners = owners_of(described)
-    unknown = {partition for partition, at in kept.items() if not at.is_last}
+    next_ms = await asyncio.to_thread(fetch_next_timestamps, config, waiting, timeout_s)
+    owners = map_partition_owners(described)
+    unknown = {partition for partition, at in backed_up.items() if not at.is_last}
     rows = [
-        judge(
+        compute_partition_lag(
             partition,
             committed[partition],
             ends[partition],
             owners.get(partition),
             position=positions[partition],
-            next_ms=next_ms.get(partition, UNKNOWN),
+            next_ms=next_ms.get(partition, UNKNOWN_TIMESTAMP),
             now_ms=wall_ms(),
             is_known=partition not in unknown,
         )
         for partition in sorted(wanted)
     ]
-    return report_of(app, described.state, rows, is_pending=is_pending)
+    return build_lag_report(app, described.state, rows, is_pending=is_pending)
 
 
-async def read_decided(
-    offsets: CommittedOffsets,
+async def fetch_committed_offsets(
+    offsets: CommittedOffsetReader,
     group: str,
     partitions: Collection[Partition],
-    bound_s: float,
+    stable_timeout_s: float,
     timeout_s: float,
-) -> tuple[Mapping[Partition, Committed], bool]:
-    """Return committed offsets of a group, and whether an open transaction may commit newer ones.
+) -> tuple[Mapping[Partition, OffsetAndMetadata], bool]:
+    """Return a group's committed offsets, and whether an open transaction may commit newer ones.
 
-    ``bound_s`` is the longest wait for the end of an open transaction, ``timeout_s`` that for
-    Kafka's group coordinator.
+    ``stable_timeout_s`` limits the wait for an open transaction to end, and ``timeout_s`` the wait
+    for Kafka's group coordinator.
     """
     try:
-        found = await offsets.committed(group, partitions, Stability.STABLE, bound_s, timeout_s)
-    except Pending:
-        found = await offsets.committed(group, partitions, Stability.LATEST, timeout_s)
+        found = await offsets.fetch_committed(
+            group, partitions, OffsetStability.STABLE, stable_timeout_s, timeout_s
+        )
+    except OffsetsPending:
+        found = await offsets.fetch_committed(group, partitions, OffsetStability.LATEST, timeout_s)
         return found, True
     return found, False
 
 
-def may_be_deleted(committed: Mapping[Partition, Committed], read: Collection[Partition]) -> bool:
+def may_offsets_have_expired(
+    committed: Mapping[Partition, OffsetAndMetadata], read: Collection[Partition]
+) -> bool:
     """Return whether Kafka may have deleted committed offsets.
 
-    Only then are the positions needed that the application keeps itself. Reading them is slow: it
-    reads a topic, and waits for the transaction of a worker that was killed.
+    Only then is the offset backup needed. Reading it is slow: it reads a topic, and waits for the
+    transaction of a worker that was killed.
 
     ``committed`` has all partitions in the cluster, ``read`` those that the application reads; it
     is empty if that is unknown.
@@ -267,117 +299,126 @@ def may_be_deleted(committed: Mapping[Partition, Committed], read: Collection[Pa
     return all(each.offset is None for each in committed.values())
 
 
-UNKNOWN = -1
-"""Stands for the timestamp of the next record if it was not found in time."""
+UNKNOWN_TIMESTAMP = -1
+"""Placeholder for the next record's timestamp if it could not be fetched in time."""
 
 
-def judge(
+def compute_partition_lag(
     partition: Partition,
-    committed: Committed,
-    ends: LogEnds,
-    owner: Owner | None,
+    committed: OffsetAndMetadata,
+    ends: PartitionLogBounds,
+    owner: PartitionOwner | None,
     *,
     position: int,
     next_ms: int | None,
     now_ms: int,
     is_known: bool = True,
 ) -> PartitionLag:
-    """Return the lag of a partition that goes on at ``position``.
+    """Return the lag of a partition that resumes at ``position``.
 
-    ``next_ms`` is the timestamp of the next record, None if none is left, and UNKNOWN if it was not
-    found in time.
+    ``next_ms`` is the timestamp of the next record: None if there is none, and `UNKNOWN_TIMESTAMP`
+    if it was not found in time.
     """
-    marker, is_ours = read_marker(committed.metadata)
+    marker, is_ours = try_parse_commit_marker(committed.metadata)
     if committed.offset is None:
-        state = LagState.NOT_STARTED
+        state = CommittedOffsetState.NOT_STARTED
     elif not is_ours:
-        state = LagState.NOT_OURS
+        state = CommittedOffsetState.NOT_OURS
     elif not is_known:
-        state = LagState.UNKNOWN
+        state = CommittedOffsetState.UNKNOWN
     elif ends.log_start <= committed.offset <= ends.high_watermark:
-        state = LagState.COMMITTED
+        state = CommittedOffsetState.COMMITTED
     else:
-        state = LagState.OUT_OF_LOG
+        state = CommittedOffsetState.OUT_OF_LOG
     behind = max(0, ends.last_stable - max(position, ends.log_start))
-    is_dated = next_ms is not None and next_ms != UNKNOWN
+    has_timestamp = next_ms is not None and next_ms != UNKNOWN_TIMESTAMP
     return PartitionLag(
         *partition,
         state,
         committed.offset,
         *ends,
-        lag=0 if next_ms is None and state is not LagState.OUT_OF_LOG else behind,
+        lag=0 if next_ms is None and state is not CommittedOffsetState.OUT_OF_LOG else behind,
         in_open_transactions=max(0, ends.high_watermark - ends.last_stable),
-        age_s=round(max(0, now_ms - next_ms) / 1000, 3) if next_ms and is_dated else None,
+        age_s=round(max(0, now_ms - next_ms) / 1000, 3) if next_ms and has_timestamp else None,
         owner=owner,
-        last_commit=None if marker is None else _last_commit(marker),
+        last_commit=None if marker is None else _describe_last_commit(marker),
     )
 
 
-def _last_commit(marker: Marker) -> LastCommit:
-    clock_ms = None if marker.clock is None else marker.clock.clock_ms
-    is_held = marker.released is Handover.HELD
-    return LastCommit(marker.incarnation, marker.commit_epoch, is_held, clock_ms)
+def _describe_last_commit(marker: CommitMarker) -> LastCommitInfo:
+    watermark_ms = None if marker.clock is None else marker.clock.clock_ms
+    is_held = marker.released is ReleaseState.HELD
+    return LastCommitInfo(marker.incarnation, marker.commit_epoch, is_held, watermark_ms)
 
 
-def read_marker(metadata: str) -> tuple[Marker | None, bool]:
-    """Return the marker in offset metadata, if any, and whether workers accept the metadata."""
+def try_parse_commit_marker(metadata: str) -> tuple[CommitMarker | None, bool]:
+    """Parse the metadata of a committed offset, without raising.
+
+    Return the commit marker, if there is one, and whether workers would accept the metadata.
+    """
     try:
-        return parse(metadata), True
+        return parse_marker(metadata), True
     except DataAtRisk:
         # The command reports this after it has shown the lag of all partitions.
         return None, False
 
 
-def position_of(committed: int | None, ends: LogEnds, policy: ResetPolicy) -> int:
-    """Return the offset at which a partition continues, or would start."""
+def resolve_start_offset(
+    committed: int | None, ends: PartitionLogBounds, policy: ResetPolicy
+) -> int:
+    """Return the committed offset, or the offset that the reset policy selects if none exists."""
     if committed is not None:
         return committed
     return ends.log_start if policy is ResetPolicy.EARLIEST else ends.last_stable
 
 
-def owners_of(group: Group) -> dict[Partition, Owner]:
+def map_partition_owners(group: ConsumerGroupInfo) -> dict[Partition, PartitionOwner]:
     return {
-        partition: Owner(member.member_id, member.client_id, member.host, member.instance_id)
+        partition: PartitionOwner(
+            member.member_id, member.client_id, member.host, member.instance_id
+        )
         for member in group.members
         for partition in member.partitions
     }
 
 
-class KeptPositions(NamedTuple):
-    """What an application keeps about itself; all empty if it has no topic for that.
+class OffsetBackupSnapshot(NamedTuple):
+    """The contents of an application's offset backup; all empty if it has no such topic.
 
     Fields:
-        positions: in topics that exist.
-        topic_ids: of all topics.
-        made_again: partitions with a position in a topic that was deleted and made again.
-        known_topics: those of which a worker has noted how it found them.
+        positions: the backed-up offsets, for topics that still exist.
+        topic_ids: the current ids of all topics.
+        made_again: partitions with a backed-up offset whose topic was deleted and recreated.
+        known_topics: the topics for which a worker has written a metadata record.
     """
 
-    positions: Mapping[Partition, KeptPosition]
+    positions: Mapping[Partition, OffsetBackupRecord]
     topic_ids: Mapping[str, str]
     made_again: frozenset[Partition]
     known_topics: frozenset[str]
 
 
-async def kept_positions(
-    config: ClientConfig, admin: Admin, app_id: str, every: Collection[Partition]
-) -> KeptPositions:
-    """Return the positions that an application keeps itself."""
-    if Partition(positions_topic(app_id), 0) not in every:
-        return KeptPositions({}, {}, frozenset(), frozenset())
-    found = await asyncio.to_thread(read_positions, config, app_id)
-    topics = await admin.topics({each.topic for each in every})
+async def load_offset_backup(
+    config: ClientConfig, admin: KafkaAdmin, app_id: str, all_partitions: Collection[Partition]
+) -> OffsetBackupSnapshot:
+    """Read the application's offset backup, and match it against the current topics."""
+    if Partition(offset_backup_topic_name(app_id), 0) not in all_partitions:
+        return OffsetBackupSnapshot({}, {}, frozenset(), frozenset())
+    found = await asyncio.to_thread(read_offset_backup_topic, config, app_id)
+    topics = await admin.describe_topics({each.topic for each in all_partitions})
     ids = {name: topic.topic_id for name, topic in topics.items()}
     present = {p: at for p, at in found.items() if p.topic in ids}
-    kept = {p: at for p, at in present.items() if is_same_topic(ids[p.topic], at.topic_id)}
-    made_again = frozenset(present.keys() - kept.keys())
-    return KeptPositions(kept, ids, made_again, frozenset(known_topics(found)))
+    backups = {p: at for p, at in present.items() if is_same_topic(ids[p.topic], at.topic_id)}
+    recreated = frozenset(present.keys() - backups.keys())
+    return OffsetBackupSnapshot(backups, ids, recreated, frozenset(find_known_topics(found)))
 
 
-def read_positions(config: ClientConfig, app_id: str) -> dict[Partition, KeptPosition]:
-    """Return all that the topic of positions has. Blocks; raises as ``read_to_end``."""
-    kept: dict[Partition, KeptPosition] = {}
-    for runs, _ in read_to_end(config, Partition(positions_topic(app_id), 0)):
+def read_offset_backup_topic(
+    config: ClientConfig, app_id: str
+) -> dict[Partition, OffsetBackupRecord]:
+    """Return all records of the offset backup topic. Blocks; raises as ``read_to_end`` does."""
+    backups: dict[Partition, OffsetBackupRecord] = {}
+    for runs, _ in read_to_end(config, Partition(offset_backup_topic_name(app_id), 0)):
         for run in runs:
-            fold_positions(kept, run)
-    return kept
+            apply_backup_records(backups, run)
+    return backups

@@ -1,36 +1,38 @@
-"""Lets a command that takes long say how far it is."""
+"""Progress messages for long-running commands."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
 
-Tell = Callable[[str], None]
-"""Prints a line."""
+PrintLine = Callable[[str], None]
+"""A callback that prints one line of a progress message."""
 
-Seen = Callable[[int, int], None]
-"""Is called with the number of records that are done, and of offsets that are left."""
+ProgressCallback = Callable[[int, int], None]
+"""A callback that receives the number of records read and the number of offsets left."""
 
-_EVERY_S = 2.0
+_REPORT_INTERVAL_S = 2.0
 
 
-def counted(count: int, noun: str) -> str:
+def pluralize(count: int, noun: str) -> str:
     """Return a number with its noun, such as "1 replica" or "3 replicas"."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def progress(doing: str, tell: Tell) -> Seen:
-    """Return a function that prints how far something is, for the first time after ``_EVERY_S``.
+def create_progress_reporter(activity: str, print_line: PrintLine) -> ProgressCallback:
+    """Return a callback that prints progress at most every `_REPORT_INTERVAL_S`.
 
     Quick commands print nothing.
     """
-    told_s = time.monotonic()
+    reported_s = time.monotonic()
 
-    def seen(records: int, left: int) -> None:
-        nonlocal told_s
+    def on_progress(records: int, left: int) -> None:
+        nonlocal reported_s
         now_s = time.monotonic()
-        if now_s - told_s >= _EVERY_S:
-            told_s = now_s
-            tell(f"{doing}: {counted(records, 'record')}, {counted(left, 'offset')} left")
+        if now_s - reported_s >= _REPORT_INTERVAL_S:
+            reported_s = now_s
+            print_line(
+                f"{activity}: {pluralize(records, 'record')}, {pluralize(left, 'offset')} left"
+            )
 
-    return seen
+    return on_progress

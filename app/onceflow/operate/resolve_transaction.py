@@ -1,11 +1,11 @@
-"""Resolves a prepared transaction by hand: collects the evidence, and ends the branches.
+"""Resolves a prepared transaction manually: collects the evidence, and commits or rolls back.
 
-Operators need this if no worker will do it, because the application is stopped for good or a sink
-was away. The rules are those of a takeover (`decisions.commit.branch_recovery`):
+Operators need this if no worker will do it, because the application is stopped permanently or a
+sink was unavailable. The rules are those of a takeover (`decisions.commit.branch_recovery`):
 
-- A marker or a marker row that names the epoch proves that the epoch was committed.
-- If none names it, the epoch was not committed. This is proof only in this order: list the
-  branches, fence the incarnation, read the markers.
+- A commit marker or a marker row that names the epoch proves that the epoch was committed.
+- If neither exists, the epoch was not committed. This holds only if the steps run in this order:
+  list the branches, fence the incarnation, read the markers.
 
 Nothing here runs in a worker.
 """
@@ -18,42 +18,46 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.commit.branch_recovery import epochs_named
-from onceflow.decisions.commit.marker import CommittedOffset, Marker, unknown
-from onceflow.engine.clients.kafka_clients import read_by_owner
+from onceflow.decisions.commit.branch_recovery import collect_committed_epochs
+from onceflow.decisions.commit.marker import CommitMarker, CommittedOffset, explain_lost_offsets
+from onceflow.engine.clients.kafka_clients import read_offsets_by_owner
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
-from onceflow.kafka.offsets import Pending
+from onceflow.kafka.offsets import OffsetsPending
 from onceflow.sinks.participant import MarkerRow
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import Runtime
 
-_PENDING_S = 45.0
-"""Longest wait for open transactions. After a fence, only living workers have some, for
-milliseconds."""
+_OPEN_TRANSACTION_TIMEOUT_S = 45.0
+"""Timeout for open transactions to end. After a fence, only running workers have any, and only for
+milliseconds.
+"""
 
 
-class Fencing(Enum):
-    """Whether to fence the incarnation before reading the markers."""
+class EvidenceFencingMode(Enum):
+    """Whether to fence a transaction's worker before the commit evidence is read."""
 
-    LOOK_ONLY = "look_only"
+    READ_ONLY = "look_only"
     FENCE = "fence"
 
 
 class TxnVerdict(StrEnum):
-    """Outcome of an epoch, according to the evidence."""
+    """The outcome of an epoch's transaction, according to the evidence."""
 
     COMMIT = "commit"
     ABORT = "abort"
     UNDECIDED = "undecided"
-    """No proof of a commit, but the epoch may still be committed: its worker is not fenced."""
+    """Nothing proves a commit, but the worker is not fenced and may still commit the epoch."""
     NOTHING_LEFT = "nothing_left"
-    """No sink has a prepared branch, and nothing proves a commit. There is nothing to resolve."""
+    """There is nothing to resolve.
+
+    No sink has the transaction prepared, and nothing shows that it was committed.
+    """
 
 
 @dataclass(frozen=True, slots=True)
-class Evidence:
+class TxnEvidence:
     """Evidence about one epoch in Kafka and in the two-phase sinks (participants).
 
     Attributes:
@@ -66,15 +70,15 @@ class Evidence:
     """
 
     branch: BranchId
-    markers: Mapping[Partition, Marker]
+    markers: Mapping[Partition, CommitMarker]
     prepared_in: frozenset[str]
     rows: Mapping[str, MarkerRow | None]
     earlier: frozenset[BranchId]
-    fencing: Fencing
+    fencing: EvidenceFencingMode
 
     @property
     def proofs(self) -> list[str]:
-        """Proofs that Kafka committed the epoch, as text; empty if there is none."""
+        """Descriptions of the evidence that Kafka committed the epoch; empty if there is none."""
         commit_epoch = self.branch.commit_epoch
         found = [
             f"the marker of {partition.topic}[{partition.number}] names it"
@@ -90,26 +94,33 @@ class Evidence:
 
     @property
     def verdict(self) -> TxnVerdict:
-        """Outcome that follows from the evidence."""
+        """The outcome (commit, abort or neither) that the evidence supports."""
         if self.proofs:
             return TxnVerdict.COMMIT
         if not self.prepared_in:
             return TxnVerdict.NOTHING_LEFT
-        return TxnVerdict.ABORT if self.fencing is Fencing.FENCE else TxnVerdict.UNDECIDED
+        return (
+            TxnVerdict.ABORT if self.fencing is EvidenceFencingMode.FENCE else TxnVerdict.UNDECIDED
+        )
 
 
-async def gather_evidence(runtime: Runtime, branch: BranchId, fencing: Fencing) -> Evidence:
-    """Collect the evidence about a branch. The participants of the runtime must be started."""
+async def gather_commit_evidence(
+    runtime: Runtime, branch: BranchId, fencing: EvidenceFencingMode
+) -> TxnEvidence:
+    """Collect the evidence of whether a prepared sink transaction was committed in Kafka.
+
+    The runtime's two-phase sinks (participants) must be started.
+    """
     incarnation = branch.incarnation
-    listed = await runtime.participants.branches(frozenset({incarnation}))
-    if fencing is Fencing.FENCE:
+    listed = await runtime.participants.list_branches(frozenset({incarnation}))
+    if fencing is EvidenceFencingMode.FENCE:
         await runtime.branches.fence([incarnation])
-    markers = await _read_markers(runtime)
-    if unknown(markers) is not None:
+    markers = await _read_all_commit_markers(runtime)
+    if explain_lost_offsets(markers) is not None:
         # Kafka deleted markers. So a missing marker proves nothing, not even after a fence.
-        fencing = Fencing.LOOK_ONLY
-    rows = await runtime.participants.marker_rows([incarnation])
-    return Evidence(
+        fencing = EvidenceFencingMode.READ_ONLY
+    rows = await runtime.participants.read_marker_rows([incarnation])
+    return TxnEvidence(
         branch,
         {
             partition: at.marker
@@ -123,32 +134,39 @@ async def gather_evidence(runtime: Runtime, branch: BranchId, fencing: Fencing) 
     )
 
 
-async def committed_epochs(runtime: Runtime) -> dict[Incarnation, frozenset[CommitEpoch]]:
-    """Return the epochs with sink rows that markers prove as committed, by incarnation."""
-    return epochs_named(await _read_markers(runtime))
+async def fetch_committed_epochs(runtime: Runtime) -> dict[Incarnation, frozenset[CommitEpoch]]:
+    """Return the epochs that wrote sink rows and are known to have committed in Kafka.
+
+    The result is keyed by worker incarnation. The commit markers in Kafka are the evidence.
+    """
+    return collect_committed_epochs(await _read_all_commit_markers(runtime))
 
 
-async def end_branch(runtime: Runtime, evidence: Evidence, wanted: TxnVerdict) -> dict[str, str]:
-    """Commit the branch, or roll it back, in every participant that has it prepared.
+async def resolve_prepared_transaction(
+    runtime: Runtime, evidence: TxnEvidence, wanted: TxnVerdict
+) -> dict[str, str]:
+    """Commit or roll back a prepared sink transaction in every sink that has it.
 
     Returns:
-        The result by participant: ``committed``, ``rolled_back`` or ``missing``. Missing means that
-        the branch was prepared, but had disappeared before the commit.
+        The result for each sink: ``committed``, ``rolled_back`` or ``missing``. Missing means that
+            the transaction was prepared, but had disappeared before the commit.
     """
-    at = [(name, evidence.branch) for name in sorted(evidence.prepared_in)]
+    branches = [(name, evidence.branch) for name in sorted(evidence.prepared_in)]
     if wanted is TxnVerdict.COMMIT:
-        missing = {name for name, _ in await runtime.participants.commit_branches(at)}
-        return {name: "missing" if name in missing else "committed" for name, _ in at}
-    await runtime.participants.roll_back_branches(at)
-    return {name: "rolled_back" for name, _ in at}
+        missing = {name for name, _ in await runtime.participants.commit_branches(branches)}
+        return {name: "missing" if name in missing else "committed" for name, _ in branches}
+    await runtime.participants.roll_back_branches(branches)
+    return {name: "rolled_back" for name, _ in branches}
 
 
-async def _read_markers(runtime: Runtime) -> Mapping[Partition, CommittedOffset]:
-    """Read the stable markers of all partitions, including topics that the app created itself."""
-    partitions = await runtime.clients.admin.partitions()
+async def _read_all_commit_markers(runtime: Runtime) -> Mapping[Partition, CommittedOffset]:
+    """Read the committed offsets and markers of all partitions, including internal topics."""
+    partitions = await runtime.clients.admin.list_partitions()
     try:
-        return await read_by_owner(runtime.clients, partitions, time.monotonic() + _PENDING_S)
-    except Pending as pending:
+        return await read_offsets_by_owner(
+            runtime.clients, partitions, time.monotonic() + _OPEN_TRANSACTION_TIMEOUT_S
+        )
+    except OffsetsPending as pending:
         raise Unreachable(
             "Open transactions include offsets of the consumer group, so the committed offsets are "
             "not known yet. Nothing was done. The transaction of a crashed worker times out after "
@@ -156,8 +174,8 @@ async def _read_markers(runtime: Runtime) -> Mapping[Partition, CommittedOffset]
         ) from pending
 
 
-def refuse_contradiction(evidence: Evidence, wanted: TxnVerdict) -> None:
-    """Refuse an outcome that the evidence does not support."""
+def check_outcome_matches_evidence(evidence: TxnEvidence, wanted: TxnVerdict) -> None:
+    """Raise if the evidence does not support the requested outcome."""
     if wanted is evidence.verdict:
         return
     because = "; ".join(evidence.proofs) or (

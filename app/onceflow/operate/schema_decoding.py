@@ -6,37 +6,37 @@ from collections.abc import Generator
 from contextlib import closing, contextmanager
 from typing import Any
 
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.json_codec import write_json
-from onceflow.engine.serde.sink_row_codec import bytes_shown
-from onceflow.engine.tables.row_layouts import plain
-from onceflow.operate.target import Target
-from onceflow.schemas.registered_schema import prefix_of
-from onceflow.schemas.schema_cache import UNREADABLE, Schemas
+from onceflow.engine.serde.sink_row_codec import format_nested_bytes
+from onceflow.engine.tables.row_layouts import decode_for_display
+from onceflow.operate.target import CommandTarget
+from onceflow.schemas.registered_schema import get_schema_prefix
+from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, SchemaCache
 
 
-def decoded(schemas: Schemas, raw: bytes | None) -> Any:
-    """Decode a key or value of any topic by the schema that it names, into JSON as `plain` has it.
+def decode_with_schema(schemas: SchemaCache, raw: bytes | None) -> Any:
+    """Decode a key or value with the schema whose id it carries, into JSON-compatible data.
 
-    Returns None if it names no schema that the registry knows, or does not fit the schema. Blocks.
+    Return None if it has no id that the registry knows, or does not match the schema. Blocks.
     """
-    if raw is None or prefix_of(raw) is None:
+    if raw is None or get_schema_prefix(raw) is None:
         return None
-    for prefix in schemas.lacking([raw]):
-        schemas.learn(prefix)
+    for prefix in schemas.find_unknown_schema_prefixes([raw]):
+        schemas.fetch_schema(prefix)
     try:
-        return plain(write_json(bytes_shown(schemas.read(raw))), is_json=True)
-    except UNREADABLE:
+        return decode_for_display(write_json(format_nested_bytes(schemas.read(raw))), is_json=True)
+    except SCHEMA_READ_ERRORS:
         return None
 
 
 @contextmanager
-def schemas_of(target: Target, topic: str) -> Generator[Schemas | None]:
-    """Yield the schemas for a topic's records; None if no application says that they name any."""
+def open_topic_schemas(target: CommandTarget, topic: str) -> Generator[SchemaCache | None]:
+    """Yield the schema cache if the application uses the registry for this topic, else None."""
     runtime = target.runtime
     if (
         runtime is None
-        or topic not in runtime.topic_registry.naming
+        or topic not in runtime.topic_registry.schema_topics
         or runtime.context.settings.schema_registry is None
     ):
         yield None
@@ -45,11 +45,14 @@ def schemas_of(target: Target, topic: str) -> Generator[Schemas | None]:
         yield schemas
 
 
-def decoded_parts(app: Any, key: bytes | None, value: bytes | None) -> dict[str, Any]:
-    """Return ``key_decoded`` and ``value_decoded``, without those that `decoded` cannot decode."""
-    runtime = runtime_of(app)
+def decode_key_and_value(app: Any, key: bytes | None, value: bytes | None) -> dict[str, Any]:
+    """Return ``key_decoded`` and ``value_decoded``, where a schema can decode them."""
+    runtime = get_runtime(app)
     if runtime.context.settings.schema_registry is None:
         return {}
     with closing(runtime.context.schemas) as schemas:
-        found = {"key_decoded": decoded(schemas, key), "value_decoded": decoded(schemas, value)}
+        found = {
+            "key_decoded": decode_with_schema(schemas, key),
+            "value_decoded": decode_with_schema(schemas, value),
+        }
     return {name: part for name, part in found.items() if part is not None}

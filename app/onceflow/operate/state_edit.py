@@ -1,12 +1,12 @@
-"""Sets or deletes a row of a stopped application, as an operator says.
+"""Sets or deletes a table entry of a stopped application, for ``state set`` and ``state delete``.
 
-The row goes into the changelog, from which the next worker has it. The transaction that writes it
-also commits the present offsets again, as they are. From then on a worker that takes partitions
-over waits until the transaction has ended, and so finds the row. One that came earlier is a member
-of the group, or has left its marker: then the transaction is aborted. If the command is killed,
-Kafka aborts it.
+The entry is written to the changelog, from which the next worker restores it. The same transaction
+recommits the current offsets unchanged. A worker that takes over partitions after that waits for
+the transaction to end, and so sees the entry. A worker that started earlier is a member of the
+group or has left its commit marker; in that case the transaction is aborted. If the command is
+killed, Kafka aborts the transaction.
 
-The same transaction records the correction, so that an upgrade does not lose it unnoticed.
+The transaction also records the correction, so that an upgrade does not lose it unnoticed.
 """
 
 from __future__ import annotations
@@ -19,36 +19,46 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from onceflow.columns.json_parsing import read_json
-from onceflow.decisions.upgrade.cutover import SILENT
-from onceflow.engine.clients.context import positions_topic, wall_ms
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
+from onceflow.engine.clients.context import offset_backup_topic_name, wall_ms
 from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
-from onceflow.engine.clients.offset_backup import record_of
-from onceflow.engine.clients.state_provenance import Correction, correction_note
-from onceflow.engine.clients.upgrade_metadata import Notes, manifest_in, plan_in
-from onceflow.engine.clients.upgrade_role import role_in
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.clients.offset_backup import encode_backup_record
+from onceflow.engine.clients.state_provenance import StateCorrection, build_correction_record
+from onceflow.engine.clients.upgrade_metadata import (
+    MetadataRecords,
+    find_manifest,
+    find_standby_plan,
+)
+from onceflow.engine.clients.upgrade_role import find_role
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.stores.typed_values import with_declared_keys
-from onceflow.engine.tables.row_layouts import TableShape, forms_of_key
+from onceflow.engine.stores.typed_values import convert_keys_to_declared_types
+from onceflow.engine.tables.row_layouts import TableRowDecoder, iter_key_encodings
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin, describe_group
+from onceflow.kafka.admin import KafkaAdmin, describe_group
 from onceflow.kafka.changelog_reader import read_to_end
+from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsets, Stability, metadata_of_nobody
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability, get_non_member_metadata
 from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.producer import Outgoing, ToolWriter, TransactionalProducer, fence
+from onceflow.kafka.producer import TransactionalProducer, fence_transactional_id
 from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX
-from onceflow.operate.lag import read_positions
-from onceflow.operate.reset.execute import WRITER, end_earlier_reset
-from onceflow.operate.reset.planning import PresentState, obstacles, owners_to_fence, unguarded
-from onceflow.operate.state.table_reader import StateSource, fold
-from onceflow.operate.upgrade.versions import read_notes
+from onceflow.operate.lag import read_offset_backup_topic
+from onceflow.operate.reset.execute import RESET_WRITER_NAME, fence_earlier_reset
+from onceflow.operate.reset.planning import (
+    StoppedAppState,
+    find_owners_to_fence,
+    find_state_change_blockers,
+    strip_offset_guard,
+)
+from onceflow.operate.state.table_reader import TableChangelogSource, fold_changelog_to_rows
+from onceflow.operate.upgrade.versions import fetch_version_metadata
 from onceflow.state.restore import KeyLayout
 
 
-class Change(NamedTuple):
-    """A row of a changelog as it is to be, None for none, and what people are shown of it."""
+class StateEdit(NamedTuple):
+    """One manual change of a table entry. A ``row`` of None deletes the entry."""
 
     table: str
     partition: Partition
@@ -57,8 +67,10 @@ class Change(NamedTuple):
     shown: Mapping[str, Any]
 
 
-def plan_change(app: Any, source: StateSource, key: str, value: str | None) -> Change:
-    """Return what is to be written for a key that somebody typed. Blocks.
+def plan_state_edit(
+    app: Any, source: TableChangelogSource, key: str, value: str | None
+) -> StateEdit:
+    """Return the changelog row to write for a key and value from the command line. Blocks.
 
     Args:
         app: the application.
@@ -66,20 +78,22 @@ def plan_change(app: Any, source: StateSource, key: str, value: str | None) -> C
         key: as for ``onceflow state get``.
         value: JSON, or text; None deletes the row.
     """
-    runtime = runtime_of(app)
-    table = next(each for each in runtime.state_registry.sources() if each.name == source.table)
+    runtime = get_runtime(app)
+    table = next(
+        each for each in runtime.state_registry.list_state_sources() if each.name == source.table
+    )
     joined = [
         name
         for join in runtime.state_registry.table_joins
         for name in (join.left.name, join.right.name)
     ]
-    shape = source.shape
+    decoder = source.shape
     if (
         not isinstance(table, StoredTable)
-        or not isinstance(shape, TableShape)
-        or type(shape) is not TableShape
-        or shape.layout is not KeyLayout.PLAIN
-        or table.followed
+        or not isinstance(decoder, TableRowDecoder)
+        or type(decoder) is not TableRowDecoder
+        or decoder.layout is not KeyLayout.PLAIN
+        or table.materialized_topics
         or table.name in joined
     ):
         raise ConfigError(
@@ -88,98 +102,108 @@ def plan_change(app: Any, source: StateSource, key: str, value: str | None) -> C
             "its entries depend on other data. Nothing was changed. To change it, send an input "
             "record with 'onceflow topic send'."
         )
-    found = _rows(runtime.clients.config, source, key)
+    found = _find_matching_rows(runtime.clients.config, source, key)
     if len(found) > 1:
         places = ", ".join(f"{key.decode(errors='replace')} in partition {n}" for n, key in found)
         raise ConfigError(
             f"{table.name} has several entries for this key: {places}. Nothing was changed. "
             "Select one with --partition, and write the key exactly as shown here."
         )
-    [((number, store_key), before)] = found.items() or [(_new_place(table, source, key), None)]
+    [((number, store_key), before)] = found.items() or [(_locate_new_row(table, source, key), None)]
     if value is None and before is None:
         raise ConfigError(f"{table.name} has no entry with the key {key!r}. Nothing was changed.")
-    after = None if value is None else _encoded(table, store_key, before, value)
-    shown = {
-        "key": shape.key(store_key),
-        "before": shape.value(before),
-        "after": shape.value(after),
+    after = None if value is None else _encode_row(table, store_key, before, value)
+    display = {
+        "key": decoder.format_key(store_key),
+        "before": decoder.decode_value(before),
+        "after": decoder.decode_value(after),
     }
-    return Change(table.name, Partition(source.topic, number), store_key, after, shown)
+    return StateEdit(table.name, Partition(source.topic, number), store_key, after, display)
 
 
-def _rows(config: ClientConfig, source: StateSource, key: str) -> dict[tuple[int, bytes], bytes]:
-    """Return the rows that a typed key may mean, by partition and store key."""
-    forms, rows = {*forms_of_key(key)}, dict[tuple[int, bytes], bytes | None]()
+def _find_matching_rows(
+    config: ClientConfig, source: TableChangelogSource, key: str
+) -> dict[tuple[int, bytes], bytes]:
+    """Return the rows that a command-line key may refer to, by partition and store key."""
+    encodings, rows = {*iter_key_encodings(key)}, dict[tuple[int, bytes], bytes | None]()
     for number in source.numbers:
         read = read_to_end(config, Partition(source.topic, number))
         for run in chain.from_iterable(runs for runs, _ in read):
-            changed = fold(KeyLayout.PLAIN, run.keys, run.values)
-            rows |= {(number, each): changed[each] for each in forms & changed.keys()}
+            changed = fold_changelog_to_rows(KeyLayout.PLAIN, run.keys, run.values)
+            rows |= {(number, each): changed[each] for each in encodings & changed.keys()}
     return {place: row for place, row in rows.items() if row is not None}
 
 
-def _new_place(table: StoredTable, source: StateSource, key: str) -> tuple[int, bytes]:
-    """Return partition and store key of a new row: those of a record with this key."""
-    codec, forms = table.codec(), [*forms_of_key(key)]
+def _locate_new_row(
+    table: StoredTable, source: TableChangelogSource, key: str
+) -> tuple[int, bytes]:
+    """Return the partition and store key that a record with this key would give a new row."""
+    codec, encodings = table.create_codec(), [*iter_key_encodings(key)]
     if key[:1] in {"[", "{", '"'}:
-        forms.reverse()  # JSON, and not a text that looks like it
-    for form in forms:
+        encodings.reverse()  # prefer the JSON reading over a string
+    for encoding in encodings:
         try:
-            is_its_own = codec.store_key(codec.key_of(form)) == form
+            round_trips = codec.store_key(codec.decode_key(encoding)) == encoding
         except (TypeError, ValueError):
             continue
-        if is_its_own:
-            number = partition_for(source.shape.record_key(form), len(source.numbers))
-            return source.numbers[number or 0], form
+        if round_trips:
+            number = partition_for(source.shape.record_key(encoding), len(source.numbers))
+            return source.numbers[number or 0], encoding
     raise ConfigError(f"{key!r} is not a valid key for {table.name}. Nothing was changed.")
 
 
-def _encoded(table: StoredTable, store_key: bytes, before: bytes | None, value: str) -> bytes:
-    """Return a row with this value, checked by the table's type."""
-    codec = table.codec()
+def _encode_row(table: StoredTable, store_key: bytes, before: bytes | None, value: str) -> bytes:
+    """Validate a value against the table's type, and encode it as a row."""
+    codec = table.create_codec()
     declared = codec.values.declared
     try:
         read_json(value.encode())
         raw = value.encode()
     except ValueError:
-        raw = next(forms_of_key(value))
+        raw = next(iter_key_encodings(value))
     try:
-        made = codec.decode_value(raw) if declared is None else declared.parse(raw)
+        parsed = codec.decode_value(raw) if declared is None else declared.parse_operator_json(raw)
         if declared is None and codec.values.value_type is None:
-            made = with_declared_keys(codec.values.annotation, made)
-        row = codec.encode_value(made)
+            parsed = convert_keys_to_declared_types(codec.values.annotation, parsed)
+        row = codec.encode_value(parsed)
     except (TypeError, ValueError, OnceflowError) as error:
         raise ConfigError(
             f"{value} is not a valid value for {table.name}: {error}. Nothing was changed."
         ) from error
     known = (table.default and table.default()) if before is None else codec.decode_value(before)
-    kinds: set[type[Any]] = {type(known), type(made)}
+    kinds: set[type[Any]] = {type(known), type(parsed)}
     if declared is None and known is not None and len(kinds) > 1 and not kinds <= {int, float}:
         raise ConfigError(
-            f"{value} has the type {type(made).__name__}, but the values of {table.name} have the "
-            f"type {type(known).__name__}. Nothing was changed."
+            f"{value} has the type {type(parsed).__name__}, but the values of {table.name} have "
+            f"the type {type(known).__name__}. Nothing was changed."
         )
-    if before is not None:  # the blanks before a value say what its key was
+    if before is not None:  # leading whitespace encodes the type of the key
         return before[: len(before) - len(before.lstrip())] + row
-    return codec.key_mark(codec.key_of(store_key)) + row
+    return codec.key_type_hint(codec.decode_key(store_key)) + row
 
 
-async def upgrade_caveat(app: Any, table: str) -> str:
-    """Return what a correction means for an upgrade that is under way; "" if there is none.
+async def describe_upgrade_caveat(app: Any, table: str) -> str:
+    """Return a warning about how an edit affects an upgrade in progress, or "".
 
     Raises:
         ConfigError: the table is a copy of the active version's table.
     """
-    runtime, app_id = runtime_of(app), str(app.conf.id)
-    notes = await read_notes(runtime, app_id)
-    _refuse_copy(app_id, table, notes)
-    role = role_in(notes)
-    if role.stage in SILENT:
+    runtime, app_id = get_runtime(app), str(app.conf.id)
+    metadata = await fetch_version_metadata(runtime, app_id)
+    _check_table_not_standby_copy(app_id, table, metadata)
+    role = find_role(metadata)
+    if role.stage in SHADOW_STAGES:
         return f"{app_id} is not the active version. The table of {role.other} is not changed."
     # A standby becomes known to the active version only when a cutover is requested.
-    versions = re.escape(re.sub(r"-v\d+$", "", app_id)) + r"-v\d+" + re.escape(positions_topic(""))
-    topics = {each.topic for each in await runtime.clients.admin.partitions()}
-    others = [each for each in topics - {positions_topic(app_id)} if re.fullmatch(versions, each)]
+    versions = (
+        re.escape(re.sub(r"-v\d+$", "", app_id))
+        + r"-v\d+"
+        + re.escape(offset_backup_topic_name(""))
+    )
+    topics = {each.topic for each in await runtime.clients.admin.list_partitions()}
+    others = [
+        each for each in topics - {offset_backup_topic_name(app_id)} if re.fullmatch(versions, each)
+    ]
     if not (role.other or others):
         return ""
     return (
@@ -188,9 +212,9 @@ async def upgrade_caveat(app: Any, table: str) -> str:
     )
 
 
-def _refuse_copy(app_id: str, table: str, notes: Notes) -> None:
-    role, plan = role_in(notes), plan_in(notes)
-    if role.stage not in SILENT or manifest_in(notes) is None:
+def _check_table_not_standby_copy(app_id: str, table: str, metadata: MetadataRecords) -> None:
+    role, plan = find_role(metadata), find_standby_plan(metadata)
+    if role.stage not in SHADOW_STAGES or find_manifest(metadata) is None:
         return
     if plan is None or table in plan.carried:
         verb = "may be" if plan is None else "is"
@@ -201,62 +225,64 @@ def _refuse_copy(app_id: str, table: str, notes: Notes) -> None:
         )
 
 
-def do_change(app: Any, change: Change, found: PresentState) -> None:
-    """Write the row. Blocks.
+def apply_state_edit(app: Any, change: StateEdit, state: StoppedAppState) -> None:
+    """Write the edit to the changelog in a transaction. Blocks.
 
     Raises:
-        OutcomeUnknown: whether it was written is not known; look with ``onceflow state get``.
+        OutcomeUnknown: whether it was written is not known; check with ``onceflow state get``.
     """
-    runtime, app_id = runtime_of(app), app.conf.id
+    runtime, app_id = get_runtime(app), app.conf.id
     config = runtime.clients.config
-    against = [*obstacles(app_id, found)]
-    if any(unguarded(each.metadata) != each.metadata for each in found.committed.values()):
-        against.append("a reset or a rescale was interrupted: run it again to complete it")
-    at = {p: each for p, each in found.committed.items() if each.offset is not None}
-    if not at:
-        against.append("the application has no committed offsets yet: start it once")
-    if against:
+    blockers = [*find_state_change_blockers(app_id, state)]
+    if any(strip_offset_guard(each.metadata) != each.metadata for each in state.committed.values()):
+        blockers.append("a reset or a rescale was interrupted: run it again to complete it")
+    committed = {p: each for p, each in state.committed.items() if each.offset is not None}
+    if not committed:
+        blockers.append("the application has no committed offsets yet: start it once")
+    if blockers:
         raise DataAtRisk(
-            f"The state of {app_id} cannot be changed now: {'; '.join(against)}. Nothing was "
+            f"The state of {app_id} cannot be changed now: {'; '.join(blockers)}. Nothing was "
             "changed."
         )
-    for incarnation in owners_to_fence(found):
+    for incarnation in find_owners_to_fence(state):
         for each in transactional_ids(app_id, incarnation):
-            fence(config, each, FENCE_S_MAX)
-    records = [Outgoing(*change.partition, change.key, change.row)]
-    if asyncio.run(_exists(config, positions_topic(app_id))):
-        notes = read_positions(config, app_id)
-        _refuse_copy(app_id, change.table, notes)
-        correction = Correction(change.key, wall_ms(), role_in(notes).number)
-        note = record_of(*correction_note(change.table, correction))
-        records.append(Outgoing(positions_topic(app_id), 0, *note))
+            fence_transactional_id(config, each, FENCE_S_MAX)
+    records = [OutgoingRecord(*change.partition, change.key, change.row)]
+    if asyncio.run(_topic_exists(config, offset_backup_topic_name(app_id))):
+        metadata = read_offset_backup_topic(config, app_id)
+        _check_table_not_standby_copy(app_id, change.table, metadata)
+        correction = StateCorrection(change.key, wall_ms(), find_role(metadata).number)
+        correction_record = encode_backup_record(*build_correction_record(change.table, correction))
+        records.append(OutgoingRecord(offset_backup_topic_name(app_id), 0, *correction_record))
 
-    def hold(producer: TransactionalProducer) -> None:
-        rows = [(p, int(each.offset or 0), each.metadata) for p, each in sorted(at.items())]
-        producer.send_offsets(rows, metadata_of_nobody(config, app_id))
-        with closing(CommittedOffsets(config)) as offsets:
-            now = offsets.read(app_id, frozenset(at), Stability.LATEST, ADMIN_S_MAX)
-        if asyncio.run(_members(config, app_id)) or now != at:
+    def lock_offsets(producer: TransactionalProducer) -> None:
+        rows = [(p, int(each.offset or 0), each.metadata) for p, each in sorted(committed.items())]
+        producer.send_offsets(rows, get_non_member_metadata(config, app_id))
+        with closing(CommittedOffsetReader(config)) as offsets:
+            now = offsets.read_blocking(
+                app_id, frozenset(committed), OffsetStability.LATEST, ADMIN_S_MAX
+            )
+        if asyncio.run(_count_group_members(config, app_id)) or now != committed:
             raise DataAtRisk(
                 f"A worker of {app_id} started while the command was running. Nothing was "
                 "changed. Stop all workers, and run the command again."
             )
 
-    with ToolWriter(config, transactional_id(app_id, WRITER)) as writer:
+    with CommandTxnWriter(config, transactional_id(app_id, RESET_WRITER_NAME)) as writer:
         writer.take_over()
         try:
-            writer.write(records, hold)
+            writer.write(records, lock_offsets)
         except OnceflowError:
             with suppress(Unreachable):
-                end_earlier_reset(app)  # nobody has to wait until Kafka aborts it
+                fence_earlier_reset(app)  # abort now, so readers need not wait
             raise
 
 
-async def _exists(config: ClientConfig, topic: str) -> bool:
-    with closing(Admin(config)) as admin:
-        return topic in await admin.topics([topic])
+async def _topic_exists(config: ClientConfig, topic: str) -> bool:
+    with closing(KafkaAdmin(config)) as admin:
+        return topic in await admin.describe_topics([topic])
 
 
-async def _members(config: ClientConfig, app_id: str) -> int:
-    with closing(Admin(config)) as admin:
+async def _count_group_members(config: ClientConfig, app_id: str) -> int:
+    with closing(KafkaAdmin(config)) as admin:
         return len((await describe_group(admin, app_id)).members)

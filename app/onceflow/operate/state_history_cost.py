@@ -1,4 +1,4 @@
-"""Reckons what the setting ``keep_past`` costs, by what tables have written in the last hour."""
+"""Estimates the cost of the setting ``keep_past`` from the table writes of the last hour."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from typing import Final
 
 from onceflow.engine.clients.context import wall_ms
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin
-from onceflow.kafka.changelog_reader import ChangelogReader, poll_on
+from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.changelog_reader import ChangelogReader, poll_until_end
 from onceflow.kafka.configuration import ClientConfig
 
 _HOUR_MS: Final = 3_600_000
 
 _RESTORED_PER_S: Final = 500_000
-"""Records of 60 bytes that a worker restores on a machine with 2 cores."""
+"""Restore throughput of a worker, in 60-byte records per second, on a 2-core machine."""
 
-_WEIGHED: Final = 100
-"""Records of each partition whose size is taken."""
+_SAMPLED_RECORDS: Final = 100
+"""Number of records per partition that are sampled for their size."""
 
 
 @dataclass(frozen=True, slots=True)
-class PastCost:
-    """What is kept of tables besides their last rows.
+class StateHistoryCost:
+    """The cost of retaining table history in addition to the latest values.
 
     Attributes:
-        writes, size_bytes: for the whole time; the bytes on each replica, without compression.
-        restore_s: how long one worker takes to read them.
+        writes, size_bytes: totals for the retention period; bytes are per replica, uncompressed.
+        restore_s: how long one worker takes to restore them.
     """
 
     writes: int
@@ -38,34 +38,41 @@ class PastCost:
     restore_s: int
 
 
-def past_cost(config: ClientConfig, changelogs: Iterable[str], keep_ms: int) -> PastCost:
-    """Return the cost of a kept past. Blocks.
+def estimate_history_cost(
+    config: ClientConfig, changelogs: Iterable[str], keep_ms: int
+) -> StateHistoryCost:
+    """Estimate the cost of retaining ``keep_ms`` of state history. Blocks.
 
     Raises:
-        OnceflowError: Kafka does not answer.
+        OnceflowError: Kafka does not respond.
     """
-    starts, ends = asyncio.run(_last_hour(config, changelogs))
+    starts, ends = asyncio.run(_fetch_last_hour_offsets(config, changelogs))
     sizes, counts = Counter[Partition](), Counter[Partition]()
     if starts:
-        newest = {each: max(start, ends[each] - _WEIGHED) for each, start in starts.items()}
+        newest = {each: max(start, ends[each] - _SAMPLED_RECORDS) for each, start in starts.items()}
         with closing(ChangelogReader(config, newest)) as reader:
-            for run in (run for runs in poll_on(reader) for run in runs):
+            for run in (run for runs in poll_until_end(reader) for run in runs):
                 sizes[run.partition] += run.size_bytes
                 counts[run.partition] += len(run)
-    times = keep_ms / _HOUR_MS
-    written = {each: (ends[each] - start) * times for each, start in starts.items()}
+    hours = keep_ms / _HOUR_MS
+    written = {each: (ends[each] - start) * hours for each, start in starts.items()}
     size = sum(written[each] * sizes[each] / count for each, count in counts.items())
     writes = sum(written.values())
-    return PastCost(round(writes), round(size), round(writes / _RESTORED_PER_S))
+    return StateHistoryCost(round(writes), round(size), round(writes / _RESTORED_PER_S))
 
 
-async def _last_hour(
+async def _fetch_last_hour_offsets(
     config: ClientConfig, changelogs: Iterable[str]
 ) -> tuple[dict[Partition, int], dict[Partition, int]]:
-    """Return where the last hour begins in partitions that were written, and their ends."""
-    with closing(Admin(config)) as admin:
-        found = await admin.topics(changelogs)
-        every = [Partition(n, i) for n, each in found.items() for i in range(each.partition_count)]
-        starts = await admin.offsets_for_times(dict.fromkeys(every, wall_ms() - _HOUR_MS))
-        ends = await admin.end_offsets(every)
+    """Return the changelogs' offsets of one hour ago, and their current end offsets.
+
+    The first result omits the partitions that were not written in the last hour.
+    """
+    with closing(KafkaAdmin(config)) as admin:
+        found = await admin.describe_topics(changelogs)
+        partitions = [
+            Partition(n, i) for n, each in found.items() for i in range(each.partition_count)
+        ]
+        starts = await admin.offsets_for_times(dict.fromkeys(partitions, wall_ms() - _HOUR_MS))
+        ends = await admin.fetch_end_offsets(partitions)
     return {each: start for each, start in starts.items() if start is not None}, ends

@@ -1,4 +1,4 @@
-"""Chooses the Kafka and the application that a command works on.
+"""Resolves the Kafka cluster and the application that a command operates on.
 
 ``--broker`` takes precedence over the application's own broker. Without an application,
 ``ONCEFLOW_BROKER`` is used. Security options of librdkafka come from the application's settings or,
@@ -14,7 +14,7 @@ from typing import Any, cast
 
 from onceflow.decisions.commit.takeover import ResetPolicy
 from onceflow.engine.adapter.transport import Transport
-from onceflow.engine.runtime.runtime import Runtime, runtime_of
+from onceflow.engine.runtime.runtime import Runtime, get_runtime
 from onceflow.errors import ConfigError
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.settings import BROKER_VARIABLE, Settings, bootstrap_of
@@ -23,8 +23,8 @@ CLIENT_ID = "onceflow-command"
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
-    """Kafka and application that a command works on."""
+class CommandTarget:
+    """The Kafka cluster and, optionally, the application that a command operates on."""
 
     config: ClientConfig
     settings: Settings
@@ -32,21 +32,21 @@ class Target:
 
     @property
     def app(self) -> Any:
-        """The application; None if the command names none."""
+        """The application, or None if the command was run without one."""
         return None if self.runtime is None else self.runtime.app
 
-    def start_of(self, topic: str) -> ResetPolicy:
+    def get_reset_policy(self, topic: str) -> ResetPolicy:
         """Return where a partition of a topic starts if it has no committed offset.
 
-        Topics that tables follow start at their first record in any case.
+        Materialized topics always start at their first record.
         """
-        if self.runtime is None or topic in self.runtime.state_registry.followed:
+        if self.runtime is None or topic in self.runtime.state_registry.materialized_topics:
             return ResetPolicy.EARLIEST
         return self.runtime.context.reset_policy
 
 
-def runtime_in(app: Any) -> Runtime:
-    """Return the engine of an app. All agents and tables are imported, but nothing is started."""
+def prepare_runtime(app: Any) -> Runtime:
+    """Import all of an application's agents and tables, and return its unstarted runtime."""
     if not isinstance(app.transport, Transport):
         raise ConfigError(
             f"The application {app.conf.id} does not use onceflow: its broker URL is "
@@ -55,32 +55,34 @@ def runtime_in(app: Any) -> Runtime:
         )
     if app.conf.autodiscover:
         app.discover()
-    return runtime_of(app)
+    return get_runtime(app)
 
 
-def target_of_app(app: Any, broker: str | None) -> Target:
-    """Return the target of an application, whose own clients are for the same Kafka from now on."""
-    runtime = runtime_in(app)
-    config = _quiet(runtime.clients.config)
+def build_app_target(app: Any, broker: str | None) -> CommandTarget:
+    """Return the target for an application, and point the app's own clients at the same Kafka."""
+    runtime = prepare_runtime(app)
+    config = _silence_client_logs(runtime.clients.config)
     if broker is not None:
         config = dataclasses.replace(config, bootstrap_servers=bootstrap_of(broker))
     runtime.clients.config = config
-    return Target(config, runtime.context.settings, runtime)
+    return CommandTarget(config, runtime.context.settings, runtime)
 
 
-def target_of_broker(broker: str | None, settings: Settings) -> Target:
-    """Return the target of a command that names no application."""
+def build_broker_target(broker: str | None, settings: Settings) -> CommandTarget:
+    """Return the target of a command that is run with a broker but without an application."""
     if not broker:
         raise ConfigError(
             "No Kafka cluster was specified. Nothing was changed. Specify an application, such as "
             f"shop:app, or a broker with --broker host:9092 or {BROKER_VARIABLE}."
         )
     options = cast("dict[str, str]", dict(settings.kafka))
-    return Target(_quiet(ClientConfig(bootstrap_of(broker), options)), settings, None)
+    return CommandTarget(
+        _silence_client_logs(ClientConfig(bootstrap_of(broker), options)), settings, None
+    )
 
 
-def _quiet(config: ClientConfig) -> ClientConfig:
-    """Keep log lines of librdkafka off the terminal. Our errors contain its last message."""
+def _silence_client_logs(config: ClientConfig) -> ClientConfig:
+    """Suppress librdkafka's log output. onceflow's errors include its last message anyway."""
     logger = logging.getLogger(CLIENT_ID)
     logger.propagate = False
     if not logger.handlers:

@@ -1,10 +1,10 @@
-"""An application's topology as a drawing, and the topics, ids and rights that it needs in Kafka.
+"""Renders an application's topology, and lists the topics, ids and ACLs that it needs in Kafka.
 
-The drawing is a Mermaid flow chart, which GitHub and many Markdown viewers show.
+The diagram is a Mermaid flow chart, which GitHub and many Markdown viewers render.
 
-Operators need the list if applications may not create topics, or if every right is granted
-separately. It has the fewest rights that workers need, those that commands need in addition, and
-the reason for each. Kafka need not run.
+Operators need the list if applications may not create topics, or if every ACL is granted
+separately. It has the minimal ACLs for workers, the additional ones for commands, and the reason
+for each. Kafka need not be running.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from onceflow.engine.clients.context import dead_letter_topic, positions_topic
+from onceflow.engine.clients.context import dead_letter_topic_name, offset_backup_topic_name
 from onceflow.engine.clients.kafka_clients import transactional_id
-from onceflow.engine.clients.upgrade_role_writer import roles_id
+from onceflow.engine.clients.upgrade_role_writer import role_writer_txn_id
 from onceflow.engine.runtime.topology_description import EdgeKind, TopicNode, TopicRole, Topology
-from onceflow.operate.dlq.dead_letters import notes_topic
-from onceflow.operate.state_history_cost import PastCost
+from onceflow.operate.dlq.dead_letters import receipt_topic_name
+from onceflow.operate.state_history_cost import StateHistoryCost
 from onceflow.settings import Settings
 
 _SHAPES = {
@@ -29,14 +29,14 @@ _SHAPES = {
     "sink": ('[/"', '"/]'),
     "join": ('{{"', '"}}'),
 }
-"""Brackets that give a node its shape: topics as queues, tables as cylinders."""
+"""The Mermaid brackets for each kind of node: topics look like queues, tables like cylinders."""
 
 _ARROWS = {EdgeKind.USES: "<-->", EdgeKind.LOGS: "-.->"}
 
 
-def mermaid_of(topology: Topology) -> str:
-    """Return the flow chart as text that ends with a newline; each join is one node."""
-    topology = topology.folded()
+def render_mermaid(topology: Topology) -> str:
+    """Render a topology as a Mermaid flow chart, with each join collapsed into one node."""
+    topology = topology.with_joins_collapsed()
     names = [
         *(f"topic:{each.name}" for each in topology.topics),
         *(f"agent:{each.name}" for each in topology.agents),
@@ -48,75 +48,79 @@ def mermaid_of(topology: Topology) -> str:
     labels = {f"sink:{each.name}": each.called for each in topology.sinks}
     lines = ["flowchart LR"]
     for name, node in ids.items():
-        kind, _, shown = name.partition(":")
-        shown = labels.get(name) or shown
+        kind, _, label = name.partition(":")
+        label = labels.get(name) or label
         opening, closing = _SHAPES[kind]
-        lines.append(f"    {node}{opening}{_escaped(shown)}{closing}")
+        lines.append(f"    {node}{opening}{_escape_mermaid(label)}{closing}")
     for edge in topology.edges:
         arrow = _ARROWS.get(edge.kind, "-->")
         lines.append(f"    {ids[edge.start]} {arrow}|{edge.kind.value}| {ids[edge.end]}")
     return "\n".join(lines) + "\n"
 
 
-def _escaped(text: str) -> str:
+def _escape_mermaid(text: str) -> str:
     """Escape characters that have a meaning in Mermaid."""
     return text.replace("&", "&amp;").replace('"', "&quot;").replace("<", "&lt;")
 
 
 class ResourceType(StrEnum):
-    """Type of the resource that a right applies to."""
+    """The type of resource that an ACL applies to."""
 
     TOPIC = "topic"
     GROUP = "group"
     TRANSACTIONAL_ID = "transactional-id"
 
 
-class Pattern(StrEnum):
-    """Whether a right applies to one name, or to all names that begin with it."""
+class AclPatternType(StrEnum):
+    """Whether an ACL applies to one name, or to all names that begin with it."""
 
     LITERAL = "literal"
     PREFIXED = "prefixed"
 
 
-class NeededBy(StrEnum):
-    """Whether workers or only commands need a right."""
+class AclNeededBy(StrEnum):
+    """Whether workers or only commands need an ACL."""
 
     WORKERS = "workers"
     COMMANDS = "commands"
-    """Only commands such as ``dlq replay`` need it."""
+    """Only commands such as ``dlq replay`` need the ACL; workers do not."""
 
 
 @dataclass(frozen=True, slots=True)
-class Right:
-    """A right that the application's principal needs."""
+class RequiredAcl:
+    """An ACL that the application's principal needs."""
 
     resource: ResourceType
     name: str
-    pattern: Pattern
+    pattern: AclPatternType
     operations: tuple[str, ...]
     why: str
-    needed_by: NeededBy = NeededBy.WORKERS
+    needed_by: AclNeededBy = AclNeededBy.WORKERS
 
 
 @dataclass(frozen=True, slots=True)
-class Resources:
-    """What an application needs in Kafka; ``past`` is None if that is not kept, or not known."""
+class KafkaResources:
+    """The topics, consumer group, transactional ids and ACLs that an application needs.
+
+    ``past`` is the cost of the state history. It is None if the history is disabled or its cost is
+    unknown.
+    """
 
     topics: tuple[TopicNode, ...]
     group: str
     transactional_ids: str
     transaction_timeout_ms: int
-    rights: tuple[Right, ...]
-    past: PastCost | None = None
+    rights: tuple[RequiredAcl, ...]
+    past: StateHistoryCost | None = None
 
 
-def resources_of(topology: Topology, settings: Settings) -> Resources:
-    """Return the topics, ids and rights that an application needs in Kafka."""
+def list_required_resources(topology: Topology, settings: Settings) -> KafkaResources:
+    """Return the topics, ids and ACLs that an application needs in Kafka."""
     prefix = transactional_id(topology.app, "")
-    notes = [
+    receipt_topics = [
         replace(
             topic,
-            name=notes_topic(topic.name),
+            name=receipt_topic_name(topic.name),
             roles=(TopicRole.REPLAYED,),
             partitions=1,
             config={"cleanup.policy": "compact"},
@@ -124,38 +128,38 @@ def resources_of(topology: Topology, settings: Settings) -> Resources:
         for topic in topology.topics
         if TopicRole.DEAD_LETTER in topic.roles
     ]
-    topics = (*topology.topics, *notes)
-    needs = {**_OPERATIONS, **_KEEPING_PAST} if settings.keep_past_ms else _OPERATIONS
-    return Resources(
+    topics = (*topology.topics, *receipt_topics)
+    needs = {**_OPERATIONS, **_HISTORY_OPERATIONS} if settings.keep_past_ms else _OPERATIONS
+    return KafkaResources(
         topics,
         topology.app,
         prefix,
         settings.transaction_timeout_ms,
         (
-            *(right for topic in topics for right in _rights_on(topic, needs)),
-            Right(
+            *(acl for topic in topics for acl in _list_topic_acls(topic, needs)),
+            RequiredAcl(
                 ResourceType.GROUP,
                 topology.app,
-                Pattern.LITERAL,
+                AclPatternType.LITERAL,
                 ("DESCRIBE", "READ"),
                 "group membership and transactional offset commits",
             ),
-            Right(
+            RequiredAcl(
                 ResourceType.TRANSACTIONAL_ID,
                 prefix,
-                Pattern.PREFIXED,
+                AclPatternType.PREFIXED,
                 ("DESCRIBE", "WRITE"),
                 "transactions, and fencing of failed workers",
             ),
-            *(_rights_beside(topology.app, other) if (other := settings.predecessor) else ()),
+            *(_list_upgrade_acls(topology.app, other) if (other := settings.predecessor) else ()),
         ),
     )
 
 
-_Needs = dict[TopicRole, tuple[tuple[str, ...], str]]
-"""Operations on topics, with the reason."""
+_OperationsByRole = dict[TopicRole, tuple[tuple[str, ...], str]]
+"""The ACL operations that each topic role needs, and the reason."""
 
-_OPERATIONS: _Needs = {
+_OPERATIONS: _OperationsByRole = {
     TopicRole.CHANGELOG: (("READ", "WRITE"), "state"),
     TopicRole.REPARTITION: (
         ("READ", "WRITE", "DELETE"),
@@ -173,44 +177,48 @@ _OPERATIONS: _Needs = {
 }
 
 
-_KEEPING_PAST: _Needs = {
+_HISTORY_OPERATIONS: _OperationsByRole = {
     TopicRole.CHANGELOG: (("READ", "WRITE", "ALTER_CONFIGS"), "state; keep_past delays compaction")
 }
 
 
-def _rights_on(topic: TopicNode, operations_of: _Needs) -> Iterator[Right]:
+def _list_topic_acls(topic: TopicNode, operations_of: _OperationsByRole) -> Iterator[RequiredAcl]:
     needs = [operations_of[role] for role in topic.roles]
     operations = {"DESCRIBE", "DESCRIBE_CONFIGS"}.union(*(each for each, _ in needs))
-    user = NeededBy.COMMANDS if TopicRole.REPLAYED in topic.roles else NeededBy.WORKERS
-    kind, name, whole = ResourceType.TOPIC, topic.name, Pattern.LITERAL
-    yield Right(kind, name, whole, tuple(sorted(operations)), "; ".join(w for _, w in needs), user)
+    user = AclNeededBy.COMMANDS if TopicRole.REPLAYED in topic.roles else AclNeededBy.WORKERS
+    kind, name, literal = ResourceType.TOPIC, topic.name, AclPatternType.LITERAL
+    yield RequiredAcl(
+        kind, name, literal, tuple(sorted(operations)), "; ".join(w for _, w in needs), user
+    )
     if TopicRole.SOURCE in topic.roles and "WRITE" not in operations:
         why = "'onceflow dlq replay' writes to the input topic"
-        yield Right(kind, name, whole, ("WRITE",), why, NeededBy.COMMANDS)
+        yield RequiredAcl(kind, name, literal, ("WRITE",), why, AclNeededBy.COMMANDS)
 
 
-def _rights_beside(own: str, old: str) -> Iterator[Right]:
-    """Yield the rights with which a new version follows an old one, and takes over from it.
+def _list_upgrade_acls(own: str, old: str) -> Iterator[RequiredAcl]:
+    """Yield the ACLs that a new version needs to shadow an old one and take over from it.
 
-    The old version's code is not at hand, so its tables are covered by a prefix.
+    The old version's code is not available, so its tables are covered by a prefix.
     """
-    kind, literal = ResourceType.TOPIC, Pattern.LITERAL
-    every = ("DESCRIBE", "READ", "WRITE")
-    yield Right(
+    kind, literal = ResourceType.TOPIC, AclPatternType.LITERAL
+    operations = ("DESCRIBE", "READ", "WRITE")
+    yield RequiredAcl(
         kind,
-        positions_topic(old),
+        offset_backup_topic_name(old),
         literal,
-        every,
+        operations,
         f"blue/green upgrade: whether {own} or {old} is active",
     )
     why = f"blue/green upgrade: dead-letter records of {old}"
-    yield Right(kind, dead_letter_topic(old), literal, ("DESCRIBE", "READ"), why)
+    yield RequiredAcl(kind, dead_letter_topic_name(old), literal, ("DESCRIBE", "READ"), why)
     why = (
         f"blue/green upgrade: changelogs of {old}. For a rollback, the workers of {old} need the "
         f"same ACL on {own}-, and DESCRIBE on the group {own}"
     )
-    yield Right(kind, f"{old}-", Pattern.PREFIXED, ("DESCRIBE", "DESCRIBE_CONFIGS", "READ"), why)
-    yield Right(
+    yield RequiredAcl(
+        kind, f"{old}-", AclPatternType.PREFIXED, ("DESCRIBE", "DESCRIBE_CONFIGS", "READ"), why
+    )
+    yield RequiredAcl(
         ResourceType.GROUP,
         old,
         literal,
@@ -219,27 +227,35 @@ def _rights_beside(own: str, old: str) -> Iterator[Right]:
     )
     ids, writing = ResourceType.TRANSACTIONAL_ID, ("DESCRIBE", "WRITE")
     for version in (old, own):
-        yield Right(
-            ids, roles_id(version), literal, writing, "blue/green upgrade: cutover and rollback"
+        yield RequiredAcl(
+            ids,
+            role_writer_txn_id(version),
+            literal,
+            writing,
+            "blue/green upgrade: cutover and rollback",
         )
-    commands, why = NeededBy.COMMANDS, f"'onceflow upgrade finish' and 'dlq replay --of {old}'"
-    yield Right(kind, f"{old}-", Pattern.PREFIXED, ("CREATE", "DELETE", "WRITE"), why, commands)
-    yield Right(ResourceType.GROUP, old, literal, ("DELETE",), why, commands)
-    yield Right(ids, transactional_id(old, ""), Pattern.PREFIXED, writing, why, commands)
+    commands, why = AclNeededBy.COMMANDS, f"'onceflow upgrade finish' and 'dlq replay --of {old}'"
+    yield RequiredAcl(
+        kind, f"{old}-", AclPatternType.PREFIXED, ("CREATE", "DELETE", "WRITE"), why, commands
+    )
+    yield RequiredAcl(ResourceType.GROUP, old, literal, ("DELETE",), why, commands)
+    yield RequiredAcl(
+        ids, transactional_id(old, ""), AclPatternType.PREFIXED, writing, why, commands
+    )
 
 
-def with_prefixes(resources: Resources) -> Resources:
-    """Replace the rights on the application's own topics by one right on their common prefix.
+def use_prefixed_acls(resources: KafkaResources) -> KafkaResources:
+    """Replace the ACLs on the application's internal topics with one ACL on their common prefix.
 
-    Tables and sinks that are added later then need no new right.
+    Tables and sinks that are added later then need no new ACL.
     """
     prefix = f"{resources.group}-"
     own = {each.name for each in resources.topics if each.is_own and each.name.startswith(prefix)}
     on_own = [each for each in resources.rights if each.name in own]
-    together = Right(
+    together = RequiredAcl(
         ResourceType.TOPIC,
         prefix,
-        Pattern.PREFIXED,
+        AclPatternType.PREFIXED,
         tuple(sorted({operation for each in on_own for operation in each.operations})),
         "the application's internal topics",
     )
@@ -247,8 +263,8 @@ def with_prefixes(resources: Resources) -> Resources:
     return replace(resources, rights=(together, *others))
 
 
-def commands_of(resources: Resources, principal: str) -> Iterator[str]:
-    """Yield shell commands with Kafka's own tools that create the topics and grant the rights.
+def format_setup_commands(resources: KafkaResources, principal: str) -> Iterator[str]:
+    """Yield shell commands that create the topics and grant the ACLs with Kafka's own tools.
 
     They expect the brokers in ``$BOOTSTRAP``. Existing topics are not changed.
     """
@@ -267,12 +283,12 @@ def commands_of(resources: Resources, principal: str) -> Iterator[str]:
             f"kafka-topics.sh {kafka} --create --if-not-exists --topic {shlex.quote(topic.name)} "
             f"--partitions {topic.partitions}{replication}{config}"
         )
-    for right in resources.rights:
+    for acl in resources.rights:
         operations = "".join(
-            f" --operation {operation.title().replace('_', '')}" for operation in right.operations
+            f" --operation {operation.title().replace('_', '')}" for operation in acl.operations
         )
         yield (
             f"kafka-acls.sh {kafka} --add --allow-principal {shlex.quote(principal)}{operations} "
-            f"--{right.resource} {shlex.quote(right.name)} "
-            f"--resource-pattern-type {right.pattern.value}"
+            f"--{acl.resource} {shlex.quote(acl.name)} "
+            f"--resource-pattern-type {acl.pattern.value}"
         )

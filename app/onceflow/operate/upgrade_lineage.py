@@ -1,4 +1,4 @@
-"""Finds all versions of an application in Kafka, for commands that concern more than one pair."""
+"""Finds all versions of an application in Kafka, not only the two of the current upgrade."""
 
 from __future__ import annotations
 
@@ -8,120 +8,143 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.commit.marker import KeptPosition
-from onceflow.decisions.upgrade.cutover import SILENT, Role, Stage
-from onceflow.engine.clients.upgrade_lineage import AgentNames, bequest_in, retired_in
-from onceflow.engine.clients.upgrade_metadata import Notes, manifest_in
-from onceflow.engine.clients.upgrade_role import begun_in, role_in
-from onceflow.engine.runtime.upgrade_dead_letters import NotesReader, lineage_of
-from onceflow.engine.runtime.upgrade_retirement import namesakes, settled_notes
+from onceflow.decisions.commit.marker import OffsetBackupRecord
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
+from onceflow.engine.clients.upgrade_lineage import (
+    AgentNames,
+    find_retired_versions,
+    select_inheritable_records,
+)
+from onceflow.engine.clients.upgrade_metadata import MetadataRecords, find_manifest
+from onceflow.engine.clients.upgrade_role import find_role, find_version_info
+from onceflow.engine.runtime.upgrade_dead_letters import MetadataReader, read_version_lineage
+from onceflow.engine.runtime.upgrade_retirement import find_sibling_versions, read_version_metadata
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.wiring import Parts
+    from onceflow.engine.runtime.wiring import Components
 
 
 @dataclass(frozen=True, slots=True)
-class Family:
+class AppVersionFamily:
     """The versions of an application.
 
     Attributes:
         active: the id of the active or draining version. It is the application's own id if that
             has never run, or if the active version's topics are gone.
         former: the versions that are active or have been, with the names of their agents.
-        notes: by version, including standbys; empty for a version without an offset backup topic.
+        notes: the metadata records by version, including standbys; empty for a version without an
+            offset backup topic.
     """
 
     active: str
     former: Mapping[str, AgentNames]
-    notes: Mapping[str, Notes]
+    notes: Mapping[str, MetadataRecords]
 
-    def role(self, version: str) -> Role:
-        return role_in(self.notes.get(version, {}))
+    def get_role(self, version: str) -> UpgradeRole:
+        return find_role(self.notes.get(version, {}))
 
     def was_active(self, version: str) -> bool:
         """Return whether a version has ever emitted output."""
-        return version in self.former or self.role(version).stage not in {
-            Stage.FOLLOWS,
-            Stage.READY,
+        return version in self.former or self.get_role(version).stage not in {
+            UpgradeStage.SHADOW,
+            UpgradeStage.READY,
         }
 
     @property
     def is_cutting_over(self) -> bool:
-        return self.role(self.active).stage is Stage.FINISHES
+        return self.get_role(self.active).stage is UpgradeStage.DRAINING
 
     @property
-    def bequest(self) -> dict[Partition, KeptPosition]:
-        """The notes about retired versions and obsolete dead letters, of all versions."""
-        return {key: at for notes in self.notes.values() for key, at in bequest_in(notes).items()}
+    def inherited_metadata(self) -> dict[Partition, OffsetBackupRecord]:
+        """All versions' metadata records about retired versions and obsolete dead letters."""
+        return {
+            key: at
+            for metadata in self.notes.values()
+            for key, at in select_inheritable_records(metadata).items()
+        }
 
-    def standbys(self) -> list[str]:
+    def list_standbys(self) -> list[str]:
         """Return the versions that can take over from the active one."""
-        retired, roles = retired_in(self.bequest), {name: self.role(name) for name in self.notes}
+        retired, roles = (
+            find_retired_versions(self.inherited_metadata),
+            {name: self.get_role(name) for name in self.notes},
+        )
         return [
             name
             for name, role in roles.items()
-            if role.stage in SILENT and role.other == self.active and name not in retired
+            if role.stage in SHADOW_STAGES and role.other == self.active and name not in retired
         ]
 
     def carries_state(self, standby: str) -> bool:
         """Return whether a standby copies tables from the active version."""
-        is_newer = begun_in(self.notes[standby]).after == self.active
-        manifest = manifest_in(self.notes[standby if is_newer else self.active])
+        is_newer = find_version_info(self.notes[standby]).after == self.active
+        manifest = find_manifest(self.notes[standby if is_newer else self.active])
         return manifest is not None and manifest.carries_state
 
 
-async def family_of(runtime: Parts, *others: str, read: NotesReader | None = None) -> Family:
-    """Return the versions of an application, and read the notes of ``others`` as well.
+async def read_version_family(
+    runtime: Components, *others: str, read: MetadataReader | None = None
+) -> AppVersionFamily:
+    """Return the versions of an application, including the metadata records of ``others``.
 
-    Without ``read``, notes behind the open transaction of a killed process are not waited for.
+    Without ``read``, do not wait for records that the open transaction of a killed process blocks.
     """
     own = str(runtime.app.conf.id)
-    exactly = read or partial(settled_notes, runtime.clients, runtime.declarations)
-    notes: dict[str, Notes] = {}
+    read_metadata = read or partial(read_version_metadata, runtime.clients, runtime.topic_creator)
+    metadata: dict[str, MetadataRecords] = {}
     # A standby is unknown to the active version until a command has given both their roles.
-    for name in (own, *await namesakes(runtime.context, runtime.clients)):
+    for name in (own, *await find_sibling_versions(runtime.context, runtime.clients)):
         with suppress(ConfigError):  # The ACLs need not cover them; the lineage is read again.
-            notes[name] = notes.get(name) or await exactly(name)
+            metadata[name] = metadata.get(name) or await read_metadata(name)
 
-    async def cached(name: str) -> Notes:
-        if name not in notes:
-            notes[name] = await exactly(name)
-        return notes[name]
+    async def read_cached(name: str) -> MetadataRecords:
+        if name not in metadata:
+            metadata[name] = await read_metadata(name)
+        return metadata[name]
 
-    notes.setdefault(own, {})
+    metadata.setdefault(own, {})
     for name in filter(None, (*others, runtime.context.settings.predecessor)):
-        await cached(name)
+        await read_cached(name)
     active, seen = own, set[str]()
-    while (later := _successor(active, notes)) and later not in seen and await cached(later):
+    while (
+        (later := _find_successor(active, metadata))
+        and later not in seen
+        and await read_cached(later)
+    ):
         seen.add(active)
         active = later
-    if partner := role_in(notes[active]).other:
-        await cached(partner)
-    relatives = await lineage_of(cached, active, notes[active], {})
-    return Family(active, {name: each.agents for name, each in relatives.items()}, notes)
+    if other_version := find_role(metadata[active]).other:
+        await read_cached(other_version)
+    relatives = await read_version_lineage(read_cached, active, metadata[active], {})
+    return AppVersionFamily(
+        active, {name: each.agents for name, each in relatives.items()}, metadata
+    )
 
 
-def _successor(version: str, notes: Mapping[str, Notes]) -> str:
-    """Return the next version on the way to the active one; "" if there is none."""
-    for name, theirs in notes.items():
-        if name != version and version in retired_in(theirs):
+def _find_successor(version: str, metadata: Mapping[str, MetadataRecords]) -> str:
+    """Return the next version in the chain from ``version`` to the active one, or ""."""
+    for name, theirs in metadata.items():
+        if name != version and version in find_retired_versions(theirs):
             return name
-    role = role_in(notes[version])
-    return role.other if role.stage in SILENT else ""
+    role = find_role(metadata[version])
+    return role.other if role.stage in SHADOW_STAGES else ""
 
 
-async def copy_obstacles(runtime: Parts, *, has_same_layout: bool = True) -> list[str]:
-    """Return why a command must not rewrite the state of a version, each reason with advice.
+async def find_standby_copy_blockers(
+    runtime: Components, *, has_same_layout: bool = True
+) -> list[str]:
+    """Return the reasons why a command must not rewrite this application's state. The state must
+    not change while an upgrade's standby keeps a copy of it. Each reason includes advice.
 
     ``has_same_layout`` is False if the command changes partition counts, which must also stay
     equal if this version is the standby.
     """
-    own, family = str(runtime.app.conf.id), await family_of(runtime)
+    own, family = str(runtime.app.conf.id), await read_version_family(runtime)
     concerned = [
         name
-        for name in family.standbys()
+        for name in family.list_standbys()
         if own == family.active or (own == name and not has_same_layout)
     ]
     return [

@@ -1,10 +1,10 @@
-"""Schemas of a registry: Avro, Protobuf and JSON Schema, and the values that are written with them.
+"""Schema Registry support: Avro, Protobuf and JSON Schema.
 
-``known`` has the functions that read and write values with each schema, and ``registry`` requests
-schemas. ``schema_text`` knows where a value names its schema. The formats are in ``avro_…``,
-``json_…`` and ``proto…``, for the work that their libraries do not do. ``models`` makes schemas of
-classes.
+``schema_cache`` has the functions that read and write values with each schema, and ``registry``
+fetches schemas. ``registered_schema`` parses the prefix by which a value names its schema. The
+modules ``avro_…``, ``json_…`` and ``proto…`` do the work that the formats' libraries do not.
+``schema_generation`` derives schemas from classes.
 
-Nothing here knows Faust or a topic. The libraries behind the formats are those of the extra
+This package does not depend on Faust or topics. The formats' libraries come with the extra
 ``onceflow[registry]``, and are imported when a topic needs them.
 """

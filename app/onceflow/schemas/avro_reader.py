@@ -1,11 +1,11 @@
 """Parses Avro schemas, and reads the binary encoding with functions composed for each schema.
 
-They take less than half the time of fastavro's reader, which calls a file object for every byte.
-They are also safe with any bytes: if a value of a recursive schema is nested some thousand times,
-fastavro's recursion in C kills the process. Here it is a RecursionError.
+These functions take less than half the time of fastavro's reader, which calls a file object for
+every byte. They are also safe on arbitrary input: a value that is nested a few thousand levels deep
+crashes fastavro's C recursion, but raises RecursionError here.
 
-The results are those of fastavro, which the tests compare. fastavro parses the texts of schemas,
-after a correction of parts that it reads differently from Java.
+The tests check that the results equal fastavro's. Schemas are still parsed by fastavro, after the
+parts that it reads differently from Java have been corrected.
 """
 
 from __future__ import annotations
@@ -25,12 +25,15 @@ from fastavro.schema import SchemaParseException, UnknownType
 from onceflow.limits import AVRO_DECIMAL_BYTES_MAX, AVRO_EMPTY_VALUES_MAX, VALUES_PER_BYTE_MAX
 from onceflow.schemas.registered_schema import UNION_TYPE, SchemaText
 
-RECORDS: Final = ("record", "error")
-WHOLE: Final = "onceflow_whole"
-"""The name of the record that is put around a schema of another type, and of its only field."""
+RECORD_TYPES: Final = ("record", "error")
+WRAPPER_NAME: Final = "onceflow_whole"
+"""The name of the one-field record in which a non-record schema is wrapped.
+
+The field has the same name.
+"""
 
 
-Reader: TypeAlias = Callable[[bytes, int], tuple[Any, int]]
+AvroDecoder: TypeAlias = Callable[[bytes, int], tuple[Any, int]]
 """Takes data and a position; returns the value that begins there, and the position after it.
 
 Data that ends too early may give a position beyond its end, or an IndexError.
@@ -41,64 +44,71 @@ _EXACT: Final = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
 
 def parse_avro(schema: SchemaText) -> tuple[Any, Mapping[str, Any]]:
     """Return a schema as fastavro parses it, and all its named types."""
-    return _parsed(schema, json.loads(schema.text, object_hook=_valid))
+    return _parse_with_references(
+        schema, json.loads(schema.text, object_hook=_drop_ignored_schema_keys)
+    )
 
 
 def parse_as_record(schema: SchemaText) -> tuple[Any, Mapping[str, Any]]:
-    """Return a schema as `parse_avro`, but put other types than records into a record of one field.
+    """Parse like `parse_avro`, but wrap a non-record schema in a record with one field.
 
-    The data is the same. Without the record, fastavro would parse unions anew for each value, and
-    would not find the types that they refer to.
+    The wrapper does not change the encoding. Without the record, fastavro would parse unions again
+    for each value, and would not find the types that they refer to.
     """
-    document: Any = json.loads(schema.text, object_hook=_valid)
-    if isinstance(document, dict) and cast("dict[str, Any]", document).get("type") in RECORDS:
-        return _parsed(schema, cast("dict[str, Any]", document))
-    field: dict[str, Any] = {"name": WHOLE, "type": document}
-    return _parsed(schema, {"type": "record", "name": WHOLE, "fields": [field]})
+    document: Any = json.loads(schema.text, object_hook=_drop_ignored_schema_keys)
+    if isinstance(document, dict) and cast("dict[str, Any]", document).get("type") in RECORD_TYPES:
+        return _parse_with_references(schema, cast("dict[str, Any]", document))
+    field: dict[str, Any] = {"name": WRAPPER_NAME, "type": document}
+    return _parse_with_references(
+        schema, {"type": "record", "name": WRAPPER_NAME, "fields": [field]}
+    )
 
 
-def kind_of(schema: Any) -> Any:
-    """Return the word or schema that gives the type of a parsed schema; None for a union."""
+def get_avro_type(schema: Any) -> Any:
+    """Return the ``type`` of a parsed schema, which is a name or a schema; None for a union."""
     if isinstance(schema, dict):
         return cast("dict[str, Any]", schema)["type"]
     return schema if isinstance(schema, str) else None
 
 
-def is_bytes(schema: Any) -> bool:
-    """Return whether values of a parsed schema are bytes, perhaps those of a decimal.
+def is_avro_bytes_type(schema: Any) -> bool:
+    """Return whether a parsed schema has the type ``bytes``, which includes decimals.
 
-    If such a value stands alone, it has no length in front, as Java's serializer writes it.
+    As in Java's serializer, a top-level value of this type has no length prefix.
     """
-    return kind_of(schema) == "bytes"
+    return get_avro_type(schema) == "bytes"
 
 
-def record_names(branches: Sequence[Any], named: Mapping[str, Any]) -> dict[int, str]:
-    """Return the full names of the records among the types of a union, by their index in it."""
+def find_union_record_names(branches: Sequence[Any], named: Mapping[str, Any]) -> dict[int, str]:
+    """Return the full names of a union's record branches, by branch index."""
     found = [named.get(each, each) if isinstance(each, str) else each for each in branches]
-    return {at: each["name"] for at, each in enumerate(found) if kind_of(each) in RECORDS}
+    return {
+        at: each["name"] for at, each in enumerate(found) if get_avro_type(each) in RECORD_TYPES
+    }
 
 
-def _parsed(schema: SchemaText, document: Any) -> tuple[Any, Mapping[str, Any]]:
+def _parse_with_references(schema: SchemaText, document: Any) -> tuple[Any, Mapping[str, Any]]:
     named: dict[str, Any] = {}
-    # Registries accept defaults of another type, such as null for a text, and so do Java's readers.
+    # Registries accept defaults of another type, such as null for a string, and so do Java's
+    # readers.
     parse = partial(fastavro.parse_schema, _ignore_default_error=True)
     try:
         for text in schema.references.values():
-            parse(json.loads(text, object_hook=_valid), named)
+            parse(json.loads(text, object_hook=_drop_ignored_schema_keys), named)
         return parse(document, named), named
     except (SchemaParseException, UnknownType) as error:
         raise ValueError(str(error)) from error
 
 
-def _valid(members: dict[str, Any]) -> dict[str, Any]:
-    """Return an object of a schema without members that must be ignored."""
+def _drop_ignored_schema_keys(members: dict[str, Any]) -> dict[str, Any]:
+    """Remove fastavro's internal keys and invalid decimal types from a schema object."""
     ignored = {"__fastavro_parsed", "__named_schemas"}
-    if members.get("logicalType") == "decimal" and not _is_decimal(members):
+    if members.get("logicalType") == "decimal" and not _is_valid_decimal(members):
         ignored.add("logicalType")
     return {name: each for name, each in members.items() if name not in ignored}
 
 
-def _is_decimal(members: Mapping[str, Any]) -> bool:
+def _is_valid_decimal(members: Mapping[str, Any]) -> bool:
     precision, scale = members.get("precision"), members.get("scale", 0)
     if type(precision) is not int or type(scale) is not int or not 0 <= scale <= precision:
         return False
@@ -108,19 +118,25 @@ def _is_decimal(members: Mapping[str, Any]) -> bool:
     return type(size) is int and 0 < precision <= log10(2) * (8 * size - 1)
 
 
-def value_reader(schema: Any, named: Mapping[str, Any], start: int) -> Callable[[bytes], Any]:
+def create_value_reader(
+    schema: Any, named: Mapping[str, Any], start: int
+) -> Callable[[bytes], Any]:
     """Return the function that reads a whole value, whose data begins at ``start``.
 
     Args:
         schema: as ``fastavro.parse_schema`` returns it.
         named: its named types, and those that it refers to.
-        start: how many bytes the value has before the data.
+        start: the length of the header that precedes the Avro data.
 
-    The function raises all kinds of exceptions for data that does not fit.
+    The returned function may raise any exception type for data that does not fit the schema.
     """
-    readers = _Readers(named)
+    readers = _AvroReaderFactory(named)
     # If a whole value is bytes, it extends to the end of the data.
-    read = readers.converted(_read_rest, schema) if is_bytes(schema) else readers.of(schema)
+    read = (
+        readers.apply_logical_type(_read_remaining_bytes, schema)
+        if is_avro_bytes_type(schema)
+        else readers.create_reader(schema)
+    )
 
     def read_whole(data: bytes) -> Any:
         value, end = read(data, start)
@@ -153,7 +169,7 @@ def read_long(data: bytes, at: int) -> tuple[int, int]:
     return (found >> 1) ^ -(found & 1), at
 
 
-def _read_size(data: bytes, at: int) -> tuple[int, int]:
+def _read_length_prefix(data: bytes, at: int) -> tuple[int, int]:
     size, at = read_long(data, at)
     if not 0 <= size <= len(data) - at:
         raise ValueError(f"invalid length prefix {size} (remaining bytes: {len(data) - at})")
@@ -161,18 +177,18 @@ def _read_size(data: bytes, at: int) -> tuple[int, int]:
 
 
 def _read_bytes(data: bytes, at: int) -> tuple[bytes, int]:
-    size, at = _read_size(data, at)
+    size, at = _read_length_prefix(data, at)
     return data[at : at + size], at + size
 
 
-def _read_rest(data: bytes, at: int) -> tuple[bytes, int]:
+def _read_remaining_bytes(data: bytes, at: int) -> tuple[bytes, int]:
     return data[at:], len(data)
 
 
 def _read_string(data: bytes, at: int) -> tuple[str, int]:
     size = data[at]
     if size & 129:  # The number takes several bytes, or is negative.
-        size, at = _read_size(data, at)
+        size, at = _read_length_prefix(data, at)
     else:
         size >>= 1
         at += 1
@@ -189,26 +205,26 @@ def _read_boolean(data: bytes, at: int) -> tuple[bool, int]:
     return (False, True)[data[at]], at + 1
 
 
-def _number(code: str) -> Reader:
+def _create_float_reader(code: str) -> AvroDecoder:
     number = Struct(code)
     unpack, size = number.unpack_from, number.size
     return lambda data, at: (unpack(data, at)[0], at + size)
 
 
-_SIMPLE: Final[Mapping[str, Reader]] = {
+_PRIMITIVE_READERS: Final[Mapping[str, AvroDecoder]] = {
     "null": _read_null,
     "boolean": _read_boolean,
     "int": read_long,
     "long": read_long,
-    "float": _number("<f"),
-    "double": _number("<d"),
+    "float": _create_float_reader("<f"),
+    "double": _create_float_reader("<d"),
     "bytes": _read_bytes,
     "string": _read_string,
 }
 
 
-def decimal_of(digits: bytes, scale: int) -> Decimal:
-    """Return a decimal with all its digits, even if the schema allows fewer."""
+def decode_decimal(digits: bytes, scale: int) -> Decimal:
+    """Decode an Avro decimal without rounding, even if it exceeds the schema's precision."""
     if len(digits) > AVRO_DECIMAL_BYTES_MAX:
         raise ValueError(
             f"a decimal has {len(digits):,} bytes; the limit is {AVRO_DECIMAL_BYTES_MAX:,}"
@@ -216,23 +232,23 @@ def decimal_of(digits: bytes, scale: int) -> Decimal:
     return Decimal(int.from_bytes(digits, "big", signed=True)).scaleb(-scale, _EXACT)
 
 
-def _decimal(digits: bytes, schema: Any) -> Decimal:
-    return decimal_of(digits, schema.get("scale", 0))
+def _convert_logical_decimal(digits: bytes, schema: Any) -> Decimal:
+    return decode_decimal(digits, schema.get("scale", 0))
 
 
-_LOGICAL: Final[Mapping[str, Any]] = {
+_LOGICAL_CONVERTERS: Final[Mapping[str, Any]] = {
     **cast("Mapping[str, Callable[..., object]]", fastavro.read.LOGICAL_READERS),
-    "bytes-decimal": _decimal,
-    "fixed-decimal": _decimal,
+    "bytes-decimal": _convert_logical_decimal,
+    "fixed-decimal": _convert_logical_decimal,
 }
-"""Functions that convert plain values to times, decimals and so on, by both names of the type."""
+"""The converters for logical types, keyed by ``<type>-<logicalType>``."""
 
 
-class _Readers:
-    """The readers of one schema's types.
+class _AvroReaderFactory:
+    """Creates the reader functions for the types of one schema.
 
     Fields:
-        has_empty: whether values may have parts that take no byte.
+        has_empty: whether values may contain parts that are encoded in zero bytes.
         empty_left: how many such parts the value that is being read may still have.
     """
 
@@ -240,58 +256,62 @@ class _Readers:
         self.has_empty = False
         self.empty_left = 0
         self._named = named
-        self._known: dict[str, Reader] = {}
-        """Per name the reader of a record or an enum."""
+        self._named_readers: dict[str, AvroDecoder] = {}
+        """The readers of records and enums, by type name."""
         self._empty: dict[str, bool] = {}
-        """Per record the result of `_is_empty`."""
+        """The cached results of `_is_zero_length`, by record name."""
 
-    def of(self, schema: Any) -> Reader:
+    def create_reader(self, schema: Any) -> AvroDecoder:
         if isinstance(schema, list):
-            return self._union(cast("list[Any]", schema))
+            return self._create_union_reader(cast("list[Any]", schema))
         if isinstance(schema, str):
-            return _SIMPLE.get(schema) or self.of(self._named[schema])
+            return _PRIMITIVE_READERS.get(schema) or self.create_reader(self._named[schema])
         kind = schema["type"]
         if not isinstance(kind, str):
-            return self.of(kind)
-        return self.converted(_SIMPLE.get(kind) or self._complex(kind, schema), schema)
+            return self.create_reader(kind)
+        return self.apply_logical_type(
+            _PRIMITIVE_READERS.get(kind) or self._create_complex_reader(kind, schema), schema
+        )
 
-    def converted(self, read: Reader, schema: Any) -> Reader:
+    def apply_logical_type(self, read: AvroDecoder, schema: Any) -> AvroDecoder:
         """Return a reader that converts plain values to the logical type of a schema."""
         if not isinstance(schema, dict):
             return read
         described = cast("dict[str, Any]", schema)
-        convert = _LOGICAL.get(f"{described['type']}-{described.get('logicalType')}")
+        convert = _LOGICAL_CONVERTERS.get(f"{described['type']}-{described.get('logicalType')}")
         if convert is None:
             return read
-        return _converted(read, convert, described)
+        return _wrap_with_logical_type(read, convert, described)
 
-    def _complex(self, kind: str, schema: Any) -> Reader:
-        if kind in RECORDS:
-            return self._known.get(schema["name"]) or self._record(schema)
+    def _create_complex_reader(self, kind: str, schema: Any) -> AvroDecoder:
+        if kind in RECORD_TYPES:
+            return self._named_readers.get(schema["name"]) or self._create_record_reader(schema)
         if kind == "enum":
-            if schema["name"] not in self._known:
-                self._known[schema["name"]] = _enum(schema["symbols"])
-            return self._known[schema["name"]]
+            if schema["name"] not in self._named_readers:
+                self._named_readers[schema["name"]] = _create_enum_reader(schema["symbols"])
+            return self._named_readers[schema["name"]]
         if kind == "fixed":
-            return _fixed(schema["size"])
+            return _create_fixed_reader(schema["size"])
         if kind == "map":
-            return _map(self.of(schema["values"]))
+            return _create_map_reader(self.create_reader(schema["values"]))
         if kind != "array":
-            return self.of(kind)
-        return _array(self._counted(self.of(schema["items"]), [schema["items"]]))
+            return self.create_reader(kind)
+        return _create_array_reader(
+            self._limit_zero_length_values(self.create_reader(schema["items"]), [schema["items"]])
+        )
 
-    def _union(self, branches: list[Any]) -> Reader:
-        readers = [self.of(branch) for branch in branches]
-        names = record_names(branches, self._named)
+    def _create_union_reader(self, branches: list[Any]) -> AvroDecoder:
+        readers = [self.create_reader(branch) for branch in branches]
+        names = find_union_record_names(branches, self._named)
         if len(names) > 1:
             readers = [
-                _with_type(read, names[at]) if at in names else read
+                _wrap_with_type_name(read, names[at]) if at in names else read
                 for at, read in enumerate(readers)
             ]
-        return _union(readers)
+        return _combine_union_readers(readers)
 
-    def _record(self, schema: Any) -> Reader:
-        fields: list[tuple[str, Reader]] = []
+    def _create_record_reader(self, schema: Any) -> AvroDecoder:
+        fields: list[tuple[str, AvroDecoder]] = []
 
         def read(data: bytes, at: int) -> tuple[dict[str, Any], int]:
             record: dict[str, Any] = {}
@@ -301,16 +321,18 @@ class _Readers:
 
         # A record may contain others of its type.
         types = [field["type"] for field in schema["fields"]]
-        counted = self._known[schema["name"]] = self._counted(read, types)
-        fields += [(field["name"], self.of(field["type"])) for field in schema["fields"]]
+        counted = self._named_readers[schema["name"]] = self._limit_zero_length_values(read, types)
+        fields += [(field["name"], self.create_reader(field["type"])) for field in schema["fields"]]
         return counted
 
-    def _counted(self, read: Reader, parts: list[Any]) -> Reader:
-        """Return a reader that refuses too many values without data, as a few bytes announce them.
+    def _limit_zero_length_values(self, read: AvroDecoder, parts: list[Any]) -> AvroDecoder:
+        """Wrap a reader so that it rejects data with too many zero-length values.
 
-        ``parts`` are the types of which it reads one value each.
+        Without the limit, a few bytes could expand to a huge number of nulls or empty records.
+
+        ``parts`` are the types of the values that one call of the reader reads.
         """
-        empty = sum(map(self._is_empty, parts))
+        empty = sum(map(self._is_zero_length, parts))
         if not empty:
             return read
         self.has_empty = True
@@ -326,23 +348,27 @@ class _Readers:
 
         return read_counted
 
-    def _is_empty(self, given: Any) -> bool:
-        """Return whether values of a type take no byte."""
-        schema: Any = self._named.get(given, given) if isinstance(given, str) else given
+    def _is_zero_length(self, avro_type: Any) -> bool:
+        """Return whether values of a type are encoded in zero bytes."""
+        schema: Any = (
+            self._named.get(avro_type, avro_type) if isinstance(avro_type, str) else avro_type
+        )
         kind: Any = (
             cast("dict[str, Any]", schema).get("type") if isinstance(schema, dict) else schema
         )
-        if kind in RECORDS:
+        if kind in RECORD_TYPES:
             record = cast("dict[str, Any]", schema)
             name: str = record["name"]
             if name not in self._empty:
-                self._empty[name] = False  # One that contains itself has no end, and no values.
-                self._empty[name] = all(self._is_empty(field["type"]) for field in record["fields"])
+                self._empty[name] = False  # A record that always contains itself has no values.
+                self._empty[name] = all(
+                    self._is_zero_length(field["type"]) for field in record["fields"]
+                )
             return self._empty[name]
         return kind == "null" or (kind == "fixed" and not schema["size"])
 
 
-def _converted(read: Reader, convert: Any, schema: Any) -> Reader:
+def _wrap_with_logical_type(read: AvroDecoder, convert: Any, schema: Any) -> AvroDecoder:
     def read_converted(data: bytes, at: int) -> tuple[Any, int]:
         value, at = read(data, at)
         return convert(value, schema), at
@@ -350,7 +376,7 @@ def _converted(read: Reader, convert: Any, schema: Any) -> Reader:
     return read_converted
 
 
-def _with_type(read: Reader, name: str) -> Reader:
+def _wrap_with_type_name(read: AvroDecoder, name: str) -> AvroDecoder:
     def read_with_type(data: bytes, at: int) -> tuple[Any, int]:
         record, at = read(data, at)
         record[UNION_TYPE] = name
@@ -359,7 +385,7 @@ def _with_type(read: Reader, name: str) -> Reader:
     return read_with_type
 
 
-def _union(branches: list[Reader]) -> Reader:
+def _combine_union_readers(branches: list[AvroDecoder]) -> AvroDecoder:
     by_number = dict(enumerate(branches))
 
     def read(data: bytes, at: int) -> tuple[Any, int]:
@@ -369,7 +395,7 @@ def _union(branches: list[Reader]) -> Reader:
     return read
 
 
-def _enum(symbols: list[str]) -> Reader:
+def _create_enum_reader(symbols: list[str]) -> AvroDecoder:
     by_number = dict(enumerate(symbols))
 
     def read(data: bytes, at: int) -> tuple[str, int]:
@@ -379,7 +405,7 @@ def _enum(symbols: list[str]) -> Reader:
     return read
 
 
-def _fixed(size: int) -> Reader:
+def _create_fixed_reader(size: int) -> AvroDecoder:
     def read(data: bytes, at: int) -> tuple[bytes, int]:
         end = at + size
         if end > len(data):
@@ -389,37 +415,37 @@ def _fixed(size: int) -> Reader:
     return read
 
 
-def _block(data: bytes, at: int) -> tuple[int, int]:
-    """Read how many items a block has; 0 ends them."""
+def _read_block_count(data: bytes, at: int) -> tuple[int, int]:
+    """Read the item count of an array or map block; 0 marks the end."""
     count, at = read_long(data, at)
     if count < 0:
         _, at = read_long(data, at)
     return abs(count), at
 
 
-def _array(read_item: Reader) -> Reader:
+def _create_array_reader(read_item: AvroDecoder) -> AvroDecoder:
     def read(data: bytes, at: int) -> tuple[list[Any], int]:
         items: list[Any] = []
-        count, at = _block(data, at)
+        count, at = _read_block_count(data, at)
         while count:
             for _ in range(count):
                 item, at = read_item(data, at)
                 items.append(item)
-            count, at = _block(data, at)
+            count, at = _read_block_count(data, at)
         return items, at
 
     return read
 
 
-def _map(read_member: Reader) -> Reader:
+def _create_map_reader(read_member: AvroDecoder) -> AvroDecoder:
     def read(data: bytes, at: int) -> tuple[dict[str, Any], int]:
         members: dict[str, Any] = {}
-        count, at = _block(data, at)
+        count, at = _read_block_count(data, at)
         while count:
             for _ in range(count):
                 name, at = _read_string(data, at)
                 members[name], at = read_member(data, at)
-            count, at = _block(data, at)
+            count, at = _read_block_count(data, at)
         return members, at
 
     return read

@@ -1,13 +1,13 @@
-"""Writes Avro with fastavro, after refusing all values that fastavro would change.
+"""Writes Avro with fastavro, after rejecting all values that fastavro would change.
 
-fastavro writes 5.7 as 5 if the schema has a long, and any text as true if it has a boolean. So the
-checks here refuse such values, and schemas that would end the process. Values that fastavro refuses
-itself are not checked, nor are unions, for which it looks for a type that fits.
+fastavro writes 5.7 as 5 if the schema has a long, and any string as true if it has a boolean. So
+the checks here reject such values, and schemas that would crash the process. Values that fastavro
+rejects itself are not checked, nor are unions, for which it looks for a type that fits.
 
 If records in a union may contain such unions again, fastavro tries all types of a union, and for
 each of them all types of the unions inside: this takes twice as long with each level of a value.
 Here each part of a value is tried once with each type. fastavro then gets ``(name, value)``, its
-form for a value whose type is chosen.
+notation for an explicitly selected branch.
 """
 
 from __future__ import annotations
@@ -26,34 +26,40 @@ from fastavro.validation import validate
 
 from onceflow.limits import AVRO_DEFAULTS_MAX
 from onceflow.schemas.avro_reader import (
-    RECORDS,
-    WHOLE,
-    is_bytes,
+    RECORD_TYPES,
+    WRAPPER_NAME,
+    find_union_record_names,
+    is_avro_bytes_type,
     parse_as_record,
     read_long,
-    record_names,
 )
-from onceflow.schemas.registered_schema import UNION_TYPE, Form, SchemaText
-from onceflow.schemas.schema_generation import Model
+from onceflow.schemas.registered_schema import UNION_TYPE, SchemaText, SerializerInputForm
+from onceflow.schemas.schema_generation import ModelDescription
 
-Check: TypeAlias = Callable[[Any], object]
-"""Raises ValueError, TypeError, OverflowError or struct.error for a value that would be changed."""
+ValueCheck: TypeAlias = Callable[[Any], object]
+"""Rejects a value that fastavro would change.
 
-
-_NOTHING_GIVEN: Final[Mapping[str, Any]] = {}
-
-Choose: TypeAlias = Callable[[Any], Any]
-"""Returns a value with its types chosen; raises ValueError if no type of a union fits."""
-
-_NAMED: Final = (*RECORDS, "enum", "fixed")
+It raises ValueError, TypeError, OverflowError or struct.error.
+"""
 
 
-def changes_nothing(schema: Any, named: Mapping[str, Any]) -> Check | None:
-    """Return the check of values of a schema; None if all are written unchanged, or refused."""
-    return _Checks(named).of(schema)
+_EMPTY_RECORD: Final[Mapping[str, Any]] = {}
+
+UnionResolver: TypeAlias = Callable[[Any], Any]
+"""Returns a value with its union branches selected; raises ValueError if none fits."""
+
+_NAMED: Final = (*RECORD_TYPES, "enum", "fixed")
 
 
-def _whole(value: Any) -> None:
+def create_lossless_check(schema: Any, named: Mapping[str, Any]) -> ValueCheck | None:
+    """Return a function that rejects the values that fastavro would silently change.
+
+    Return None if the schema needs no such check.
+    """
+    return _LosslessCheckFactory(named).create_check(schema)
+
+
+def _check_integer(value: Any) -> None:
     if value.__class__ is int or not isinstance(value, Number):
         return
     number = cast("SupportsInt", value)
@@ -61,24 +67,27 @@ def _whole(value: Any) -> None:
         raise ValueError(f"{number!r} is not an integer")
 
 
-def _short(value: Any) -> None:
-    _whole(value)
+def _check_int32(value: Any) -> None:
+    _check_integer(value)
     if value.__class__ is int and not -(2**31) <= value < 2**31:
         raise ValueError(f"{value} does not fit in a 32-bit Avro int")
 
 
-def _truth(value: Any) -> None:
+def _check_boolean(value: Any) -> None:
     if value not in (False, True):
         raise ValueError(f"{value!r} is not a boolean")
 
 
-def _nothing(value: Any) -> None:
+def _check_null(value: Any) -> None:
     if value is not None:
         raise ValueError(f"the schema requires null; got {value!r}")
 
 
-def _real(code: str) -> Check:
-    """Return the check of floats of one size; beyond some digits they have few whole numbers."""
+def _create_float_check(code: str) -> ValueCheck:
+    """Return a function that checks that a value fits a float of the given size.
+
+    An integer passes only if the float represents it exactly.
+    """
     number = Struct(code)
 
     def check(value: Any) -> None:
@@ -91,37 +100,41 @@ def _real(code: str) -> Check:
     return check
 
 
-_SIMPLE: Final[Mapping[str, Check]] = {
-    "null": _nothing,
-    "boolean": _truth,
-    "int": _short,
-    "long": _whole,
-    "float": _real("<f"),
-    "double": _real("<d"),
+_PRIMITIVE_CHECKS: Final[Mapping[str, ValueCheck]] = {
+    "null": _check_null,
+    "boolean": _check_boolean,
+    "int": _check_int32,
+    "long": _check_integer,
+    "float": _create_float_check("<f"),
+    "double": _create_float_check("<d"),
 }
 
 
-def check_defaults(named: Mapping[str, Any]) -> None:
-    """Check that no record of a schema has more in its defaults than fastavro can write.
+def check_default_value_sizes(named: Mapping[str, Any]) -> None:
+    """Check that no record's default values are too large for fastavro to write.
 
-    fastavro writes them by recursion in C: a record whose default contains itself ends the process.
+    fastavro writes them by recursion in C: a default that contains its own record crashes the
+    process.
 
     Raises:
         ValueError: a record has more than `AVRO_DEFAULTS_MAX` values in its defaults.
     """
-    defaults = _Defaults(named)
+    defaults = _DefaultValueCounter(named)
     for name in named:
-        defaults.count(name, _NOTHING_GIVEN)
+        defaults.count(name, _EMPTY_RECORD)
 
 
-class _Defaults:
+class _DefaultValueCounter:
     def __init__(self, named: Mapping[str, Any]) -> None:
         self._named = named
         self._counts: dict[tuple[str, int], float] = {}
-        """Per record and mapping that is written as one; infinite while it is being counted."""
+        """The value counts by (record name, id of the mapping); infinite during the count."""
 
     def count(self, schema: Any, value: Any) -> float:
-        """Return how many values a default contains, counting all types of a union."""
+        """Return the number of values in a field's default, including nested values.
+
+        For a union, the counts of all its types are added.
+        """
         if isinstance(schema, list):
             return sum(self.count(branch, value) for branch in cast("list[Any]", schema))
         known = self._named.get(schema) if isinstance(schema, str) else schema
@@ -136,49 +149,49 @@ class _Defaults:
         members = cast("dict[str, Any]", value)
         if kind == "map":
             return 1 + sum(self.count(known["values"], each) for each in members.values())
-        return self._of_record(known, members) if kind in {"record", "error"} else 1
+        return self._count_record(known, members) if kind in {"record", "error"} else 1
 
-    def _of_record(self, schema: Any, given: Mapping[str, Any]) -> float:
+    def _count_record(self, schema: Any, members: Mapping[str, Any]) -> float:
         name: str = schema["name"]
-        place = name, id(given)
-        if place not in self._counts:
-            self._counts[place] = inf
-            self._counts[place] = 1 + sum(
-                self.count(field["type"], given.get(field["name"], field.get("default")))
+        cache_key = name, id(members)
+        if cache_key not in self._counts:
+            self._counts[cache_key] = inf
+            self._counts[cache_key] = 1 + sum(
+                self.count(field["type"], members.get(field["name"], field.get("default")))
                 for field in schema["fields"]
             )
-        if self._counts[place] > AVRO_DEFAULTS_MAX:
+        if self._counts[cache_key] > AVRO_DEFAULTS_MAX:
             raise ValueError(
                 f"the defaults of {name} contain more than {AVRO_DEFAULTS_MAX:,} values"
             )
-        return self._counts[place]
+        return self._counts[cache_key]
 
 
-class _Checks:
-    """The checks of one schema's types."""
+class _LosslessCheckFactory:
+    """Creates the value checks for the types of one schema."""
 
     def __init__(self, named: Mapping[str, Any]) -> None:
         self._named = named
-        self._records: dict[str, Check] = {}
+        self._records: dict[str, ValueCheck] = {}
 
-    def of(self, schema: Any) -> Check | None:
+    def create_check(self, schema: Any) -> ValueCheck | None:
         """Return the check of a type, or None if it needs none."""
         if isinstance(schema, list):
             return None
         if isinstance(schema, str):
             found = self._named.get(schema)
-            return _SIMPLE.get(schema) if found is None else self.of(found)
+            return _PRIMITIVE_CHECKS.get(schema) if found is None else self.create_check(found)
         kind = schema["type"]
-        if not isinstance(kind, str) or kind in _SIMPLE or kind in self._named:
-            return self.of(kind)
+        if not isinstance(kind, str) or kind in _PRIMITIVE_CHECKS or kind in self._named:
+            return self.create_check(kind)
         if kind in {"record", "error"}:
-            return self._records.get(schema["name"]) or self._record(schema)
+            return self._records.get(schema["name"]) or self._create_record_check(schema)
         if kind == "map":
-            return _members(self.of(schema["values"]))
-        return _items(self.of(schema["items"])) if kind == "array" else None
+            return _create_map_check(self.create_check(schema["values"]))
+        return _create_array_check(self.create_check(schema["items"])) if kind == "array" else None
 
-    def _record(self, schema: Any) -> Check | None:
-        fields: list[tuple[str, Check]] = []
+    def _create_record_check(self, schema: Any) -> ValueCheck | None:
+        fields: list[tuple[str, ValueCheck]] = []
 
         def check(value: Any) -> None:
             for name, check_field in fields:
@@ -188,12 +201,12 @@ class _Checks:
 
         # A record may contain others of its type.
         self._records[schema["name"]] = check
-        found = ((field["name"], self.of(field["type"])) for field in schema["fields"])
+        found = ((field["name"], self.create_check(field["type"])) for field in schema["fields"])
         fields += [(name, each) for name, each in found if each is not None]
         return check
 
 
-def _members(check: Check | None) -> Check:
+def _create_map_check(check: ValueCheck | None) -> ValueCheck:
     def check_members(value: Any) -> None:
         if not isinstance(value, Mapping):
             raise TypeError(f"{value!r:.200} is not a dict")
@@ -204,7 +217,7 @@ def _members(check: Check | None) -> Check:
     return check_members
 
 
-def _items(check: Check | None) -> Check:
+def _create_array_check(check: ValueCheck | None) -> ValueCheck:
     def check_items(value: Any) -> None:
         if isinstance(value, str | bytes | Mapping):
             raise TypeError(f"{value!r:.200} is not a list")
@@ -215,116 +228,130 @@ def _items(check: Check | None) -> Check:
     return check_items
 
 
-def choices(schema: Any, named: Mapping[str, Any]) -> Choose | None:
-    """Return a function that chooses the types in values; None if fastavro is fast with them."""
-    search = _Search(named)
-    search.has_choice(schema)
-    return (lambda value: _Choices(named).top(schema, value)) if search.is_nested else None
+def create_union_resolver(schema: Any, named: Mapping[str, Any]) -> UnionResolver | None:
+    """Return a function that selects a value's union branches.
+
+    Returns None if the schema has no nested ambiguous unions, so that fastavro is fast enough.
+    """
+    search = _AmbiguousUnionScanner(named)
+    search.has_ambiguous_union(schema)
+    return (
+        (lambda value: _UnionBranchSelector(named).resolve(schema, value))
+        if search.is_nested
+        else None
+    )
 
 
-def records_to_choose(schema: Any, named: Mapping[str, Any]) -> dict[str, str]:
-    """Return the full names of the records that unions have to choose from.
+def find_records_sharing_a_union(schema: Any, named: Mapping[str, Any]) -> dict[str, str]:
+    """Return the full names of the records that share a union with other records.
 
     The keys are the full names, and the names without namespace if these are unambiguous.
     """
-    search = _Search(named)
-    search.has_choice(schema)
+    search = _AmbiguousUnionScanner(named)
+    search.has_ambiguous_union(schema)
     short = {name: name.rpartition(".")[2] for name in search.names}
     counts = Counter(short.values())
     found = {each: name for name, each in short.items() if counts[each] == 1}
     return found | {name: name for name in search.names}
 
 
-def _resolved(schema: Any, named: Mapping[str, Any]) -> tuple[Any, str]:
-    """Return a type that is not a union, and its kind."""
+def _resolve_named_type(schema: Any, named: Mapping[str, Any]) -> tuple[Any, str]:
+    """Resolve a non-union type by name; return its definition and its kind."""
     found: Any = named.get(schema, schema) if isinstance(schema, str) else schema
     kind: Any = found if isinstance(found, str) else found["type"]
     return found, kind if isinstance(kind, str) else ""
 
 
-class _Search:
-    """Looks for unions with several types for mappings, and for such unions inside these."""
+class _AmbiguousUnionScanner:
+    """Finds the ambiguous unions of an Avro schema, and whether they are nested.
+
+    A union is ambiguous if several of its types accept a dict.
+    """
 
     def __init__(self, named: Mapping[str, Any]) -> None:
         self.is_nested = False
         self.names: set[str] = set()
-        """Names of the records that stand in a union with other records."""
+        """The names of the records that share a union with other records."""
         self._named = named
         self._records: dict[str, bool] = {}
 
-    def has_choice(self, schema: Any) -> bool:
-        """Return whether a type contains such a union; true for a record inside itself."""
+    def has_ambiguous_union(self, schema: Any) -> bool:
+        """Return whether a type contains a union in which several types accept a dict.
+
+        A recursive record also counts as ambiguous.
+        """
         if isinstance(schema, list):
             branches = cast("list[Any]", schema)
-            within = [self.has_choice(branch) for branch in branches]
-            kinds = [_resolved(branch, self._named)[1] for branch in branches]
-            is_choice = sum(kind in {*RECORDS, "map"} for kind in kinds) > 1
+            within = [self.has_ambiguous_union(branch) for branch in branches]
+            kinds = [_resolve_named_type(branch, self._named)[1] for branch in branches]
+            is_choice = sum(kind in {*RECORD_TYPES, "map"} for kind in kinds) > 1
             # fastavro does not find the type that a record names inside another union.
             self.is_nested |= any(within)
-            names = record_names(branches, self._named)
+            names = find_union_record_names(branches, self._named)
             self.names |= {*names.values()} if len(names) > 1 else set()
             return is_choice or any(within)
-        found, kind = _resolved(schema, self._named)
-        if kind in RECORDS:
+        found, kind = _resolve_named_type(schema, self._named)
+        if kind in RECORD_TYPES:
             name = found["name"]
             if name not in self._records:
                 self._records[name] = True
-                fields = [self.has_choice(field["type"]) for field in found["fields"]]
+                fields = [self.has_ambiguous_union(field["type"]) for field in found["fields"]]
                 self._records[name] = any(fields)
             return self._records[name]
         inner = {"array": "items", "map": "values", "": "type"}.get(kind)
-        return inner is not None and self.has_choice(found[inner])
+        return inner is not None and self.has_ambiguous_union(found[inner])
 
 
-class _Choices:
-    """Chooses the types in one value.
+class _UnionBranchSelector:
+    """Selects the union branches in one value.
 
-    Its functions return whether a part fits a type, and the part with its types chosen.
+    The ``_match`` methods return whether a part fits a type, and the part with its branches
+    selected.
     """
 
     def __init__(self, named: Mapping[str, Any]) -> None:
         self._named = named
-        self._unions = 0
-        """How many unions the present part is inside of."""
-        self._known: dict[tuple[int, int], tuple[bool, Any]] = {}
-        """Results by the ids of a record's type and its value, which live as long as this."""
+        self._union_depth = 0
+        """The number of unions that enclose the part being matched."""
+        self._matches: dict[tuple[int, int], tuple[bool, Any]] = {}
+        """Cached matches by the ids of a record type and a value; both outlive this object."""
 
-    def top(self, schema: Any, value: Any) -> Any:
-        """Return a whole value with its types chosen."""
-        return self._of(schema, value)[1]
+    def resolve(self, schema: Any, value: Any) -> Any:
+        """Return a value with all of its union branches selected."""
+        return self._match(schema, value)[1]
 
-    def _of(self, schema: Any, value: Any) -> tuple[bool, Any]:
+    def _match(self, schema: Any, value: Any) -> tuple[bool, Any]:
         if isinstance(schema, list):
-            return self._union(cast("list[Any]", schema), value)
-        found, kind = _resolved(schema, self._named)
+            return self._match_union(cast("list[Any]", schema), value)
+        found, kind = _resolve_named_type(schema, self._named)
         if not kind:
-            return self._of(found["type"], value)
-        if kind in RECORDS and self._unions:
-            place = id(found), id(value)
-            if place not in self._known:
-                self._known[place] = self._record(found, value)
-            return self._known[place]
-        within = {"array": self._items, "map": self._members}.get(kind)
-        if within is not None or kind in RECORDS:
-            return (within or self._record)(found, value)
-        # Outside of unions fastavro itself refuses values that do not fit.
-        return not self._unions or bool(validate(value, found, raise_errors=False)), value
+            return self._match(found["type"], value)
+        if kind in RECORD_TYPES and self._union_depth:
+            cache_key = id(found), id(value)
+            if cache_key not in self._matches:
+                self._matches[cache_key] = self._match_record(found, value)
+            return self._matches[cache_key]
+        within = {"array": self._match_array, "map": self._match_map}.get(kind)
+        if within is not None or kind in RECORD_TYPES:
+            return (within or self._match_record)(found, value)
+        # Outside of unions fastavro itself rejects values that do not fit.
+        return not self._union_depth or bool(validate(value, found, raise_errors=False)), value
 
-    def _items(self, schema: Any, value: Any) -> tuple[bool, Any]:
+    def _match_array(self, schema: Any, value: Any) -> tuple[bool, Any]:
         if not isinstance(value, Sequence) or isinstance(value, str):
             return False, value
-        parts = [self._of(schema["items"], each) for each in cast("Sequence[Any]", value)]
+        parts = [self._match(schema["items"], each) for each in cast("Sequence[Any]", value)]
         return all(fits for fits, _ in parts), [part for _, part in parts]
 
-    def _members(self, schema: Any, value: Any) -> tuple[bool, Any]:
+    def _match_map(self, schema: Any, value: Any) -> tuple[bool, Any]:
         if not isinstance(value, Mapping):
             return False, value
         members = cast("Mapping[Any, Any]", value)
-        parts = {name: self._of(schema["values"], each) for name, each in members.items()}
+        parts = {name: self._match(schema["values"], each) for name, each in members.items()}
         fits = all(isinstance(name, str) and fits for name, (fits, _) in parts.items())
         return fits, {name: part for name, (_, part) in parts.items()}
 
-    def _record(self, schema: Any, value: Any) -> tuple[bool, Any]:
+    def _match_record(self, schema: Any, value: Any) -> tuple[bool, Any]:
         if not isinstance(value, Mapping):
             return False, value
         chosen = dict(cast("Mapping[str, Any]", value))
@@ -332,62 +359,65 @@ class _Choices:
         for field in schema["fields"]:
             name = field["name"]
             if name in chosen:
-                fits_field, chosen[name] = self._of(field["type"], chosen[name])
+                fits_field, chosen[name] = self._match(field["type"], chosen[name])
                 fits = fits and fits_field
             elif "default" not in field:
-                fits = fits and self._of(field["type"], None)[0]
+                fits = fits and self._match(field["type"], None)[0]
         return fits, chosen
 
-    def _union(self, branches: list[Any], value: Any) -> tuple[bool, Any]:
-        self._unions += 1
-        fits, chosen = self._chosen(branches, value)
-        self._unions -= 1
-        if not fits and not self._unions:
+    def _match_union(self, branches: list[Any], value: Any) -> tuple[bool, Any]:
+        self._union_depth += 1
+        fits, chosen = self._select_branch(branches, value)
+        self._union_depth -= 1
+        if not fits and not self._union_depth:
             raise ValueError(
-                f"{value!r:.200} matches no type of the union: {', '.join(map(_name, branches))}"
+                f"{value!r:.200} matches no type of the union: "
+                f"{', '.join(map(_get_branch_name, branches))}"
             )
         return fits, chosen
 
-    def _chosen(self, branches: list[Any], value: Any) -> tuple[bool, Any]:
-        """Choose as fastavro does: the first type that fits; of records that with most fields."""
+    def _select_branch(self, branches: list[Any], value: Any) -> tuple[bool, Any]:
+        """Select the first branch that fits, or the best-matching record, as fastavro does."""
         if isinstance(value, tuple):
             name, part = cast("tuple[str, Any]", value)
-            wanted = next((branch for branch in branches if _name(branch) == name), "null")
-            fits, part = self._of(wanted, part)
+            wanted = next(
+                (branch for branch in branches if _get_branch_name(branch) == name), "null"
+            )
+            fits, part = self._match(wanted, part)
             return fits, (name, part)
         best, fields_max = None, -1
         for branch in branches:
-            fits, part = self._of(branch, value)
+            fits, part = self._match(branch, value)
             if not fits:
                 continue
-            found, kind = _resolved(branch, self._named)
+            found, kind = _resolve_named_type(branch, self._named)
             if kind != "record":
-                best = _name(branch), part
+                best = _get_branch_name(branch), part
                 break
             fields = sum(field["name"] in value for field in found["fields"])
             if fields > fields_max:
-                best, fields_max = (_name(branch), part), fields
+                best, fields_max = (_get_branch_name(branch), part), fields
         if best is None or not isinstance(value, Sequence | Mapping):
             return best is not None, value
         return True, best
 
 
-def _name(branch: Any) -> str:
+def _get_branch_name(branch: Any) -> str:
     if isinstance(branch, str):
         return branch
     return str(branch["name"] if branch["type"] in _NAMED else branch["type"])
 
 
-def avro_writer(
-    prefix: bytes, schema: SchemaText, model: Model | None
-) -> tuple[Callable[[Any], bytes], Form]:
-    """Return the function that writes whole values, and the form in which it takes them."""
+def create_avro_writer(
+    prefix: bytes, schema: SchemaText, model: ModelDescription | None
+) -> tuple[Callable[[Any], bytes], SerializerInputForm]:
+    """Return a function that serializes values, and the `SerializerInputForm` that it expects."""
     write_data = cast("Callable[..., None]", fastavro.schemaless_writer)
     parsed, named = parse_as_record(schema)
-    check_defaults(named)
-    check, choose = changes_nothing(parsed, named), choices(parsed, named)
+    check_default_value_sizes(named)
+    check, choose = create_lossless_check(parsed, named), create_union_resolver(parsed, named)
     known = {field["name"]: field["type"] for field in parsed["fields"]}
-    is_wrapped = known.keys() == {WHOLE} and parsed["name"] == WHOLE
+    is_wrapped = known.keys() == {WRAPPER_NAME} and parsed["name"] == WRAPPER_NAME
     if model is not None and not is_wrapped and (lost := model.fields.keys() - known.keys()):
         raise ValueError(
             f"the schema lacks these fields of {model.name}: {', '.join(sorted(lost))}"
@@ -400,30 +430,32 @@ def avro_writer(
             value = choose(value)
         written = io.BytesIO()
         written.write(prefix)
-        # Refuse values with a field that the schema lacks, or without one that has no default.
+        # Reject values with a field that the schema lacks, or without one that has no default.
         write_data(written, parsed, value, strict_allow_default=True)
         return written.getvalue()
 
     def write_bytes(value: Any) -> bytes:
-        written = write_record({WHOLE: value})
+        written = write_record({WRAPPER_NAME: value})
         return prefix + written[read_long(written, len(prefix))[1] :]
 
-    converted = (datetime, _with_zone), (timedelta, _not_negative)
-    form = Form(converted=converted, records=records_to_choose(parsed, named))
+    converted = (datetime, _assume_utc), (timedelta, _reject_negative_duration)
+    form = SerializerInputForm(
+        converted=converted, records=find_records_sharing_a_union(parsed, named)
+    )
     if not is_wrapped:
         return write_record, form
-    if is_bytes(known[WHOLE]):
+    if is_avro_bytes_type(known[WRAPPER_NAME]):
         return write_bytes, form
-    return lambda value: write_record({WHOLE: value}), form
+    return lambda value: write_record({WRAPPER_NAME: value}), form
 
 
-def _with_zone(time: datetime) -> datetime:
-    """Return a time without a zone as UTC; fastavro would use the machine's zone."""
+def _assume_utc(time: datetime) -> datetime:
+    """Interpret a naive datetime as UTC; fastavro would use the local time zone."""
     return time if time.tzinfo is not None else time.replace(tzinfo=UTC)
 
 
-def _not_negative(duration: timedelta) -> timedelta:
-    """Refuse a negative duration: fastavro would write it, but no reader accepts it."""
+def _reject_negative_duration(duration: timedelta) -> timedelta:
+    """Reject a negative duration: fastavro would write it, but no reader accepts it."""
     if duration < timedelta():
         raise ValueError(f"{duration} is negative, and an Avro duration cannot be negative")
     return duration

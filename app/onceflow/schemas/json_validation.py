@@ -1,10 +1,11 @@
-"""Checks values by JSON Schema, in a time that is limited by their length.
+"""Validates values against a JSON Schema, in a time that is limited by their length.
 
 References within a schema can double the work with every line, whatever the value is. The library
-asks each object of a schema for its name whenever it applies it; those with references count that.
+calls ``get`` on a schema object whenever it applies it, so objects with references count these
+calls.
 
-Patterns are not applied by Python's ``re``, as the library would do, because it has no time limit:
-60 letters keep some patterns busy for years, and the whole process with them.
+Patterns are not matched with Python's ``re``, as the library would do, because it has no timeout:
+60 characters keep some patterns busy for years, and block the whole process.
 """
 
 from __future__ import annotations
@@ -32,22 +33,25 @@ _extend = cast("Callable[[type, Mapping[str, object]], type[Validator]]", valida
 
 _REFERENCES = {"$ref", "$dynamicRef", "$recursiveRef"}
 _SHORT_BYTES = 100
-"""Values that are shorter get as many steps as if they had this length."""
+"""The number of bytes added to a value's length to compute its validation budget.
+
+Without it, short values would get too few validation steps.
+"""
 
 
-class Patterns:
-    """Searches patterns in the parts of one value after another."""
+class TimedPatternMatcher:
+    """Matches a schema's patterns within a time budget per value."""
 
-    def begin(self) -> None:
-        """Reset the time for the next value."""
+    def reset_budget(self) -> None:
+        """Reset the time budget for the next value."""
         self.left_s = JSON_SCHEMA_PATTERNS_S_MAX
 
-    def checking(self, kind: Any) -> Any:
-        """Return a class of validators that searches here, and is otherwise the given one."""
+    def extend_validator(self, kind: Any) -> Any:
+        """Return a validator class like ``kind`` that matches patterns through this object."""
         further = kind.VALIDATORS["additionalProperties"]
 
         def pattern(_: Any, wanted: str, value: Any, __: Any) -> Iterator[Any]:
-            if isinstance(value, str) and not self._is_in(wanted, value):
+            if isinstance(value, str) and not self._matches(wanted, value):
                 text = f"{value!r} does not match {wanted!r}"
                 yield jsonschema.ValidationError(text)
 
@@ -55,8 +59,8 @@ class Patterns:
             validator: Any, schemas: Mapping[str, Any], value: Any, _: Any
         ) -> Iterator[Any]:
             for wanted, schema in schemas.items():
-                for name, member in _members(value):
-                    if self._is_in(wanted, name):
+                for name, member in _get_object_items(value):
+                    if self._matches(wanted, name):
                         yield from validator.descend(member, schema, path=name, schema_path=wanted)
 
         def additional_properties(
@@ -68,8 +72,8 @@ class Patterns:
             if patterns and isinstance(value, dict):
                 value = {
                     name: member
-                    for name, member in _members(value)
-                    if not any(self._is_in(wanted, name) for wanted in patterns)
+                    for name, member in _get_object_items(value)
+                    if not any(self._matches(wanted, name) for wanted in patterns)
                 }
                 schema = {"properties": schema.get("properties", {})}
             return further(validator, allowed, value, schema) or iter(())
@@ -81,7 +85,7 @@ class Patterns:
         }
         return _extend(kind, own)
 
-    def _is_in(self, pattern: str, text: str) -> bool:
+    def _matches(self, pattern: str, text: str) -> bool:
         begun_s = thread_time()
         try:
             return regex.search(pattern, text, timeout=max(self.left_s, 0.001)) is not None
@@ -94,23 +98,26 @@ class Patterns:
             self.left_s -= thread_time() - begun_s
 
 
-def _members(value: Any) -> list[tuple[str, Any]]:
+def _get_object_items(value: Any) -> list[tuple[str, Any]]:
     return list(cast("dict[str, Any]", value).items()) if isinstance(value, dict) else []
 
 
-class _Steps:
-    """How many steps are left for a value."""
+class _ValidationStepBudget:
+    """The number of validation steps that remain for the current value."""
 
     def __init__(self) -> None:
         self.left = inf
 
 
-class _Part(dict[str, Any]):
-    """An object of a schema that refers to another."""
+class _CountingSchemaNode(dict[str, Any]):
+    """A JSON Schema object that contains a reference, and counts how often it is used.
+
+    Each lookup takes one step from the validation budget. It raises when the budget is used up.
+    """
 
     __slots__ = ("steps",)
 
-    steps: _Steps
+    steps: _ValidationStepBudget
 
     def get(self, key: str, default: Any = None, /) -> Any:
         self.steps.left -= 1
@@ -122,40 +129,46 @@ class _Part(dict[str, Any]):
         return super().get(key, default)
 
 
-def json_check(schema: SchemaText) -> Callable[[bytes], None]:
-    """Return a function that checks JSON by a schema. It raises exceptions of many kinds.
+def create_json_validator(schema: SchemaText) -> Callable[[bytes], None]:
+    """Return a function that validates JSON against a schema; it may raise any exception.
 
     Raises:
         ValueError, TypeError, AttributeError, RecursionError: the schema cannot be read.
     """
-    steps = _Steps()
+    steps = _ValidationStepBudget()
 
-    def part(members: dict[str, Any]) -> dict[str, Any]:
+    def wrap_references(members: dict[str, Any]) -> dict[str, Any]:
         if members.keys().isdisjoint(_REFERENCES):
             return members
-        found = _Part(members)
+        found = _CountingSchemaNode(members)
         found.steps = steps
         return found
 
     def read(text: str) -> tuple[Any, str]:
-        """Return a schema without its draft, which would select other validators, and the draft."""
-        document: Any = json.loads(text, object_hook=part)
+        """Parse a schema; return it without its ``$schema`` key, and that key's value.
+
+        The key is removed because it would make the library select another validator class.
+        """
+        document: Any = json.loads(text, object_hook=wrap_references)
         is_bare = isinstance(document, bool)
         return document, "" if is_bare else document.pop("$schema", "")
 
     document, draft = read(schema.text)
-    referred = {name: _resource(*read(text)) for name, text in schema.references.items()}
+    referred = {name: _create_resource(*read(text)) for name, text in schema.references.items()}
     # Their names are relative to the "$id" of the schema that refers to them, as "$ref" is.
-    places = {"", *(each.id() or "" for each in (_resource(document, draft), *referred.values()))}
-    resources = [(urljoin(at, name), each) for name, each in referred.items() for at in places]
-    patterns = Patterns()
+    base_uris = {
+        "",
+        *(each.id() or "" for each in (_create_resource(document, draft), *referred.values())),
+    }
+    resources = [(urljoin(at, name), each) for name, each in referred.items() for at in base_uris]
+    patterns = TimedPatternMatcher()
     kind = validators.validator_for({"$schema": draft}, default=validators.Draft7Validator)
     registry = referencing.Registry[Any]().with_resources(resources)
-    kind = _extend(patterns.checking(kind), {"multipleOf": _multiple_of})
+    kind = _extend(patterns.extend_validator(kind), {"multipleOf": _validate_multiple_of})
     validator = kind(document, registry=registry)
 
     def check(text: bytes) -> None:
-        patterns.begin()
+        patterns.reset_budget()
         steps.left = JSON_SCHEMA_STEPS_PER_BYTE_MAX * (_SHORT_BYTES + len(text))
         error = next(validator.iter_errors(json.loads(text)), None)
         if error is not None:
@@ -164,16 +177,19 @@ def json_check(schema: SchemaText) -> Callable[[bytes], None]:
     return check
 
 
-def _resource(document: Any, draft: str) -> Any:
+def _create_resource(document: Any, draft: str) -> Any:
     return specification_with(draft, default=DRAFT7).create_resource(document)
 
 
-def _multiple_of(validator: Any, step: Any, value: Any, _: Any) -> Iterator[Any]:
-    """Check a number by its digits: as a float, 19.99 is no multiple of 0.01."""
-    if validator.is_type(value, "number") and (_exact(value) / _exact(step)).denominator != 1:
+def _validate_multiple_of(validator: Any, step: Any, value: Any, _: Any) -> Iterator[Any]:
+    """Validate ``multipleOf`` exactly; in floats, 19.99 is not a multiple of 0.01."""
+    if (
+        validator.is_type(value, "number")
+        and (_to_fraction(value) / _to_fraction(step)).denominator != 1
+    ):
         text = f"{value!r} is not a multiple of {step!r}"
         yield jsonschema.ValidationError(text)
 
 
-def _exact(number: Any) -> Fraction:
+def _to_fraction(number: Any) -> Fraction:
     return Fraction(repr(number) if isinstance(number, float) else number)

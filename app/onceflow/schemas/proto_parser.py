@@ -1,11 +1,11 @@
 """Parses the text of a ``.proto`` file, the form in which registries keep Protobuf schemas.
 
-The result is a ``FileDescriptorProto``, as ``protoc`` makes it. Services, extensions and options
-that change no value are skipped. The pool of descriptors to which it is added resolves the names
-and refuses contradictions.
+The result is a ``FileDescriptorProto``, like the one that ``protoc`` produces. Services,
+extensions, and options that do not affect values are skipped. The descriptor pool later resolves
+names and rejects inconsistencies.
 
-Texts of editions can be parsed too, and texts that registries make from a descriptor, in which maps
-are written as messages.
+The parser also accepts Protobuf editions, and files that registries generate from a descriptor, in
+which maps appear as messages.
 """
 
 from __future__ import annotations
@@ -18,13 +18,16 @@ from typing import Any, Final
 from google.protobuf import descriptor_pb2, descriptor_pool, text_encoding, text_format
 
 _FIELD: Final[Any] = descriptor_pb2.FieldDescriptorProto
-_WORD: Final = re.compile(
+_TOKEN: Final = re.compile(
     r"""\s+|//[^\n]*|/\*.*?\*/
     |(?!/\*)("(?:[^"\\\n]|\\.)*"|'(?:[^'\\\n]|\\.)*'|[\w.+-]+|[^\w\s"'])
     |(.+)""",
     re.DOTALL | re.VERBOSE,
 )
-"""Blanks and comments; or a word; or the rest, if an unfinished text or comment begins."""
+"""Matches the next token, comment or whitespace of a ``.proto`` file.
+
+Group 1 is a token. Group 2 is the rest of the text after an unterminated string or comment.
+"""
 _TYPES: Final = {
     name: getattr(_FIELD, f"TYPE_{name.upper()}")
     for name in (
@@ -39,12 +42,12 @@ _LABELS: Final = {
 }
 
 _OPTION: Final = re.compile(r"(map_entry|packed|allow_alias|features)(\.\w+)?|(\(.+\))(\.\w+)?")
-"""Options that decide how values are read or written; and custom options, in brackets."""
+"""Matches the options that affect encoding, and custom options in parentheses."""
 _DECIMALS: Final = "confluent.field_meta"
 
 
-def decimals_option() -> Any:
-    """Return Confluent's option with which a field gives its number of decimal places."""
+def load_decimal_scale_extension() -> Any:
+    """Return Confluent's field option extension, which holds a decimal field's scale."""
     pool = descriptor_pool.Default()
     try:
         return pool.FindExtensionByName(_DECIMALS)
@@ -53,135 +56,138 @@ def decimals_option() -> Any:
         return pool.FindExtensionByName(_DECIMALS)
 
 
-def file_of(text: str, name: str) -> Any:
-    """Return the ``FileDescriptorProto`` of a text."""
-    found = _WORD.findall(text)
+def parse_proto_file(text: str, name: str) -> Any:
+    """Parse the source of a ``.proto`` file into a ``FileDescriptorProto``."""
+    found = _TOKEN.findall(text)
     if found and (rest := found[-1][1]):
         raise ValueError(f"unterminated comment or string in the schema: {rest[:40]!r}")
     words = [word for word, _ in found if word]
-    return _Parser(words).file(descriptor_pb2.FileDescriptorProto(name=name))
+    return _ProtoParser(words).parse_file(descriptor_pb2.FileDescriptorProto(name=name))
 
 
-class _Parser:
+class _ProtoParser:
     def __init__(self, words: list[str]) -> None:
-        self._words = [*words, ""]
+        self._tokens = [*words, ""]
         self._at = 0
         self._is_proto3 = False
 
-    def _next(self) -> str:
-        word = self._words[self._at]
+    def _next_token(self) -> str:
+        word = self._tokens[self._at]
         if not word:
             raise ValueError("unexpected end of the schema")
         self._at += 1
         return word
 
-    def _sees(self, word: str) -> bool:
-        """Take the next word if it is this one; return whether it was."""
-        if self._words[self._at] != word:
+    def _accept_token(self, word: str) -> bool:
+        """Consume the next token if it equals ``word``; return whether it did."""
+        if self._tokens[self._at] != word:
             return False
         self._at += 1
         return True
 
-    def _expect(self, word: str) -> None:
-        found = self._next()
+    def _expect_token(self, word: str) -> None:
+        found = self._next_token()
         if found != word:
             raise ValueError(f"expected {word!r} in the schema, but found {found!r}")
 
-    def _text(self) -> str:
-        return self._bytes().decode()
+    def _parse_string(self) -> str:
+        return self._parse_bytes().decode()
 
-    def _bytes(self) -> bytes:
-        """Take a text; several in a row count as one."""
+    def _parse_bytes(self) -> bytes:
+        """Consume a string literal; adjacent literals are concatenated."""
         parts: list[bytes] = []
-        while self._sees_text():
-            parts.append(text_encoding.CUnescape(self._next()[1:-1]))
+        while self._is_at_string():
+            parts.append(text_encoding.CUnescape(self._next_token()[1:-1]))
         if not parts:
-            raise ValueError(f"expected a string in the schema, but found {self._next()[:40]!r}")
+            raise ValueError(
+                f"expected a string in the schema, but found {self._next_token()[:40]!r}"
+            )
         return b"".join(parts)
 
-    def _sees_text(self) -> bool:
-        return self._words[self._at][:1] in {'"', "'"}
+    def _is_at_string(self) -> bool:
+        return self._tokens[self._at][:1] in {'"', "'"}
 
-    def _skip(self) -> None:
+    def _skip_statement(self) -> None:
         """Skip the rest of a statement, which ends with a semicolon or a block."""
         depth = 0
         while True:
-            word = self._next()
+            word = self._next_token()
             depth += (word in {"{", "["}) - (word in {"}", "]"})
             if not depth and word in {";", "}"}:
                 return
 
-    def _body(self, statement: Callable[[str], None]) -> None:
+    def _parse_block(self, statement: Callable[[str], None]) -> None:
         """Read a block; ``statement`` is called with the first word of each statement."""
-        self._expect("{")
-        while not self._sees("}"):
-            if not self._sees(";"):
-                statement(self._next())
+        self._expect_token("{")
+        while not self._accept_token("}"):
+            if not self._accept_token(";"):
+                statement(self._next_token())
 
-    def file(self, file: Any) -> Any:
-        while self._words[self._at]:
-            match self._next():
+    def parse_file(self, file: Any) -> Any:
+        while self._tokens[self._at]:
+            match self._next_token():
                 case "syntax" | "edition" as word:
-                    self._expect("=")
-                    self._syntax(file, word, self._text())
-                    self._expect(";")
+                    self._expect_token("=")
+                    self._set_syntax(file, word, self._parse_string())
+                    self._expect_token(";")
                 case "package":
-                    file.package = self._next()
-                    self._expect(";")
+                    file.package = self._next_token()
+                    self._expect_token(";")
                 case "import":
-                    self._import(file)
+                    self._parse_import(file)
                 case "message":
-                    self._message(file.message_type.add(name=self._next()))
+                    self._parse_message(file.message_type.add(name=self._next_token()))
                 case "enum":
-                    self._enum(file.enum_type.add(name=self._next()))
+                    self._parse_enum(file.enum_type.add(name=self._next_token()))
                 case "option":
-                    self._option(file.options)
+                    self._parse_option(file.options)
                 case "export" | "local" | ";":
                     pass
                 case "service" | "extend":
-                    self._skip()
+                    self._skip_statement()
                 case word:
                     raise ValueError(f"unsupported keyword {word!r} in the Protobuf schema")
         return file
 
-    def _syntax(self, file: Any, word: str, named: str) -> None:
+    def _set_syntax(self, file: Any, word: str, named: str) -> None:
         file.syntax = named if word == "syntax" else "editions"
         if word == "edition":
             file.edition = descriptor_pb2.Edition.Value(f"EDITION_{named}")
         self._is_proto3 = file.syntax == "proto3"
 
-    def _import(self, file: Any) -> None:
-        if self._sees("option"):  # It only has options.
-            self._skip()
+    def _parse_import(self, file: Any) -> None:
+        if self._accept_token("option"):  # It only has options.
+            self._skip_statement()
             return
-        if self._sees("public"):
+        if self._accept_token("public"):
             file.public_dependency.append(len(file.dependency))
         else:
-            self._sees("weak")
-        file.dependency.append(self._text())
-        self._expect(";")
+            self._accept_token("weak")
+        file.dependency.append(self._parse_string())
+        self._expect_token(";")
 
-    def _option(self, options: Any) -> None:
-        """Read the name and value of an option, and its end; set it if it changes values."""
+    def _parse_option(self, options: Any) -> None:
+        """Parse an option, and set it on ``options`` if it affects values."""
         name = ""
-        while not self._sees("="):
-            name += self._next()
+        while not self._accept_token("="):
+            name += self._next_token()
         begin, depth = self._at, 0
-        while depth or self._words[self._at] not in {";", ",", "]"}:
-            word = self._next()
+        while depth or self._tokens[self._at] not in {";", ",", "]"}:
+            word = self._next_token()
             depth += (word in {"{", "["}) - (word in {"}", "]"})
-        text = " ".join(self._words[begin : self._at])
-        self._sees(";")
+        text = " ".join(self._tokens[begin : self._at])
+        self._accept_token(";")
         found = _OPTION.fullmatch(name)
         if found is None or found[3] not in {None, f"({_DECIMALS})"}:
             return
         if found[3] and "scale" not in text:
             return  # Each field of Kafka Connect may have this option, and parsing it is slow.
         if found[3]:
-            decimals_option()
+            load_decimal_scale_extension()
         outer, inner = found[1] or f"[{_DECIMALS}]", found[2] or found[4]
         text = f"{outer} {{ {inner[1:]}: {text} }}" if inner else f"{outer}: {text}"
-        # Confluent's may be newer than its description here, and editions have some of languages.
+        # Allow unknown parts: Confluent's option may be newer than ours, and editions have
+        # language-specific features.
         try:
             text_format.Merge(
                 text,
@@ -192,122 +198,122 @@ class _Parser:
         except text_format.ParseError as error:
             raise ValueError(f"cannot parse the option {name}: {error}") from error
 
-    def _message(self, message: Any) -> None:
+    def _parse_message(self, message: Any) -> None:
         def statement(word: str) -> None:
             match word:
                 case "message":
-                    self._message(message.nested_type.add(name=self._next()))
+                    self._parse_message(message.nested_type.add(name=self._next_token()))
                 case "enum":
-                    self._enum(message.enum_type.add(name=self._next()))
+                    self._parse_enum(message.enum_type.add(name=self._next_token()))
                 case "oneof":
-                    self._oneof(message)
+                    self._parse_oneof(message)
                 case "option":
-                    self._option(message.options)
+                    self._parse_option(message.options)
                 case "export" | "local":
                     pass
                 case "reserved" | "extensions" | "extend":
-                    self._skip()
+                    self._skip_statement()
                 case _:
-                    self._field(message, word)
+                    self._parse_field(message, word)
 
-        self._body(statement)
-        # An optional field of proto3 is alone in a union, which comes after the real ones.
+        self._parse_block(statement)
+        # A proto3 optional field gets a synthetic oneof, which follows the declared ones.
         for field in message.field:
             if field.proto3_optional:
                 field.oneof_index = len(message.oneof_decl)
                 message.oneof_decl.add(name=f"_{field.name}")
 
-    def _oneof(self, message: Any) -> None:
+    def _parse_oneof(self, message: Any) -> None:
         index = len(message.oneof_decl)
-        oneof = message.oneof_decl.add(name=self._next())
+        oneof = message.oneof_decl.add(name=self._next_token())
 
         def statement(word: str) -> None:
             if word == "option":
-                self._option(oneof.options)
+                self._parse_option(oneof.options)
             else:
-                self._field(message, word).oneof_index = index
+                self._parse_field(message, word).oneof_index = index
 
-        self._body(statement)
+        self._parse_block(statement)
 
-    def _field(self, message: Any, word: str) -> Any:
+    def _parse_field(self, message: Any, word: str) -> Any:
         label = _LABELS.get(word)
-        kind = word if label is None else self._next()
+        kind = word if label is None else self._next_token()
         field = message.field.add(label=label or _FIELD.LABEL_OPTIONAL)
         group = None
         if kind == "group":
-            group = message.nested_type.add(name=self._next())
+            group = message.nested_type.add(name=self._next_token())
             field.type, field.type_name, field.name = 10, group.name, group.name.lower()
-        elif kind == "map" and self._sees("<"):
+        elif kind == "map" and self._accept_token("<"):
             entry = message.nested_type.add()
             entry.options.map_entry = True
-            _set_type(entry.field.add(name="key", number=1, label=1), self._next())
-            self._expect(",")
-            _set_type(entry.field.add(name="value", number=2, label=1), self._next())
-            self._expect(">")
-            field.name = self._next()
-            entry.name = _entry_name(field.name)
+            _set_field_type(entry.field.add(name="key", number=1, label=1), self._next_token())
+            self._expect_token(",")
+            _set_field_type(entry.field.add(name="value", number=2, label=1), self._next_token())
+            self._expect_token(">")
+            field.name = self._next_token()
+            entry.name = _format_map_entry_name(field.name)
             field.type_name, field.label = entry.name, _FIELD.LABEL_REPEATED
         else:
-            _set_type(field, kind)
-            field.name = self._next()
-        self._expect("=")
-        field.number = int(self._next(), 0)
+            _set_field_type(field, kind)
+            field.name = self._next_token()
+        self._expect_token("=")
+        field.number = int(self._next_token(), 0)
         field.proto3_optional = self._is_proto3 and word == "optional"
-        if self._sees("["):
-            self._options(field)
+        if self._accept_token("["):
+            self._parse_field_options(field)
         if group is None:
-            self._expect(";")
+            self._expect_token(";")
         else:
-            self._message(group)
+            self._parse_message(group)
         return field
 
-    def _options(self, field: Any) -> None:
-        """Read options in brackets; two of them are not options in descriptors."""
-        while not self._sees("]"):
-            if self._sees("default"):
-                self._expect("=")
-                field.default_value = self._default(field.type)
-            elif self._sees("json_name"):
-                self._expect("=")
-                field.json_name = self._text()
+    def _parse_field_options(self, field: Any) -> None:
+        """Parse a field's options; ``default`` and ``json_name`` go on the field itself."""
+        while not self._accept_token("]"):
+            if self._accept_token("default"):
+                self._expect_token("=")
+                field.default_value = self._parse_default(field.type)
+            elif self._accept_token("json_name"):
+                self._expect_token("=")
+                field.json_name = self._parse_string()
             else:
-                self._option(field.options)
-            self._sees(",")
+                self._parse_option(field.options)
+            self._accept_token(",")
 
-    def _default(self, kind: int) -> str:
-        """Take the default of a field, and return it as descriptors have it."""
+    def _parse_default(self, kind: int) -> str:
+        """Parse a field's default value into the string form that descriptors use."""
         if kind == _FIELD.TYPE_BYTES:
-            return text_encoding.CEscape(self._bytes(), as_utf8=False)
-        if self._sees_text():
-            return self._text()
-        word = self._next()
+            return text_encoding.CEscape(self._parse_bytes(), as_utf8=False)
+        if self._is_at_string():
+            return self._parse_string()
+        word = self._next_token()
         return str(int(word, 0)) if word.lstrip("-").startswith(("0x", "0X")) else word
 
-    def _enum(self, enum: Any) -> None:
+    def _parse_enum(self, enum: Any) -> None:
         def statement(word: str) -> None:
             if word == "option":
-                self._option(enum.options)
+                self._parse_option(enum.options)
                 return
             if word == "reserved":
-                self._skip()
+                self._skip_statement()
                 return
-            self._expect("=")
-            enum.value.add(name=word, number=int(self._next(), 0))
-            if self._sees("["):
-                self._options(descriptor_pb2.FieldDescriptorProto())
-            self._expect(";")
+            self._expect_token("=")
+            enum.value.add(name=word, number=int(self._next_token(), 0))
+            if self._accept_token("["):
+                self._parse_field_options(descriptor_pb2.FieldDescriptorProto())
+            self._expect_token(";")
 
-        self._body(statement)
+        self._parse_block(statement)
 
 
-def _set_type(field: Any, kind: str) -> None:
-    """Set the type of a field. The pool finds out whether a name is a message or an enum."""
+def _set_field_type(field: Any, kind: str) -> None:
+    """Set a field's type. The descriptor pool resolves message and enum names later."""
     if kind in _TYPES:
         field.type = _TYPES[kind]
     else:
         field.type_name = kind
 
 
-def _entry_name(field: str) -> str:
-    """Return the name that the message behind a map has to have."""
+def _format_map_entry_name(field: str) -> str:
+    """Return the required name of a map field's entry message."""
     return "".join(part[:1].upper() + part[1:] for part in field.split("_")) + "Entry"

@@ -1,4 +1,4 @@
-"""Converts messages of Protobuf to plain values, and plain values to the arguments of messages."""
+"""Converts Protobuf messages to plain values, and plain values to message constructor arguments."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from google.protobuf import descriptor_pool, json_format, message_factory
 from google.protobuf.message import DecodeError
 
 from onceflow.limits import AVRO_DECIMAL_BYTES_MAX
-from onceflow.schemas.avro_reader import decimal_of
-from onceflow.schemas.proto_parser import decimals_option
+from onceflow.schemas.avro_reader import decode_decimal
+from onceflow.schemas.proto_parser import load_decimal_scale_extension
 
-Maker: TypeAlias = Callable[[Any], Any]
-"""Converts a plain value for a field; raises all kinds of errors if it does not fit."""
+FieldEncoder: TypeAlias = Callable[[Any], Any]
+"""Converts a plain value for a field; may raise any exception if the value does not fit."""
 
-_GOOGLES: Final = "google.protobuf."
+_GOOGLE_PREFIX: Final = "google.protobuf."
 _WRAPPERS: Final = {
-    f"{_GOOGLES}{kind}Value": fits
+    f"{_GOOGLE_PREFIX}{kind}Value": fits
     for kind, fits in {
         "String": str,
         "Bytes": bytes,
@@ -34,45 +34,52 @@ _WRAPPERS: Final = {
         "Float": None,
     }.items()
 }
-"""Messages that only wrap a value, with the type of values that need such a message when alone."""
+"""Maps each of Google's wrapper messages to the Python type that it is chosen for.
+
+For example, a plain ``str`` is written as a ``StringValue``. None means that the wrapper is never
+chosen automatically.
+"""
 _FLOAT: Final = Struct("<f")
 _DIGITS_MAX: Final = int(AVRO_DECIMAL_BYTES_MAX * 2.4)
-"""Most digits of a decimal that is written, so that it has no more bytes than may be read."""
+"""The maximum number of digits of a decimal that is written.
+
+A longer decimal would exceed the size limit that applies when it is read.
+"""
 _EXACT: Final = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN, traps=[Inexact])
 
 
 _DECIMAL: Final = "confluent.type.Decimal"
-_STRUCT: Final = f"{_GOOGLES}Struct"
-_NUMBERS: Final = {_STRUCT, f"{_GOOGLES}Value", f"{_GOOGLES}ListValue"}
+_STRUCT: Final = f"{_GOOGLE_PREFIX}Struct"
+_NUMBERS: Final = {_STRUCT, f"{_GOOGLE_PREFIX}Value", f"{_GOOGLE_PREFIX}ListValue"}
 
-Reader: TypeAlias = Callable[[Any, "Room"], Any]
+FieldDecoder: TypeAlias = Callable[[Any, "FieldBudget"], Any]
 """Converts the value of a field to a plain value."""
 
-_UNFIT: Final = (ValueError, TypeError, ArithmeticError, json_format.Error)
+_CONVERSION_ERRORS: Final = (ValueError, TypeError, ArithmeticError, json_format.Error)
 
 
-def wrapper_for(value: Any) -> str | None:
+def find_wrapper_message_name(value: Any) -> str | None:
     """Return the name of the message that wraps a value of this type; None if there is none."""
     return next((name for name, fits in _WRAPPERS.items() if fits is value.__class__), None)
 
 
-def is_wrapper(kind: Any) -> bool:
-    """Return whether a message only wraps a value."""
+def is_wrapper_message(kind: Any) -> bool:
+    """Return whether a message type is one of Google's wrappers, such as ``Int64Value``."""
     return kind.full_name in _WRAPPERS
 
 
-def plain_reader(kind: Any) -> Callable[[Any], Any] | None:
-    """Return a function that converts a message to a plain value; None for a mapping of fields."""
+def get_well_known_decoder(kind: Any) -> Callable[[Any], Any] | None:
+    """Return the decoder of a well-known message type, or None for ordinary messages."""
     name = kind.full_name
     if name in _WRAPPERS:
         return lambda message: message.value
-    return _READ.get(name, _json_of if name.startswith(_GOOGLES) else None)
+    return _DECODERS.get(name, _message_to_json if name.startswith(_GOOGLE_PREFIX) else None)
 
 
-def plain_maker(field: Any) -> Maker | None:
+def get_field_encoder(field: Any) -> FieldEncoder | None:
     """Return a function that converts a plain value for a field; None if it needs no change.
 
-    `plain_reader` says which messages have no plain value.
+    Ordinary messages also yield None; see `get_well_known_decoder`.
     """
     kind = field.message_type
     if kind is None:
@@ -80,14 +87,16 @@ def plain_maker(field: Any) -> Maker | None:
     name = kind.full_name
     if name in _WRAPPERS:
         make = _SCALARS.get(kind.fields[0].type, lambda value: value)
-        return lambda value: value if _is_given(value) else {"value": make(value)}
+        return lambda value: value if _is_message_like(value) else {"value": make(value)}
     if name == _DECIMAL:
-        places = _places(field)
-        return lambda value: _of_decimal(value, places)
-    return _MAKE.get(name, partial(_of_json, kind) if name.startswith(_GOOGLES) else None)
+        scale = _get_decimal_scale(field)
+        return lambda value: _encode_decimal(value, scale)
+    return _ENCODERS.get(
+        name, partial(_json_to_message, kind) if name.startswith(_GOOGLE_PREFIX) else None
+    )
 
 
-def _float(value: Any) -> Any:
+def _check_float32(value: Any) -> Any:
     try:
         _FLOAT.pack(float(value))
     except OverflowError as error:
@@ -95,47 +104,50 @@ def _float(value: Any) -> Any:
     return value
 
 
-def _double(value: Any) -> Any:
+def _check_double(value: Any) -> Any:
     if value.__class__ is int and int(float(value)) != value:
         raise ValueError(f"{value} cannot be represented exactly as a double")
     return value
 
 
-def _bool(value: Any) -> Any:
+def _check_bool(value: Any) -> Any:
     if value not in (0, 1):
         raise ValueError(f"{value!r} is not a boolean")
     return value
 
 
-_SCALARS: Final[Mapping[int, Maker]] = {1: _double, 2: _float, 8: _bool}
-"""Checks for values that Protobuf would change silently, by the number of their type."""
+_SCALARS: Final[Mapping[int, FieldEncoder]] = {1: _check_double, 2: _check_float32, 8: _check_bool}
+"""Maps Protobuf field type numbers to functions that check a value.
+
+Each function rejects the values that Protobuf would silently change.
+"""
 
 
-def _is_given(value: Any) -> bool:
-    """Return whether a value is a message, or has the form that a message's class takes."""
+def _is_message_like(value: Any) -> bool:
+    """Return whether a value is a message, or a dict of constructor arguments for one."""
     return isinstance(value, dict) or hasattr(value, "DESCRIPTOR")
 
 
-def _places(field: Any) -> int | None:
-    """Return how many decimal places the schema gives a field; None: any number."""
+def _get_decimal_scale(field: Any) -> int | None:
+    """Return the scale of a decimal field, or None if the schema does not set one."""
     options = field.GetOptions()
-    found = options.Extensions[decimals_option()].params.get("scale", "")
+    found = options.Extensions[load_decimal_scale_extension()].params.get("scale", "")
     return int(found) if found.lstrip("-").isdecimal() else None
 
 
-def _of_decimal(value: Any, places: int | None) -> Any:
-    if _is_given(value):
+def _encode_decimal(value: Any, scale: int | None) -> Any:
+    if _is_message_like(value):
         return value
     number = Decimal(value) if value.__class__ is int else value
     if not isinstance(number, Decimal) or not number.is_finite():
         raise TypeError(f"{value!r} is not a finite decimal")
-    if places is not None:
-        if number.adjusted() + places > _DIGITS_MAX:
+    if scale is not None:
+        if number.adjusted() + scale > _DIGITS_MAX:
             raise ValueError(f"{value} has more than {_DIGITS_MAX:,} digits")
         try:
-            number = number.quantize(Decimal((0, (1,), -places)), context=_EXACT)
+            number = number.quantize(Decimal((0, (1,), -scale)), context=_EXACT)
         except Inexact as error:
-            raise ValueError(f"{value} has more than {places} decimal places") from error
+            raise ValueError(f"{value} has more than {scale} decimal places") from error
     sign, digits, exponent = number.as_tuple()
     unscaled = int(Decimal((sign, digits, 0)))
     length = (unscaled if unscaled >= 0 else ~unscaled).bit_length() // 8 + 1
@@ -146,8 +158,8 @@ def _of_decimal(value: Any, places: int | None) -> Any:
     }
 
 
-def _date(message: Any) -> Any:
-    """Return a date, or its parts if they are no full date, such as a birthday without a year."""
+def _decode_date(message: Any) -> Any:
+    """Return a date, or a dict of its parts if it is partial, such as without a year."""
     parts = {name: getattr(message, name) for name in ("year", "month", "day")}
     try:
         return date(**parts)
@@ -155,14 +167,14 @@ def _date(message: Any) -> Any:
         return parts
 
 
-def _of_date(value: Any) -> Any:
+def _encode_date(value: Any) -> Any:
     if isinstance(value, date) and not isinstance(value, datetime):
         return {"year": value.year, "month": value.month, "day": value.day}
     return value
 
 
-def _time(message: Any) -> Any:
-    """Return a time, or its parts if Python has no such time: 24:00, or with nanoseconds."""
+def _decode_time(message: Any) -> Any:
+    """Return a time, or a dict of its parts if it is 24:00 or has nanoseconds."""
     parts = {name: getattr(message, name) for name in ("hours", "minutes", "seconds", "nanos")}
     hour, minute, second, nanos = parts.values()
     try:
@@ -171,7 +183,7 @@ def _time(message: Any) -> Any:
         return parts
 
 
-def _of_time(value: Any) -> Any:
+def _encode_time(value: Any) -> Any:
     if not isinstance(value, time):
         return value
     if value.tzinfo is not None:
@@ -180,8 +192,8 @@ def _of_time(value: Any) -> Any:
     return parts | {"nanos": value.microsecond * 1_000}
 
 
-def _any(message: Any) -> Any:
-    """Return the message inside as JSON, or its bytes if its type is not known here."""
+def _decode_any(message: Any) -> Any:
+    """Unpack an ``Any`` as JSON; return its type URL and bytes if the type is unknown."""
     for pool in (message.DESCRIPTOR.file.pool, None):
         try:
             return json_format.MessageToDict(message, descriptor_pool=pool)
@@ -192,26 +204,26 @@ def _any(message: Any) -> Any:
     return {"type_url": message.type_url, "value": message.value}
 
 
-def _json_of(message: Any) -> Any:
+def _message_to_json(message: Any) -> Any:
     try:
         return json_format.MessageToDict(message)
     except json_format.Error as error:
         raise ValueError(str(error)) from error
 
 
-def _of_json(kind: Any, value: Any) -> Any:
-    """Return a message of Google's from a value that `_json_of` returns."""
-    if _is_ready(kind, value):
+def _json_to_message(kind: Any, value: Any) -> Any:
+    """Build one of Google's well-known messages from a value that `_message_to_json` returns."""
+    if _is_constructor_input(kind, value):
         return value
-    made: Any = message_factory.GetMessageClass(kind)()
+    message: Any = message_factory.GetMessageClass(kind)()
     if isinstance(value, datetime):
-        made.FromDatetime(value)
-        return made
+        message.FromDatetime(value)
+        return message
     if isinstance(value, timedelta):
-        made.FromTimedelta(value)
-        return made
+        message.FromTimedelta(value)
+        return message
     if kind.full_name in _NUMBERS:
-        _check_numbers(value)
+        _check_integers_fit_double(value)
     pool = kind.file.pool
     if isinstance(value, dict) and "@type" in value:
         try:
@@ -220,102 +232,106 @@ def _of_json(kind: Any, value: Any) -> Any:
             )
         except KeyError:
             pool = descriptor_pool.Default()
-    return json_format.ParseDict(cast("dict[str, Any]", value), made, descriptor_pool=pool)
+    return json_format.ParseDict(cast("dict[str, Any]", value), message, descriptor_pool=pool)
 
 
-def _is_ready(kind: Any, value: Any) -> bool:
-    """Return whether the class of a message takes a value: a message, or its fields by name."""
+def _is_constructor_input(kind: Any, value: Any) -> bool:
+    """Return whether a value is already a message, or a dict of the message's fields."""
     if isinstance(value, dict) and value and kind.full_name != _STRUCT:
         return cast("dict[object, object]", value).keys() <= set(kind.fields_by_name)
     return hasattr(cast("object", value), "DESCRIPTOR")
 
 
-def _check_numbers(value: Any) -> None:
-    """Check numbers in a document, which Protobuf keeps as doubles."""
+def _check_integers_fit_double(value: Any) -> None:
+    """Check that every integer in a document is exactly representable as a double."""
     if isinstance(value, dict | list):
         inner = cast("dict[object, object] | list[object]", value)
         for each in inner.values() if isinstance(inner, dict) else inner:
-            _check_numbers(each)
-    _double(value)
+            _check_integers_fit_double(each)
+    _check_double(value)
 
 
-_READ: Final[Mapping[str, Callable[[Any], Any]]] = {
-    _DECIMAL: lambda message: decimal_of(message.value, message.scale),
-    "google.type.Date": _date,
-    "google.type.TimeOfDay": _time,
-    f"{_GOOGLES}Timestamp": lambda message: message.ToDatetime(tzinfo=UTC),
-    f"{_GOOGLES}Any": _any,
+_DECODERS: Final[Mapping[str, Callable[[Any], Any]]] = {
+    _DECIMAL: lambda message: decode_decimal(message.value, message.scale),
+    "google.type.Date": _decode_date,
+    "google.type.TimeOfDay": _decode_time,
+    f"{_GOOGLE_PREFIX}Timestamp": lambda message: message.ToDatetime(tzinfo=UTC),
+    f"{_GOOGLE_PREFIX}Any": _decode_any,
 }
-"""Functions that convert a message to a plain value, by its name."""
+"""The decoders of well-known message types, by full name."""
 
-_MAKE: Final[Mapping[str, Maker]] = {
-    "google.type.Date": _of_date,
-    "google.type.TimeOfDay": _of_time,
+_ENCODERS: Final[Mapping[str, FieldEncoder]] = {
+    "google.type.Date": _encode_date,
+    "google.type.TimeOfDay": _encode_time,
 }
-"""Functions that convert a plain value to the arguments of a message's class, by its name."""
+"""The encoders of well-known message types to constructor arguments, by full name."""
 
 
-class Room:
-    """How many fields a value may still get when it is read; most of them may be absent."""
+class FieldBudget:
+    """Limits how many fields, including unset ones, a value may expand to when it is decoded."""
 
-    def __init__(self, most: int) -> None:
-        self._left = self._most = most
+    def __init__(self, limit: int) -> None:
+        self._left = self._limit = limit
 
     def take(self, fields: int) -> None:
         self._left -= fields
         if self._left < 0:
             raise ValueError(
-                f"the message expands to too many fields: more than {self._most:,}, including "
+                f"the message expands to too many fields: more than {self._limit:,}, including "
                 "unset fields"
             )
 
 
-class MessageReaders(dict[Any, Reader]):
-    """Functions that convert a message to a mapping, or to its wrapped value, by its descriptor.
+class MessageReaderCache(dict[Any, FieldDecoder]):
+    """Maps message descriptors to functions that convert a message to plain values.
 
-    An absent field has the default of the schema, else None. A field without presence has its
+    An absent field gets its default from the schema, or None. A field without presence has its
     default value, as in proto3.
     """
 
-    def __missing__(self, kind: Any) -> Reader:
-        found = self[kind] = self._reader(kind)
+    def __missing__(self, kind: Any) -> FieldDecoder:
+        found = self[kind] = self._create_message_reader(kind)
         return found
 
-    def _reader(self, kind: Any) -> Reader:
-        if is_wrapper(kind):
+    def _create_message_reader(self, kind: Any) -> FieldDecoder:
+        if is_wrapper_message(kind):
             return lambda message, _: message.value
         fields = [
-            (each.name, each.has_presence and not _is_always_there(each), self._field(each))
+            (
+                each.name,
+                each.has_presence and not _has_schema_default(each),
+                self._create_field_reader(each),
+            )
             for each in kind.fields
         ]
 
-        def read(message: Any, room: Room) -> dict[str, Any]:
-            room.take(len(fields))
+        def read(message: Any, budget: FieldBudget) -> dict[str, Any]:
+            budget.take(len(fields))
             found: dict[str, Any] = {}
             for name, has_presence, read_field in fields:
                 if has_presence and not message.HasField(name):
                     found[name] = None
                 else:
                     value = getattr(message, name)
-                    found[name] = value if read_field is None else read_field(value, room)
+                    found[name] = value if read_field is None else read_field(value, budget)
             return found
 
         return read
 
-    def _field(self, field: Any) -> Reader | None:
+    def _create_field_reader(self, field: Any) -> FieldDecoder | None:
         if is_map(field):
-            read = self._single(field.message_type.fields_by_name["value"])
+            read = self._create_element_reader(field.message_type.fields_by_name["value"])
             if read is None:
                 return lambda value, _: dict(value)
-            return lambda value, room: {key: read(value[key], room) for key in value}
-        read = self._single(field)
+            return lambda value, budget: {key: read(value[key], budget) for key in value}
+        read = self._create_element_reader(field)
         if not field.is_repeated:
             return read
         if read is None:
             return lambda value, _: list(value)
-        return lambda value, room: [read(each, room) for each in value]
+        return lambda value, budget: [read(each, budget) for each in value]
 
-    def _single(self, field: Any) -> Reader | None:
+    def _create_element_reader(self, field: Any) -> FieldDecoder | None:
         if field.enum_type is not None:
             by_number = field.enum_type.values_by_number
             names = {number: by_number[number].name for number in by_number}
@@ -323,69 +339,71 @@ class MessageReaders(dict[Any, Reader]):
         kind = field.message_type
         if kind is None:
             return None
-        if (read := plain_reader(kind)) is not None:
+        if (read := get_well_known_decoder(kind)) is not None:
             return lambda value, _: read(value)
-        return partial(self._later, kind)
+        return partial(self._read_lazily, kind)
 
-    def _later(self, kind: Any, value: Any, room: Room) -> Any:
-        """Read a message with a reader that is made at the first one: it may contain itself."""
-        return self[kind](value, room)
+    def _read_lazily(self, kind: Any, value: Any, budget: FieldBudget) -> Any:
+        """Read a nested message, creating its reader on first use because it may be recursive."""
+        return self[kind](value, budget)
 
 
-class MessageMakers(dict[Any, Maker]):
-    """Functions that convert a mapping to the arguments of a message's class, by its descriptor."""
+class MessageEncoderCache(dict[Any, FieldEncoder]):
+    """Maps message descriptors to functions that convert a dict to constructor arguments."""
 
     def __init__(self, root: Any) -> None:
         super().__init__()
-        self._changing = _changing(root)
+        self._needing_conversion = _find_messages_to_convert(root)
 
-    def __missing__(self, kind: Any) -> Maker:
-        found = self[kind] = self._maker(kind)
+    def __missing__(self, kind: Any) -> FieldEncoder:
+        found = self[kind] = self._create_message_encoder(kind)
         return found
 
-    def _maker(self, kind: Any) -> Maker:
-        fields = [(each.name, own) for each in kind.fields if (own := self._field(each))]
+    def _create_message_encoder(self, kind: Any) -> FieldEncoder:
+        fields = [
+            (each.name, own) for each in kind.fields if (own := self._create_field_encoder(each))
+        ]
         unions = [[own.name for own in each.fields] for each in kind.oneofs if len(each.fields) > 1]
 
-        def make(given: Any) -> Any:
-            if given.__class__ is not dict:
-                return given
+        def make(members: Any) -> Any:
+            if members.__class__ is not dict:
+                return members
             for union in unions:
-                _check_union(given, union)
+                _check_oneof_exclusive(members, union)
             changed: dict[str, Any] = {}
             for name, make_field in fields:
-                part = given.get(name)
+                part = members.get(name)
                 if part is None:
                     continue
                 try:
                     made = make_field(part)
-                except _UNFIT as error:
+                except _CONVERSION_ERRORS as error:
                     raise ValueError(f"{name}: {error or type(error).__name__}") from error
                 if made is not part:
                     changed[name] = made
-            return given | changed if changed else given
+            return members | changed if changed else members
 
         return make
 
-    def _field(self, field: Any) -> Maker | None:
+    def _create_field_encoder(self, field: Any) -> FieldEncoder | None:
         if is_map(field):
-            make = self._single(field.message_type.fields_by_name["value"])
-            return None if make is None else partial(_mapped, make)
-        make = self._single(field)
-        return partial(_listed, make) if field.is_repeated else make
+            make = self._create_element_encoder(field.message_type.fields_by_name["value"])
+            return None if make is None else partial(_encode_map, make)
+        make = self._create_element_encoder(field)
+        return partial(_encode_list, make) if field.is_repeated else make
 
-    def _single(self, field: Any) -> Maker | None:
-        if (make := plain_maker(field)) is not None or field.message_type is None:
+    def _create_element_encoder(self, field: Any) -> FieldEncoder | None:
+        if (make := get_field_encoder(field)) is not None or field.message_type is None:
             return make
         kind = field.message_type
-        return partial(self._later, kind) if kind in self._changing else None
+        return partial(self._encode_lazily, kind) if kind in self._needing_conversion else None
 
-    def _later(self, kind: Any, value: Any) -> Any:
+    def _encode_lazily(self, kind: Any, value: Any) -> Any:
         return self[kind](value)
 
 
-def _changing(root: Any) -> set[Any]:
-    """Return the messages within a message that need a conversion or check of plain values."""
+def _find_messages_to_convert(root: Any) -> set[Any]:
+    """Return the message types under ``root`` whose values need conversion or checks."""
     found: set[Any] = set()
     users: dict[Any, list[Any]] = {root: []}
     rest = [root]
@@ -397,7 +415,7 @@ def _changing(root: Any) -> set[Any]:
             has_map = is_map(field)
             value = field.message_type.fields_by_name["value"] if has_map else field
             inner = value.message_type
-            if plain_maker(value) is not None or (field.is_repeated and not has_map):
+            if get_field_encoder(value) is not None or (field.is_repeated and not has_map):
                 found.add(kind)
             elif inner is not None:
                 if inner not in users:
@@ -412,29 +430,29 @@ def _changing(root: Any) -> set[Any]:
     return found
 
 
-def _is_always_there(field: Any) -> bool:
-    """Return whether other readers return a schema's default for the field if it is absent."""
+def _has_schema_default(field: Any) -> bool:
+    """Return whether an absent field is read as a default that the schema declares."""
     return field.has_default_value and field.containing_oneof is None
 
 
 def is_map(field: Any) -> bool:
-    """Return whether a field is a map, which is a list of messages in the data."""
+    """Return whether a field is a map, which is encoded as repeated entry messages."""
     kind = field.message_type
     return kind is not None and kind.GetOptions().map_entry
 
 
-def _mapped(make: Maker, value: Mapping[Any, Any]) -> Any:
+def _encode_map(make: FieldEncoder, value: Mapping[Any, Any]) -> Any:
     return {key: make(each) for key, each in value.items()}
 
 
-def _listed(make: Maker | None, value: Any) -> Any:
+def _encode_list(make: FieldEncoder | None, value: Any) -> Any:
     if value.__class__ is not list and isinstance(value, str | bytes | Mapping):
         raise TypeError(f"{value!r:.100} is not a list")
     return value if make is None else [make(each) for each in value]
 
 
-def _check_union(given: Mapping[str, Any], union: list[str]) -> None:
-    set_ = [name for name in union if given.get(name) is not None]
+def _check_oneof_exclusive(members: Mapping[str, Any], union: list[str]) -> None:
+    set_ = [name for name in union if members.get(name) is not None]
     if len(set_) > 1:
         raise ValueError(
             f"{' and '.join(set_)} are mutually exclusive (oneof): set all but one to None"

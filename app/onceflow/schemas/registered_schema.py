@@ -1,13 +1,13 @@
-"""A schema as a registry has it: its text, its rules, and the form of its values.
+"""Registered schemas: their text, their rules, and the schema id prefix of their values.
 
-A rule (data contracts) demands, for example, that fields tagged PII are encrypted. onceflow applies
-no rules. Confluent's clients refuse values whose rules they cannot apply, and so does onceflow:
-otherwise it would write a field in clear that everybody else encrypts.
+A data contract rule requires, for example, that fields tagged PII are encrypted. onceflow applies
+no rules. Confluent's clients reject values whose rules they cannot apply, and so does onceflow:
+otherwise it would write a field in plaintext that all other clients encrypt.
 
-A value names its schema in its first bytes: a byte 0 and the schema's number in four bytes, or a
-byte 1 and its GUID in sixteen. Newer producers may put either into a header of the record instead.
-`take_from_headers` puts it in front of such values, where all readers of the format accept it too.
-So a value is complete wherever it goes, also as a dead letter or in a join.
+A value begins with a prefix that identifies its schema: a 0 byte and a 4-byte schema id, or a 1
+byte and a 16-byte GUID. Newer producers may put either into a header of the record instead.
+`prepend_header_schema_ids` puts it in front of such values, where all readers of the format accept
+it too. A value is therefore self-contained, even in the dead-letter queue or in a join.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ NO_RULES: Final[Mapping[str, Any]] = MappingProxyType({})
 
 SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
 UNION_TYPE: Final = "-type"
-"""The key under which a mapping names its record type, where a union of Avro has several.
+"""The dict key that names the record type of a value in an Avro union of several records.
 
 fastavro uses the same key. No field can have this name.
 """
@@ -44,9 +44,8 @@ class SchemaText(NamedTuple):
 
     Fields:
         kind: `AVRO`, `PROTOBUF` or `JSON`.
-        references: the texts that it refers to, by the names in it; each comes after those that it
-            refers to itself.
-        rules: its ``ruleSet``, which `rule_in_the_way` reads.
+        references: the texts of the referenced schemas by name, dependencies first.
+        rules: its ``ruleSet``, which `find_required_data_rule` reads.
     """
 
     kind: str
@@ -55,22 +54,24 @@ class SchemaText(NamedTuple):
     rules: Mapping[str, Any] = NO_RULES
 
 
-class Registered(NamedTuple):
-    """A schema and its number."""
+class RegisteredSchema(NamedTuple):
+    """A schema and its id in the registry."""
 
     number: int
     schema: SchemaText
 
 
-class Use(StrEnum):
-    """How a schema is used; the names are those of the registry."""
+class SchemaUsage(StrEnum):
+    """Whether a schema is used to write or to read; the values are the registry's rule modes."""
 
     WRITE = "WRITE"
     READ = "READ"
 
 
-def rule_in_the_way(rules: Mapping[str, Any], use: Use) -> str | None:
-    """Return the name and type of the first rule that clients have to apply, or None.
+def find_required_data_rule(rules: Mapping[str, Any], use: SchemaUsage) -> str | None:
+    """Return the name and type of the first data contract rule that clients must apply.
+
+    Return None if the schema has no such rule.
 
     Args:
         rules: the ``ruleSet`` of a schema, as the registry has it.
@@ -80,39 +81,41 @@ def rule_in_the_way(rules: Mapping[str, Any], use: Use) -> str | None:
     if rules.get("enableAt") not in {None, "ALL", "CLIENT"}:
         return None
     every = [*(rules.get("domainRules") or ()), *(rules.get("encodingRules") or ())]
-    return next((f"{each['name']} ({each['type']})" for each in every if _matters(each, use)), None)
+    return next(
+        (f"{each['name']} ({each['type']})" for each in every if _is_rule_required(each, use)), None
+    )
 
 
-def _matters(rule: Mapping[str, Any], use: Use) -> bool:
+def _is_rule_required(rule: Mapping[str, Any], use: SchemaUsage) -> bool:
     if rule.get("disabled") or rule.get("mode") not in {use, "WRITEREAD"}:
         return False
-    # "ERROR,NONE" lets readers without a key go on; they get the encrypted value.
+    # "ERROR,NONE" lets readers without a key continue; they get the encrypted value.
     when_it_fails = (rule.get("onFailure") or "ERROR").split(",")[-1]
-    return use is Use.WRITE or when_it_fails != "NONE"
+    return use is SchemaUsage.WRITE or when_it_fails != "NONE"
 
 
-class Form(NamedTuple):
-    """The form in which a format takes values.
+class SerializerInputForm(NamedTuple):
+    """Describes which Python values a serialization format accepts.
 
     Fields:
-        kept: types of values that stay as they are.
+        native_types: types of values that stay as they are.
         converted: other types, each with a function that converts such a value for the format.
-        records: the full names of the records that unions have to choose from, by all names that
-            a value may give; None in formats without such unions.
+        records: the full names of the records that share a union, keyed by every name that a value
+            may use; None for formats without such unions.
     """
 
-    kept: frozenset[type] = SCALARS
+    native_types: frozenset[type] = SCALARS
     converted: Sequence[tuple[type, Callable[[Any], Any]]] = ()
     records: Mapping[str, str] | None = None
 
 
-def of_number(number: int) -> bytes:
+def encode_schema_prefix(number: int) -> bytes:
     """Return the prefix of values that are written with this schema."""
     return b"\0" + number.to_bytes(4, "big")
 
 
-def prefix_of(value: bytes) -> bytes | None:
-    """Return the bytes of a value that name its schema; None if it names none."""
+def get_schema_prefix(value: bytes) -> bytes | None:
+    """Return the prefix that identifies a value's schema, or None if it has no prefix."""
     if value[:1] == b"\0" and len(value) >= _NUMBER_BYTES:
         return value[:_NUMBER_BYTES]
     if value[:1] == b"\1" and len(value) >= _GUID_BYTES:
@@ -120,37 +123,40 @@ def prefix_of(value: bytes) -> bytes | None:
     return None
 
 
-def without_prefix(value: bytes) -> bytes:
-    """Return a value without its prefix; these bytes do not depend on the schema's number."""
-    prefix = prefix_of(value)
+def strip_schema_prefix(value: bytes) -> bytes:
+    """Return a value without the leading bytes that identify its schema.
+
+    The result does not depend on the schema id.
+    """
+    prefix = get_schema_prefix(value)
     return value if prefix is None else value[len(prefix) :]
 
 
-def take_from_headers(
+def prepend_header_schema_ids(
     parts: MutableSequence[bytes | None],
     headers: MutableSequence[list[tuple[str, bytes | None]] | None],
     name: str,
 ) -> None:
-    """Move the content of the header ``name`` of some records in front of their keys or values.
+    """Move schema ids from the header ``name`` to the front of the records' keys or values.
 
-    The header is removed, because it would no longer be true.
+    The header is removed, because it no longer describes the record.
     """
     for index, own in enumerate(headers):
-        if own and (named := _named(own, name)) is not None:
+        if own and (named := _find_header_prefix(own, name)) is not None:
             part = parts[index]
             if part is not None:
                 parts[index] = named + part
             headers[index] = [each for each in own if each[0] != name]
 
 
-def _named(headers: Sequence[tuple[str, bytes | None]], name: str) -> bytes | None:
+def _find_header_prefix(headers: Sequence[tuple[str, bytes | None]], name: str) -> bytes | None:
     # A program that passes headers on adds its own after them.
     found = next((value for each, value in reversed(headers) if each == name), None)
-    return found if found and prefix_of(found) is not None else None
+    return found if found and get_schema_prefix(found) is not None else None
 
 
-def prefixes(values: Iterable[bytes | None]) -> set[bytes]:
-    """Return the prefixes of some values that name schemas."""
-    # Most values of a run begin with the same five bytes, so that few are looked at twice.
+def collect_schema_prefixes(values: Iterable[bytes | None]) -> set[bytes]:
+    """Return the distinct schema prefixes of these values."""
+    # Most values of a run begin with the same five bytes, so that few need a second check.
     begins = {value[:_GUID_BYTES] if value[:1] == b"\1" else value[:5] for value in values if value}
-    return {prefix for each in begins if (prefix := prefix_of(each)) is not None}
+    return {prefix for each in begins if (prefix := get_schema_prefix(each)) is not None}

@@ -1,8 +1,8 @@
 """The schemas that this process knows, and the functions that read and write values with them.
 
-A schema never changes, so it is requested only once. `Schemas.learn` and `Schemas.writer` ask the
-registry and block, so the event loop calls them in a thread. The functions that they return need no
-registry.
+A schema never changes, so it is requested only once. `SchemaCache.fetch_schema` and
+`SchemaCache.create_writer` call the registry and block, so the event loop calls them in a thread.
+The functions that they return need no registry.
 """
 
 from __future__ import annotations
@@ -19,22 +19,27 @@ from onceflow.schemas.registered_schema import (
     AVRO,
     JSON,
     PROTOBUF,
-    Form,
-    Registered,
+    RegisteredSchema,
     SchemaText,
-    Use,
-    of_number,
-    prefix_of,
-    prefixes,
-    rule_in_the_way,
+    SchemaUsage,
+    SerializerInputForm,
+    collect_schema_prefixes,
+    encode_schema_prefix,
+    find_required_data_rule,
+    get_schema_prefix,
 )
-from onceflow.schemas.schema_generation import Describe, Model, has_bytes, json_form
+from onceflow.schemas.schema_generation import (
+    ModelDescriber,
+    ModelDescription,
+    get_json_value_form,
+    has_bytes_fields,
+)
 
 if TYPE_CHECKING:
     from onceflow.schemas.protobuf import ProtobufSchema
-    from onceflow.schemas.registry import Registry
+    from onceflow.schemas.registry import RegistryClient
 
-UNREADABLE: Final = (
+SCHEMA_READ_ERRORS: Final = (
     ValueError,
     TypeError,
     AttributeError,
@@ -44,58 +49,64 @@ UNREADABLE: Final = (
     SyntaxError,
     struct.error,
 )
-"""Errors that reading raises for schemas and data that do not fit."""
+"""The exceptions that readers raise for an invalid schema or for data that does not fit."""
 
 _UNUSABLE_MAX: Final = 1_000
-"""Most prefixes without a schema that are remembered: garbage may have any number of them."""
+"""The maximum number of schema ids that are remembered as unusable.
 
-_WHY_CHARS_MAX: Final = 500
-"""Length of the reason why a schema cannot be read. fastavro's errors contain the whole schema."""
+The limit is needed because corrupt data can contain any number of different ids.
+"""
+
+_REASON_CHARS_MAX: Final = 500
+"""The maximum length of the message of a schema error.
+
+Messages are cut because those of fastavro contain the whole schema.
+"""
 
 
-class Wish(NamedTuple):
-    """The keys or values of a topic, as they are to be written."""
+class SchemaWriterSpec(NamedTuple):
+    """Describes how the keys or the values of a topic are to be written."""
 
     topic: str
     part: str
     kind: str
-    model: Model | None
+    model: ModelDescription | None
     message: Any
-    describe: Describe
+    describe: ModelDescriber
     write_json: Callable[[Any], bytes]
-    plain: Callable[[Any, Form], Any] = lambda value, _: value
+    plain: Callable[[Any, SerializerInputForm], Any] = lambda value, _: value
 
-    def text(self, latest: SchemaText | None) -> str | None:
-        """Return the schema of the class; None if there is no class to make it from.
+    def generate_schema(self, latest: SchemaText | None) -> str | None:
+        """Generate the schema of the declared class; return None if that is not possible.
 
         Args:
             latest: the registry's latest schema of the subject; the form of a JSON Schema depends
                 on it.
         """
         if self.message is not None:
-            return [*self._files().values()][-1]
+            return [*self._collect_proto_files().values()][-1]
         if self.model is None or self.kind == PROTOBUF:
             return None
         if self.kind == AVRO:
-            return schema_generation.avro_text(self.model, self.describe)
-        text = schema_generation.json_text(self.model, self.describe)
+            return schema_generation.generate_avro_schema(self.model, self.describe)
+        text = schema_generation.generate_json_schema(self.model, self.describe)
         if latest is None or latest.kind != JSON:
             return text
-        return schema_generation.fitting_json(text, latest.text)
+        return schema_generation.make_json_schema_compatible(text, latest.text)
 
-    def imports(self) -> dict[str, str]:
-        """Return the imports of the class's schema: texts by the names of their files."""
-        return dict([*self._files().items()][:-1])
+    def get_imports(self) -> dict[str, str]:
+        """Return the files that the class's Protobuf schema imports, by name."""
+        return dict([*self._collect_proto_files().items()][:-1])
 
-    def _files(self) -> dict[str, str]:
+    def _collect_proto_files(self) -> dict[str, str]:
         if self.message is None:
             return {}
-        from onceflow.schemas.protobuf import files_of  # noqa: PLC0415
+        from onceflow.schemas.protobuf import collect_schema_files  # noqa: PLC0415
 
-        return files_of(self.message)
+        return collect_schema_files(self.message)
 
-    def subject(self, strategy: str) -> str:
-        """Return the subject of the schema, by the setting ``schema_subjects``."""
+    def resolve_subject(self, strategy: str) -> str:
+        """Return the schema's subject under a naming strategy (``schema_subjects``)."""
         if strategy == "topic":
             return f"{self.topic}-{self.part}"
         if self.message is not None:
@@ -111,21 +122,24 @@ class Wish(NamedTuple):
         return name if strategy == "record" else f"{self.topic}-{name}"
 
 
-class Schemas:
-    """The schemas of one process.
+class SchemaCache:
+    """Caches the schemas that this process has fetched, and creates their readers and writers.
 
     Args:
-        connect: makes the client of the registry when it is first needed.
+        connect: creates the client of the registry when it is first needed.
         subjects, registration: the settings ``schema_subjects`` and ``schema_registration``.
 
     Fields:
-        readers: by prefix the function that reads a whole value into plain Python values.
-        protobufs: by prefix the schemas of Protobuf, to read messages by a class.
-        with_bytes: the prefixes of JSON Schemas that have bytes, to read values by a class.
+        readers: the functions that decode a value into plain Python values, by prefix.
+        protobufs: the Protobuf schemas by prefix, for decoding into generated classes.
+        with_bytes: the prefixes of JSON Schemas that have bytes fields, for decoding into classes.
     """
 
     def __init__(
-        self, connect: Callable[[], Registry], subjects: str = "topic", registration: str = "refuse"
+        self,
+        connect: Callable[[], RegistryClient],
+        subjects: str = "topic",
+        registration: str = "refuse",
     ) -> None:
         self.readers: dict[bytes, Callable[[bytes], Any]] = {}
         self.protobufs: dict[bytes, ProtobufSchema] = {}
@@ -133,12 +147,12 @@ class Schemas:
         self.subjects = subjects
         self._connect = connect
         self._connecting = threading.Lock()
-        self._registry: Registry | None = None
+        self._registry: RegistryClient | None = None
         self.registration = registration
         self._unusable: dict[bytes, str] = {}
 
     @property
-    def registry(self) -> Registry:
+    def registry(self) -> RegistryClient:
         """The client of the registry; raises ConfigError if there is none."""
         with self._connecting:
             if self._registry is None:
@@ -146,50 +160,50 @@ class Schemas:
             return self._registry
 
     def close(self) -> None:
-        """Close the client; the next request makes another one."""
+        """Close the registry client; the next request creates a new one."""
         if self._registry is not None:
             self._registry.close()
             self._registry = None
 
-    def lacking(self, values: Iterable[bytes | None]) -> set[bytes]:
+    def find_unknown_schema_prefixes(self, values: Iterable[bytes | None]) -> set[bytes]:
         """Return the prefixes of values for which no schema is known.
 
         These include prefixes that the registry did not know: it may know them by now.
         """
-        return prefixes(values) - self.readers.keys()
+        return collect_schema_prefixes(values) - self.readers.keys()
 
-    def learn(self, prefix: bytes) -> None:
-        """Request a schema. Blocks.
+    def fetch_schema(self, prefix: bytes) -> None:
+        """Fetch the schema of a prefix from the registry. Blocks.
 
         Prefixes without a usable schema are remembered, with the reason.
         """
         self._unusable.pop(prefix, None)
         try:
-            found = self.registry.named(prefix)
+            found = self.registry.fetch_by_prefix(prefix)
             if found is not None:
-                self._keep(prefix, found)
+                self._add_schema(prefix, found)
                 return
             why = "the registry has no schema with that id"
         except OnceflowError:
             raise
-        except Exception as error:  # noqa: BLE001 - libraries raise what they like at a foreign schema
+        except Exception as error:  # noqa: BLE001 - libraries may raise anything for a bad schema
             why = (
                 "the schema cannot be loaded: "
-                f"{str(error) or type(error).__name__:.{_WHY_CHARS_MAX}}"
+                f"{str(error) or type(error).__name__:.{_REASON_CHARS_MAX}}"
             )
         if len(self._unusable) >= _UNUSABLE_MAX:
             self._unusable.clear()
         self._unusable[prefix] = why
 
-    def _keep(self, prefix: bytes, schema: SchemaText) -> None:
+    def _add_schema(self, prefix: bytes, schema: SchemaText) -> None:
         at = len(prefix)
-        if rule := rule_in_the_way(schema.rules, Use.READ):
+        if rule := find_required_data_rule(schema.rules, SchemaUsage.READ):
             raise ValueError(f"it has the rule {rule}, and onceflow does not execute schema rules")
         if schema.kind == AVRO:
-            from onceflow.schemas.avro_reader import parse_avro, value_reader  # noqa: PLC0415 - quick starts
+            from onceflow.schemas.avro_reader import create_value_reader, parse_avro  # noqa: PLC0415 - quick starts
 
             parsed, named = parse_avro(schema)
-            self.readers[prefix] = value_reader(parsed, named, at)
+            self.readers[prefix] = create_value_reader(parsed, named, at)
         elif schema.kind == PROTOBUF:
             from onceflow.schemas.protobuf import ProtobufSchema  # noqa: PLC0415 - quick starts
 
@@ -199,79 +213,88 @@ class Schemas:
             raise ValueError(f"the schema type {schema.kind} is not supported")
         else:
             self.readers[prefix] = lambda value: read_json(value[at:])
-            if has_bytes(schema):
+            if has_bytes_fields(schema):
                 self.with_bytes.add(prefix)
 
     def read(self, value: bytes) -> Any:
         """Decode a value into plain Python values.
 
         Raises:
-            ValueError and the others of `UNREADABLE`: the value names no schema that was `learnt
-                <learn>`, or does not fit it.
+            ValueError: the value's schema was not fetched, or the value does not fit it. The other
+                `SCHEMA_READ_ERRORS` are possible too.
         """
-        reader = self.readers.get(value[:5]) or self.readers[self.known_prefix(value)]
+        reader = self.readers.get(value[:5]) or self.readers[self.require_known_prefix(value)]
         return reader(value)
 
-    def known_prefix(self, value: bytes) -> bytes:
-        """Return the prefix of a value, if its schema is known; raises as `read`."""
-        prefix = prefix_of(value)
+    def require_known_prefix(self, value: bytes) -> bytes:
+        """Return a value's prefix; raise ValueError unless its schema has been fetched."""
+        prefix = get_schema_prefix(value)
         if prefix is None:
             raise ValueError(
                 f"the data has no Schema Registry header: it begins with {value[:5]!r}"
             )
         if prefix not in self.readers:
             why = self._unusable.get(prefix, "the schema has not been loaded")
-            raise ValueError(f"the data was written with schema id {_shown(prefix)}, but {why}")
+            raise ValueError(
+                f"the data was written with schema id {_format_schema_id(prefix)}, but {why}"
+            )
         return prefix
 
-    def check_rules(self, wish: Wish, uses: frozenset[Use]) -> None:
+    def check_no_required_data_rules(
+        self, spec: SchemaWriterSpec, uses: frozenset[SchemaUsage]
+    ) -> None:
         """Check that no schema has a rule that clients would have to apply. Blocks."""
         try:
-            subject = wish.subject(self.subjects)
-            found = self.registry.latest(subject)
+            subject = spec.resolve_subject(self.subjects)
+            found = self.registry.fetch_latest(subject)
         except ConfigError:
-            # An application that only reads needs no subject, nor rights on it.
+            # An application that only reads needs no subject, nor permissions for it.
             return
         for use in sorted(uses):
-            _check_rules(found, subject, use)
+            _reject_required_data_rule(found, subject, use)
 
-    def writer(self, wish: Wish) -> Callable[[Any], bytes]:
+    def create_writer(self, spec: SchemaWriterSpec) -> Callable[[Any], bytes]:
         """Return the function that writes values of a topic. Blocks.
 
-        It takes plain values, or messages of the wish's class.
+        It takes plain values, or messages of the spec's class.
         """
-        subject = wish.subject(self.subjects)
-        found = self.registry.latest(subject)
+        subject = spec.resolve_subject(self.subjects)
+        found = self.registry.fetch_latest(subject)
         # A new schema of the subject inherits the rules of the latest one.
-        _check_rules(found, subject, Use.WRITE)
-        # A schema that was registered by hand may have types that are never made from a class.
+        _reject_required_data_rule(found, subject, SchemaUsage.WRITE)
+        # A schema that was registered manually may have types that are never generated from a
+        # class.
         allowed = self.registration == "allow"
-        text = wish.text(None if found is None else found.schema) if allowed else None
+        text = spec.generate_schema(None if found is None else found.schema) if allowed else None
         if text is not None:
-            imports = wish.imports()
+            imports = spec.get_imports()
             for name, file in imports.items():
-                self.registry.register(name, wish.kind, file)
-            number = self.registry.register(subject, wish.kind, text)
-            return _writer(Registered(number, SchemaText(wish.kind, text, imports)), wish)
-        if found is None or found.schema.kind != wish.kind:
+                self.registry.register(name, spec.kind, file)
+            number = self.registry.register(subject, spec.kind, text)
+            return _create_format_writer(
+                RegisteredSchema(number, SchemaText(spec.kind, text, imports)), spec
+            )
+        if found is None or found.schema.kind != spec.kind:
             what = "no schema" if found is None else f"a schema of type {found.schema.kind}"
             raise ConfigError(
-                f"The {wish.part}s of {wish.topic} are to be written as {wish.kind}, but the "
+                f"The {spec.part}s of {spec.topic} are to be written as {spec.kind}, but the "
                 f"registry has {what} for the subject {subject}. Nothing was written. Register a "
                 'matching schema, or set schema_registration="allow" to register one that is '
                 "generated from the class. See app/docs/schema-registry.md."
             )
         try:
-            return _writer(found, wish)
-        except UNREADABLE as error:
+            return _create_format_writer(found, spec)
+        except SCHEMA_READ_ERRORS as error:
             raise ConfigError(
-                f"The {wish.part}s of {wish.topic} cannot be written with the latest schema of "
+                f"The {spec.part}s of {spec.topic} cannot be written with the latest schema of "
                 f"{subject}: {error}. Nothing was written. Register a schema that matches them."
             ) from error
 
 
-def _check_rules(found: Registered | None, subject: str, use: Use) -> None:
-    rule = None if found is None else rule_in_the_way(found.schema.rules, use)
+def _reject_required_data_rule(
+    found: RegisteredSchema | None, subject: str, use: SchemaUsage
+) -> None:
+    rule = None if found is None else find_required_data_rule(found.schema.rules, use)
     if rule is not None:
         raise ConfigError(
             f"The schema of {subject} has the rule {rule}, and onceflow does not execute schema "
@@ -282,33 +305,38 @@ def _check_rules(found: Registered | None, subject: str, use: Use) -> None:
         )
 
 
-def _shown(prefix: bytes) -> str:
+def _format_schema_id(prefix: bytes) -> str:
     return str(int.from_bytes(prefix[1:], "big")) if len(prefix) == 5 else prefix[1:].hex()  # noqa: PLR2004
 
 
-def _writer(found: Registered, wish: Wish) -> Callable[[Any], bytes]:
-    prefix, plain = of_number(found.number), wish.plain
-    if wish.kind == AVRO:
-        from onceflow.schemas.avro_writer import avro_writer  # noqa: PLC0415 - quick starts
+def _create_format_writer(
+    found: RegisteredSchema, spec: SchemaWriterSpec
+) -> Callable[[Any], bytes]:
+    prefix, plain = encode_schema_prefix(found.number), spec.plain
+    if spec.kind == AVRO:
+        from onceflow.schemas.avro_writer import create_avro_writer  # noqa: PLC0415 - quick starts
 
-        write, form = avro_writer(prefix, found.schema, wish.model)
-    elif wish.kind == PROTOBUF:
+        write, form = create_avro_writer(prefix, found.schema, spec.model)
+    elif spec.kind == PROTOBUF:
         from onceflow.schemas.protobuf import ProtobufSchema  # noqa: PLC0415 - quick starts
 
-        name = None if wish.message is None else wish.message.DESCRIPTOR.full_name
+        name = None if spec.message is None else spec.message.DESCRIPTOR.full_name
         schema = ProtobufSchema(found.schema.text, found.schema.references)
-        write, form = schema.writer(name, prefix), Form()
+        write, form = schema.create_writer(name, prefix), SerializerInputForm()
     else:
-        write, form = _json_writer(prefix, found.schema, wish.write_json), json_form(found.schema)
+        write, form = (
+            _create_json_writer(prefix, found.schema, spec.write_json),
+            get_json_value_form(found.schema),
+        )
     return lambda value: write(plain(value, form))
 
 
-def _json_writer(
+def _create_json_writer(
     prefix: bytes, schema: SchemaText, write_json: Callable[[Any], bytes]
 ) -> Callable[[Any], bytes]:
-    from onceflow.schemas.json_validation import json_check  # noqa: PLC0415 - quick starts
+    from onceflow.schemas.json_validation import create_json_validator  # noqa: PLC0415 - quick starts
 
-    check = json_check(schema)
+    check = create_json_validator(schema)
 
     def write(value: Any) -> bytes:
         text = write_json(value)

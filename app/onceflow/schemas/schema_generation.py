@@ -1,6 +1,6 @@
-"""Schemas of annotated classes, in Avro and in JSON Schema.
+"""Generates Avro schemas and JSON Schemas from annotated classes.
 
-Each type has exactly one form here, or is refused: then a schema has to be registered by hand.
+Each supported type has exactly one mapping. For other types, a schema must be registered manually.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, Union, cast, get_args, get_origin
 
 from onceflow.errors import ConfigError
-from onceflow.schemas.registered_schema import SCALARS, Form, SchemaText
+from onceflow.schemas.registered_schema import SCALARS, SchemaText, SerializerInputForm
 
 REQUIRED: Final = object()
-"""Stands for the default of a field that has none."""
+"""The sentinel default of a field that has no default."""
 
 
 _AVRO: Final[Mapping[Any, Any]] = {
@@ -42,8 +42,8 @@ _JSON: Final[Mapping[Any, Any]] = {
 
 _SCALARS: Final = (str, int, float, bool)
 _BYTES = re.compile(r'"connect\.type"\s*:\s*"bytes"|"contentEncoding"\s*:\s*"base64"').search
-Restore: TypeAlias = Callable[[Any], Any]
-"""Returns a part of a value with bytes in place of their texts; raises ValueError if it cannot."""
+BytesRestorer: TypeAlias = Callable[[Any], Any]
+"""Decodes the base64 strings in a value to bytes; raises ValueError if one is invalid."""
 
 
 class ModelField(NamedTuple):
@@ -53,64 +53,66 @@ class ModelField(NamedTuple):
     default: Any
 
 
-class Model(NamedTuple):
-    """A class of written objects: its name, and its fields by their names in the data."""
+class ModelDescription(NamedTuple):
+    """A class's name, and its fields by serialized name."""
 
     name: str
     fields: Mapping[str, ModelField]
 
 
-Describe: TypeAlias = Callable[[Any], Model | None]
+ModelDescriber: TypeAlias = Callable[[Any], ModelDescription | None]
 """Describes the class of an annotation; returns None for other annotations."""
 
 
-def avro_text(model: Model, describe: Describe) -> str:
+def generate_avro_schema(model: ModelDescription, describe: ModelDescriber) -> str:
     """Return the Avro schema of a class."""
-    return json.dumps(_AvroTypes(describe).record(model))
+    return json.dumps(_AvroSchemaGenerator(describe).generate_record(model))
 
 
-def json_text(model: Model, describe: Describe) -> str:
-    """Return the JSON Schema of a class; raises as `avro_text`."""
-    types_ = _JsonTypes(describe)
-    schema = {"$schema": "http://json-schema.org/draft-07/schema#", **types_.record(model)}
+def generate_json_schema(model: ModelDescription, describe: ModelDescriber) -> str:
+    """Return the JSON Schema of a class; raises as `generate_avro_schema`."""
+    types_ = _JsonSchemaGenerator(describe)
+    schema = {"$schema": "http://json-schema.org/draft-07/schema#", **types_.generate_record(model)}
     if types_.definitions:
         schema["definitions"] = types_.definitions
     return json.dumps(schema)
 
 
-def fitting_json(text: str, latest: str) -> str:
-    """Return a JSON Schema of a class in the form that may follow the latest of its subject.
+def make_json_schema_compatible(text: str, latest: str) -> str:
+    """Adapt a generated JSON Schema so that it is compatible with the latest one of its subject.
 
-    Earlier versions allowed further fields. Registries refuse to withdraw that.
+    If the latest schema allows additional properties, registries reject a successor that does not.
     """
     match json.loads(latest):
         case {"additionalProperties": False}:
             return text
         case _:
-            return json.dumps(json.loads(text, object_hook=_opened))
+            return json.dumps(json.loads(text, object_hook=_allow_additional_properties))
 
 
-def _opened(members: dict[str, Any]) -> dict[str, Any]:
+def _allow_additional_properties(members: dict[str, Any]) -> dict[str, Any]:
     if members.get("additionalProperties") is False:
         del members["additionalProperties"]
     return members
 
 
-class _AvroTypes:
-    def __init__(self, describe: Describe) -> None:
+class _AvroSchemaGenerator:
+    def __init__(self, describe: ModelDescriber) -> None:
         self._describe = describe
         self._named: set[str] = set()
 
-    def record(self, model: Model) -> Any:
-        """Return a record, or only its name if it was described before."""
+    def generate_record(self, model: ModelDescription) -> Any:
+        """Return a record's definition, or only its name if it is already defined."""
         if model.name in self._named:
             return model.name
         self._named.add(model.name)
-        fields = [self._field(model, name, field) for name, field in model.fields.items()]
+        fields = [self._generate_field(model, name, field) for name, field in model.fields.items()]
         return {"type": "record", "name": model.name, "fields": fields}
 
-    def _field(self, model: Model, name: str, field: ModelField) -> dict[str, Any]:
-        kind = self._type(model, name, field.annotation)
+    def _generate_field(
+        self, model: ModelDescription, name: str, field: ModelField
+    ) -> dict[str, Any]:
+        kind = self._generate_type(model, name, field.annotation)
         described = {"name": name, "type": kind}
         if field.default is None or isinstance(field.default, _SCALARS):
             if isinstance(kind, list) and field.default is not None:
@@ -118,28 +120,29 @@ class _AvroTypes:
             described["default"] = field.default
         return described
 
-    def _type(self, model: Model, name: str, annotation: Any) -> Any:
+    def _generate_type(self, model: ModelDescription, name: str, annotation: Any) -> Any:
         if annotation in _AVRO:
             return _AVRO[annotation]
-        if (inner := optional_of(annotation)) is not None:
-            return ["null", self._type(model, name, inner)]
-        if (inner := item_of(annotation)) is not None:
-            return {"type": "array", "items": self._type(model, name, inner)}
-        if (inner := member_of(annotation)) is not None:
-            return {"type": "map", "values": self._type(model, name, inner)}
+        if (inner := get_optional_type(annotation)) is not None:
+            return ["null", self._generate_type(model, name, inner)]
+        if (inner := get_list_item_type(annotation)) is not None:
+            return {"type": "array", "items": self._generate_type(model, name, inner)}
+        if (inner := get_map_value_type(annotation)) is not None:
+            return {"type": "map", "values": self._generate_type(model, name, inner)}
         if (found := self._describe(annotation)) is not None:
-            return self.record(found)
-        raise _unsupported(model, name, annotation)
+            return self.generate_record(found)
+        raise _unsupported_type_error(model, name, annotation)
 
 
-class _JsonTypes:
-    def __init__(self, describe: Describe) -> None:
+class _JsonSchemaGenerator:
+    def __init__(self, describe: ModelDescriber) -> None:
         self._describe = describe
         self.definitions: dict[str, Any] = {}
 
-    def record(self, model: Model) -> dict[str, Any]:
+    def generate_record(self, model: ModelDescription) -> dict[str, Any]:
         properties = {
-            name: self._type(model, name, field.annotation) for name, field in model.fields.items()
+            name: self._generate_type(model, name, field.annotation)
+            for name, field in model.fields.items()
         }
         required = [name for name, field in model.fields.items() if field.default is REQUIRED]
         return {
@@ -147,29 +150,32 @@ class _JsonTypes:
             "type": "object",
             "properties": properties,
             "required": required,
-            # If a schema allows further fields, registries refuse new fields in it.
+            # If a schema allows further fields, registries reject new fields in it.
             "additionalProperties": False,
         }
 
-    def _type(self, model: Model, name: str, annotation: Any) -> Any:
+    def _generate_type(self, model: ModelDescription, name: str, annotation: Any) -> Any:
         if annotation in _JSON:
             return _JSON[annotation]
-        if (inner := optional_of(annotation)) is not None:
-            return {"oneOf": [{"type": "null"}, self._type(model, name, inner)]}
-        if (inner := item_of(annotation)) is not None:
-            return {"type": "array", "items": self._type(model, name, inner)}
-        if (inner := member_of(annotation)) is not None:
-            return {"type": "object", "additionalProperties": self._type(model, name, inner)}
+        if (inner := get_optional_type(annotation)) is not None:
+            return {"oneOf": [{"type": "null"}, self._generate_type(model, name, inner)]}
+        if (inner := get_list_item_type(annotation)) is not None:
+            return {"type": "array", "items": self._generate_type(model, name, inner)}
+        if (inner := get_map_value_type(annotation)) is not None:
+            return {
+                "type": "object",
+                "additionalProperties": self._generate_type(model, name, inner),
+            }
         found = self._describe(annotation)
         if found is None:
-            raise _unsupported(model, name, annotation)
+            raise _unsupported_type_error(model, name, annotation)
         if found.name not in self.definitions:
             self.definitions[found.name] = {}  # It may contain itself.
-            self.definitions[found.name] = self.record(found)
+            self.definitions[found.name] = self.generate_record(found)
         return {"$ref": f"#/definitions/{found.name}"}
 
 
-def optional_of(annotation: Any) -> Any:
+def get_optional_type(annotation: Any) -> Any:
     """Return the type inside an ``Optional``, or None for other annotations."""
     if get_origin(annotation) not in (Union, types.UnionType):
         return None
@@ -178,21 +184,21 @@ def optional_of(annotation: Any) -> Any:
     return members[0] if is_optional else None
 
 
-def item_of(annotation: Any) -> Any:
+def get_list_item_type(annotation: Any) -> Any:
     """Return the type of the items of a list, or None for other annotations."""
     is_list = get_origin(annotation) in (list, Sequence)
     return get_args(annotation)[0] if is_list else None
 
 
-def member_of(annotation: Any) -> Any:
-    """Return the type of the values of a mapping of texts, or None."""
+def get_map_value_type(annotation: Any) -> Any:
+    """Return the value type of a mapping with string keys, or None for other annotations."""
     if get_origin(annotation) not in (dict, Mapping):
         return None
     key, value = cast("tuple[Any, Any]", get_args(annotation))
     return value if key is str else None
 
 
-def _unsupported(model: Model, name: str, annotation: Any) -> ConfigError:
+def _unsupported_type_error(model: ModelDescription, name: str, annotation: Any) -> ConfigError:
     return ConfigError(
         f"Cannot generate a schema for {model.name}.{name}: the type {annotation!r} is not "
         "supported. Nothing was written. Register a schema manually; without schema_registration, "
@@ -200,83 +206,90 @@ def _unsupported(model: Model, name: str, annotation: Any) -> ConfigError:
     )
 
 
-def has_bytes(schema: SchemaText) -> bool:
+def has_bytes_fields(schema: SchemaText) -> bool:
     return any(map(_BYTES, (schema.text, *schema.references.values())))
 
 
-def json_form(schema: SchemaText) -> Form:
-    """Return the form of values that are written as JSON with a schema."""
-    convert = _base64 if has_bytes(schema) else _refused
-    return Form(SCALARS - {bytes}, ((bytes, convert),))
+def get_json_value_form(schema: SchemaText) -> SerializerInputForm:
+    """Return which Python values the JSON writer accepts under a given JSON Schema.
+
+    Bytes are encoded as base64 if the schema has bytes fields. Otherwise they are rejected.
+    """
+    convert = _encode_base64 if has_bytes_fields(schema) else _reject_bytes
+    return SerializerInputForm(SCALARS - {bytes}, ((bytes, convert),))
 
 
-def _base64(value: bytes) -> str:
+def _encode_base64(value: bytes) -> str:
     return b64encode(value).decode()
 
 
-def _refused(value: bytes) -> str:
+def _reject_bytes(value: bytes) -> str:
     raise ValueError(
         f"{value!r:.100} cannot be serialized as JSON unless the schema declares the field as "
         'bytes: add "connect.type": "bytes" to the field, as Kafka Connect does'
     )
 
 
-def bytes_restored(annotation: Any, describe: Describe) -> Restore | None:
-    """Return a function that restores the bytes in values of a type; None if it has none."""
-    types = _Types(describe)
-    restore = types.of(annotation)
+def create_bytes_restorer(annotation: Any, describe: ModelDescriber) -> BytesRestorer | None:
+    """Return a function that decodes a type's bytes fields, or None if it has none."""
+    types = _BytesRestorerFactory(describe)
+    restore = types.create_restorer(annotation)
     return restore if types.has_bytes else None
 
 
-class _Types:
-    def __init__(self, describe: Describe) -> None:
+class _BytesRestorerFactory:
+    def __init__(self, describe: ModelDescriber) -> None:
         self.has_bytes = False
         self._describe = describe
-        self._records: dict[str, dict[str, Restore]] = {}
+        self._records: dict[str, dict[str, BytesRestorer]] = {}
 
-    def of(self, annotation: Any) -> Restore:
+    def create_restorer(self, annotation: Any) -> BytesRestorer:
         if annotation is bytes:
             self.has_bytes = True
-            return _bytes
-        if (inner := optional_of(annotation)) is not None:
-            return self.of(inner)
-        if (inner := item_of(annotation)) is not None:
-            return partial(_items, self.of(inner))
-        if (inner := member_of(annotation)) is not None:
-            return partial(_members, self.of(inner))
+            return _decode_base64
+        if (inner := get_optional_type(annotation)) is not None:
+            return self.create_restorer(inner)
+        if (inner := get_list_item_type(annotation)) is not None:
+            return partial(_restore_bytes_in_list, self.create_restorer(inner))
+        if (inner := get_map_value_type(annotation)) is not None:
+            return partial(_restore_bytes_in_map, self.create_restorer(inner))
         model = self._describe(annotation)
-        return _as_it_is if model is None else partial(_fields, self._record(model))
+        return (
+            _identity
+            if model is None
+            else partial(_restore_bytes_in_fields, self._create_field_restorers(model))
+        )
 
-    def _record(self, model: Model) -> dict[str, Restore]:
+    def _create_field_restorers(self, model: ModelDescription) -> dict[str, BytesRestorer]:
         if model.name not in self._records:
             # It may contain itself.
             fields = self._records[model.name] = {}
             for name, field in model.fields.items():
-                restore = self.of(field.annotation)
-                if restore is not _as_it_is:
+                restore = self.create_restorer(field.annotation)
+                if restore is not _identity:
                     fields[name] = restore
         return self._records[model.name]
 
 
-def _as_it_is(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
-def _bytes(text: Any) -> Any:
+def _decode_base64(text: Any) -> Any:
     return b64decode(text, validate=True) if isinstance(text, str) else text
 
 
-def _items(restore: Restore, value: Any) -> Any:
+def _restore_bytes_in_list(restore: BytesRestorer, value: Any) -> Any:
     return list(map(restore, cast("list[Any]", value))) if isinstance(value, list) else value
 
 
-def _members(restore: Restore, value: Any) -> Any:
+def _restore_bytes_in_map(restore: BytesRestorer, value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     return {name: restore(each) for name, each in cast("dict[str, Any]", value).items()}
 
 
-def _fields(fields: dict[str, Restore], value: Any) -> Any:
+def _restore_bytes_in_fields(fields: dict[str, BytesRestorer], value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     members = cast("dict[str, Any]", value)

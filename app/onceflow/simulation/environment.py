@@ -1,4 +1,4 @@
-"""The simulated environment: every operation acts on the process that is running."""
+"""The simulated environment, whose operations apply to the current simulated process."""
 
 from __future__ import annotations
 
@@ -15,11 +15,20 @@ from typing import Any, Final, NoReturn, cast
 
 from onceflow.environment import Client, Environment, LocalDatabase
 from onceflow.simulation.kafka import Cluster
-from onceflow.simulation.scheduler import Event, Process, Scheduler, SimulationError, Thread
-from onceflow.simulation.threads import Lock, ThreadPool
+from onceflow.simulation.scheduler import (
+    Scheduler,
+    SimulatedEvent,
+    SimulatedProcess,
+    SimulatedThread,
+    SimulationError,
+)
+from onceflow.simulation.threads import SimulatedLock, ThreadPool
 
 _FLUSHED_BEFORE_CRASH: Final = 0.3
-"""The probability that a store had flushed its memtables just before its process crashed."""
+"""The probability that a simulated crash loses none of a store's buffered writes.
+
+It models a store that flushed its memtables just before the crash.
+"""
 
 
 class SimulatedEnvironment(Environment):
@@ -27,7 +36,7 @@ class SimulatedEnvironment(Environment):
 
     Attributes:
         clock_read_s: The virtual time that passes with each reading of the monotonic clock. It
-            stands for the computation between two readings, so that time slices expire.
+            models the computation between two readings, so that time slices expire.
         on_reach: Called with each named point that the code reaches, on the thread that reaches it.
         limits: Replacements for the engine's limits, by name.
         loses_buffered_writes: Whether a killed process may lose writes that its stores buffer.
@@ -46,8 +55,8 @@ class SimulatedEnvironment(Environment):
         self.loses_buffered_writes = True
         self._scheduler = scheduler
         self._kafka = kafka
-        self._random = scheduler.random("environment")
-        self._lock_holders: dict[int, Process] = {}
+        self._random = scheduler.get_random("environment")
+        self._lock_holders: dict[int, SimulatedProcess] = {}
 
     def _monotonic(self) -> float:
         self._scheduler.now += self.clock_read_s
@@ -59,20 +68,20 @@ class SimulatedEnvironment(Environment):
     def uniform(self, low: float, high: float) -> float:
         return self._random.uniform(low, high)
 
-    def start_thread(self, target: Callable[[], object], name: str) -> Thread:
+    def start_thread(self, target: Callable[[], object], name: str) -> SimulatedThread:
         return self._scheduler.current.spawn(target, name)
 
     def executor(self, threads: int, name: str) -> Executor:
         return ThreadPool(self._scheduler.current, threads, name)
 
-    def event(self) -> Event:
-        return self._scheduler.event()
+    def event(self) -> SimulatedEvent:
+        return self._scheduler.create_event()
 
-    def lock(self) -> Lock:
-        return Lock(self._scheduler)
+    def lock(self) -> SimulatedLock:
+        return SimulatedLock(self._scheduler)
 
     def wait_for_any(self, futures: Iterable[Future[Any]], timeout_s: float) -> None:
-        done = self._scheduler.event()
+        done = self._scheduler.create_event()
         for future in futures:
             future.add_done_callback(lambda _: done.set())
         done.wait(timeout_s)
@@ -86,10 +95,10 @@ class SimulatedEnvironment(Environment):
         super().lock_file(descriptor)
         process = self._lock_holders[descriptor] = self._scheduler.current
         inode = os.fstat(descriptor).st_ino
-        process.on_exit.append(partial(self._close_locked, process, descriptor, inode))
+        process.on_exit.append(partial(self._close_locked_file, process, descriptor, inode))
 
-    def _close_locked(self, process: Process, descriptor: int, inode: int) -> None:
-        """Close a file of a killed process, unless it did so itself and the number was reused."""
+    def _close_locked_file(self, process: SimulatedProcess, descriptor: int, inode: int) -> None:
+        """Close a killed process's locked file, unless the descriptor has been reused."""
         if self._lock_holders.get(descriptor) is process:
             with suppress(OSError):
                 if os.fstat(descriptor).st_ino == inode:
@@ -98,9 +107,9 @@ class SimulatedEnvironment(Environment):
                     os.close(descriptor)
 
     def register_database(self, database: LocalDatabase) -> None:
-        self._scheduler.current.on_exit.append(partial(self._crash, database))
+        self._scheduler.current.on_exit.append(partial(self._crash_database, database))
 
-    def _crash(self, database: LocalDatabase) -> None:
+    def _crash_database(self, database: LocalDatabase) -> None:
         """Close a store of a killed process, and leave its files as the crash would.
 
         RocksDB must be closed before this process can open it again, and closing flushes it. So
@@ -123,7 +132,7 @@ class SimulatedEnvironment(Environment):
         self._scheduler.current.on_exit.append(close)
 
     def reach(self, point: str) -> None:
-        self._scheduler.count(f"point.{point}")
+        self._scheduler.count_path(f"point.{point}")
         for listener in [*self.on_reach]:
             listener(point)
 
@@ -145,7 +154,10 @@ class SimulatedEnvironment(Environment):
 
 
 def _modified_at(path: Path) -> float:
-    """Treat every file that exists as old, because the file system records the real time."""
+    """Return a modification time of 0, so that every existing file seems old.
+
+    Real file times cannot be compared with the virtual clock.
+    """
     path.stat()
     return 0.0
 

@@ -1,4 +1,4 @@
-"""Makes code that does not use the environment deterministic: Faust, mode and users' programs.
+"""Makes Faust, mode and user code deterministic, although they bypass the environment.
 
 Such code calls `time`, `random` and `os.urandom` directly, and Faust keeps its services and
 channels in sets, which are ordered by memory address. While a simulation runs, these functions are
@@ -34,7 +34,9 @@ _active: list[Scheduler] = []
 """The scheduler of the simulation that is running, if any."""
 
 
-def _redirected(real: Callable[..., Any], simulated: Callable[..., Any]) -> Callable[..., Any]:
+def _redirect_when_simulated(
+    real: Callable[..., Any], simulated: Callable[..., Any]
+) -> Callable[..., Any]:
     """Return a function that calls `simulated` on a simulated thread, and `real` elsewhere."""
 
     def call(*args: Any) -> Any:
@@ -49,7 +51,7 @@ def _sleep(seconds: float) -> None:
     _active[-1].sleep(float(seconds))
 
 
-def _random_bytes(size: int) -> bytes:
+def _simulated_urandom(size: int) -> bytes:
     return env.token_bytes(int(size))
 
 
@@ -61,24 +63,26 @@ _SIMULATED: Final[dict[Callable[..., Any], Callable[..., Any]]] = {
     time.perf_counter_ns: lambda: int(env.monotonic() * 1e9),
     time.time_ns: lambda: int(env.time() * 1e9),
     time.sleep: _sleep,
-    os.urandom: _random_bytes,
+    os.urandom: _simulated_urandom,
     asyncio.new_event_loop: lambda: VirtualLoop(_active[-1].current),  # for asyncio.run
 }
 
-_REPLACEMENTS: Final = {id(real): _redirected(real, each) for real, each in _SIMULATED.items()}
+_REPLACEMENTS: Final = {
+    id(real): _redirect_when_simulated(real, each) for real, each in _SIMULATED.items()
+}
 
 
 @contextmanager
-def deterministic_libraries(scheduler: Scheduler) -> Generator[None]:
+def make_libraries_deterministic(scheduler: Scheduler) -> Generator[None]:
     """Replace the sources of nondeterminism in the standard library, Faust and mode."""
     names = ["time", "os", "random", "asyncio", "asyncio.events"]
     names += [name for name in sys.modules if name.partition(".")[0] in _LIBRARIES]
     with ExitStack() as restore:
         for name in names:
-            for namespace, key, real in _references(name):
+            for namespace, key, real in _find_patch_targets(name):
                 restore.callback(namespace.__setitem__, key, real)
                 namespace[key] = _REPLACEMENTS[id(real)]
-        restore.enter_context(_numbered_hashes())
+        restore.enter_context(_patch_hashes_for_determinism())
         restore.callback(random.setstate, random.getstate())
         random.seed(f"{scheduler.seed} random")
         _active.append(scheduler)
@@ -87,17 +91,17 @@ def deterministic_libraries(scheduler: Scheduler) -> Generator[None]:
 
 
 @cache
-def _references(module: str) -> list[tuple[dict[str, Any], str, object]]:
-    """Return where a module refers to a replaced function: namespace, name and function."""
+def _find_patch_targets(module: str) -> list[tuple[dict[str, Any], str, object]]:
+    """Return (namespace, name, function) for each reference to a patched function."""
     return [
         (namespace, name, value)
-        for namespace in _namespaces(vars(sys.modules[module]))
+        for namespace in _iter_namespaces(vars(sys.modules[module]))
         for name, value in namespace.items()
         if id(value) in _REPLACEMENTS
     ]
 
 
-def _namespaces(module: dict[str, Any]) -> Iterator[dict[str, Any]]:
+def _iter_namespaces(module: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Yield the globals of a module, and the keyword defaults of its functions and methods."""
     yield module
     members: list[object] = [*module.values()]
@@ -110,11 +114,15 @@ def _namespaces(module: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 @contextmanager
-def _numbered_hashes() -> Generator[None]:
-    """Hash Faust's services, channels and tables by the order in which they are first hashed."""
+def _patch_hashes_for_determinism() -> Generator[None]:
+    """Give Faust's services, channels and tables the same hashes in every run.
+
+    Each object gets the next number when it is first hashed, instead of a hash of its memory
+    address.
+    """
     numbers = count()
 
-    def numbered(self: object) -> int:
+    def hash_by_first_use(self: object) -> int:
         attributes = vars(self)
         if "_simulated_hash" not in attributes:
             attributes["_simulated_hash"] = next(numbers)
@@ -123,5 +131,5 @@ def _numbered_hashes() -> Generator[None]:
     with ExitStack() as restore:
         for cls in _HASHED_BY_ADDRESS:
             restore.callback(setattr, cls, "__hash__", cls.__hash__)
-            setattr(cls, "__hash__", numbered)  # noqa: B010 - the type checker forbids assignment
+            setattr(cls, "__hash__", hash_by_first_use)  # noqa: B010 - the type checker forbids assignment
         yield

@@ -7,35 +7,35 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any, Final, TypeVar
 
-from onceflow.simulation.scheduler import Process
+from onceflow.simulation.scheduler import SimulatedProcess
 from onceflow.simulation.threads import ThreadPool
 
 T = TypeVar("T")
 
 ITERATION_S: Final = 0.00002
-"""The virtual processor time of one iteration of the loop."""
+"""The virtual CPU time that one loop iteration takes."""
 
 _EXECUTOR_THREADS: Final = 6
 """The size of asyncio's default executor on a machine with two cores."""
 
 
-class _Selector:
+class _WakeupSelector:
     """Waits for a wakeup instead of for sockets."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: SimulatedProcess) -> None:
         self._scheduler = process.scheduler
-        self.wakeup = process.scheduler.event()
+        self.wakeup = process.scheduler.create_event()
 
     def select(self, timeout_s: float | None) -> tuple[()]:
         if timeout_s == 0 or self.wakeup.is_set():
-            self._scheduler.compute(ITERATION_S)
+            self._scheduler.spend_cpu_time(ITERATION_S)
         else:
             self.wakeup.wait(timeout_s)
         self.wakeup.clear()
         return ()
 
 
-class _Numbered:
+class _HashByCreationOrder:
     """Hashes by order of creation, so that a set of futures has the same order in every run."""
 
     number: int
@@ -44,11 +44,11 @@ class _Numbered:
         return self.number
 
 
-class _Future(_Numbered, asyncio.Future[Any]):
+class _DeterministicFuture(_HashByCreationOrder, asyncio.Future[Any]):
     pass
 
 
-class _Task(_Numbered, asyncio.Task[Any]):
+class _DeterministicTask(_HashByCreationOrder, asyncio.Task[Any]):
     def __init__(self, number: int, coroutine: Any, **options: Any) -> None:
         self.number = number  # the base class hashes the task
         super().__init__(coroutine, **options)
@@ -57,11 +57,11 @@ class _Task(_Numbered, asyncio.Task[Any]):
 class VirtualLoop(asyncio.BaseEventLoop):
     """An event loop without sockets, signals and subprocesses, for one simulated process."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: SimulatedProcess) -> None:
         super().__init__()
         self.set_debug(False)
         self._process = process
-        self._selector = _Selector(process)
+        self._selector = _WakeupSelector(process)
         self._executor = ThreadPool(process, _EXECUTOR_THREADS, "asyncio")
         self._numbers = count()
         self.set_task_factory(self._make_task)
@@ -70,21 +70,21 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return self._process.monotonic()
 
     def create_future(self) -> asyncio.Future[Any]:
-        future = _Future(loop=self)
+        future = _DeterministicFuture(loop=self)
         future.number = next(self._numbers)
         return future
 
     def run_in_executor(  # pyright: ignore[reportIncompatibleMethodOverride] - variadic generics
         self, executor: Any, func: Callable[..., T], *args: object
     ) -> asyncio.Future[T]:
-        """Run a function on a simulated thread, even if the caller names a pool of real ones."""
+        """Run a function on a simulated thread, even if a real executor is passed."""
         pool = executor if isinstance(executor, ThreadPool) else self._executor
         return asyncio.wrap_future(pool.submit(func, *args), loop=self)
 
     def _make_task(
         self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any
     ) -> asyncio.Task[Any]:
-        return _Task(next(self._numbers), coroutine, loop=loop, **options)
+        return _DeterministicTask(next(self._numbers), coroutine, loop=loop, **options)
 
     # `BaseEventLoop` calls these two methods, and the selector's `select`.
 

@@ -1,7 +1,7 @@
 """Runs simulations in subprocesses.
 
-A run repeats exactly only if strings hash alike, which is fixed when Python starts. It also leaves
-the threads of its killed workers behind. So each job is a server process with a fixed
+A run repeats exactly only with the same string hash seed, which is fixed when Python starts. It
+also leaves the threads of its killed workers behind. So each job is a server process with a fixed
 ``PYTHONHASHSEED``. The server imports the target once, and forks a fresh child for every few runs.
 Requests and responses are lines of JSON.
 """
@@ -26,19 +26,24 @@ from pathlib import Path
 from typing import IO, Any, Final, NoReturn, cast
 
 RUNS_PER_CHILD: Final = 40
-"""Forking costs as much as a small run, and each run leaves some megabytes and threads behind."""
+"""The number of runs per forked child. Forking costs as much as a small run, but each run leaks
+threads and a few megabytes.
+"""
 
 _SCRATCH: Final = "ONCEFLOW_SIMULATION_DIRECTORY"
 _MEMORY_DISK: Final = Path("/dev/shm")  # noqa: S108 - only the parent of a private directory
 _END_OF_REQUESTS: Final = 113
 _END_OF_RUNS: Final = 114
-"""The exit codes of a child that owes no response: no more requests will come, or the next child
-is to handle them. Any other code, even 0, means that the simulated code has ended the process."""
+"""The exit code of a child process that has finished its share of the runs.
+
+The next child then takes over. The other normal exit code, ``_END_OF_REQUESTS``, means that no more
+requests will come. Any other code, even 0, means that the simulated code ended the process.
+"""
 
 
 @dataclass(frozen=True, slots=True)
-class Crash:
-    """Takes the place of the result of a run that raised an exception or ended its process."""
+class CrashedRunResult:
+    """The result of a run that raised an exception or terminated its process."""
 
     message: str
 
@@ -67,29 +72,29 @@ def run_in_subprocesses(
         scratch = stack.enter_context(tempfile.TemporaryDirectory("", "onceflow-sim-", parent))
         environ = {**os.environ, **(variables or {}), _SCRATCH: scratch, "PYTHONHASHSEED": "0"}
         for _, argument in zip(range(jobs), pending, strict=False):
-            server = stack.enter_context(_server(target, runs_per_child, environ))
+            server = stack.enter_context(_start_fork_server(target, runs_per_child, environ))
             selector.register(cast("IO[bytes]", server.stdout), selectors.EVENT_READ, server)
-            _send(selector, server, argument)
+            _send_request(selector, server, argument)
         while selector.get_map():
             for key, _ in selector.select():
                 server, argument = key.data
-                yield argument, _receive(server)
+                yield argument, _receive_response(server)
                 for following in pending:
-                    _send(selector, server, following)
+                    _send_request(selector, server, following)
                     break
                 else:
                     selector.unregister(key.fileobj)
 
 
 @contextmanager
-def run_directory() -> Generator[Path]:
-    """Create the data directory of one run, in memory where possible, and remove it afterwards."""
+def temporary_run_directory() -> Generator[Path]:
+    """Provide a temporary data directory for one run, in memory if possible."""
     with tempfile.TemporaryDirectory(dir=os.environ.get(_SCRATCH)) as directory:
         yield Path(directory)
 
 
 @contextmanager
-def _server(
+def _start_fork_server(
     target: str, runs_per_child: int, environ: Mapping[str, str]
 ) -> Generator[subprocess.Popen[bytes]]:
     path = os.pathsep.join(str(Path(each).resolve()) for each in sys.path)
@@ -107,25 +112,30 @@ def _server(
                 os.killpg(server.pid, signal.SIGKILL)
 
 
-def _send(selector: selectors.BaseSelector, server: subprocess.Popen[bytes], argument: Any) -> None:
+def _send_request(
+    selector: selectors.BaseSelector, server: subprocess.Popen[bytes], argument: Any
+) -> None:
     requests, responses = cast("IO[bytes]", server.stdin), cast("IO[bytes]", server.stdout)
     selector.modify(responses, selectors.EVENT_READ, (server, argument))
     requests.write(json.dumps(argument).encode() + b"\n")
     requests.flush()
 
 
-def _receive(server: subprocess.Popen[bytes]) -> Any:
+def _receive_response(server: subprocess.Popen[bytes]) -> Any:
     line = cast("IO[bytes]", server.stdout).readline()
     if not line:
         raise ChildProcessError(
             f"The simulation process exited with code {server.wait()}; see its output above."
         )
     response = json.loads(line)
-    return Crash(response["crash"]) if "crash" in response else response["result"]
+    return CrashedRunResult(response["crash"]) if "crash" in response else response["result"]
 
 
-def _serve(target: str, runs_per_child: int) -> None:
-    """Import the target, and let one child after another handle the requests."""
+def _run_fork_server(target: str, runs_per_child: int) -> None:
+    """Import the target function, and fork child processes that handle the requests.
+
+    Only one child runs at a time.
+    """
     requests, responses = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)  # what the simulated code prints must not mix with the responses
@@ -136,17 +146,22 @@ def _serve(target: str, runs_per_child: int) -> None:
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     function = getattr(importlib.import_module(module), name)
     while True:
-        if (child := _fork()) == 0:
+        if (child := _fork_without_thread_warning()) == 0:
             _handle_requests(function, requests, responses, runs_per_child)
         code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
         if code == _END_OF_REQUESTS:
             return
         if code != _END_OF_RUNS:
-            _respond(responses, {"crash": f"The process of the run exited with code {code}."})
+            _write_response(
+                responses, {"crash": f"The process of the run exited with code {code}."}
+            )
 
 
-def _fork() -> int:
-    """Fork without Python's warning about threads. Those of jemalloc and OpenBLAS are fork-safe."""
+def _fork_without_thread_warning() -> int:
+    """Fork the process, and suppress Python's warning about forking with threads.
+
+    The only other threads belong to jemalloc and OpenBLAS, which are safe to fork.
+    """
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         return os.fork()
 
@@ -159,18 +174,18 @@ def _handle_requests(
             os._exit(_END_OF_REQUESTS)
         gc.freeze()  # a collection during this run must not finalize the objects of earlier ones
         try:
-            _respond(responses, {"result": function(json.loads(line))})
+            _write_response(responses, {"result": function(json.loads(line))})
         except BaseException:  # noqa: BLE001 - the parent reports it
-            _respond(responses, {"crash": traceback.format_exc()})
+            _write_response(responses, {"crash": traceback.format_exc()})
             break  # a thread of the run may still be running
     os._exit(_END_OF_RUNS)
 
 
-def _respond(responses: IO[bytes], response: dict[str, Any]) -> None:
+def _write_response(responses: IO[bytes], response: dict[str, Any]) -> None:
     sys.stdout.flush()
     responses.write(json.dumps(response).encode() + b"\n")
     responses.flush()
 
 
 if __name__ == "__main__":
-    _serve(sys.argv[1], int(sys.argv[2]))
+    _run_fork_server(sys.argv[1], int(sys.argv[2]))

@@ -33,14 +33,17 @@ _UPTIME_S: Final = 10_000.0
 """The monotonic clock at the start of a run. On a real machine it is never close to zero."""
 
 HANG_S: Final = 120.0
-"""Real time after which a thread that does not give up control is considered to hang."""
+"""The real time after which a simulated thread is considered to hang.
+
+It applies to a thread that does not return control to the scheduler.
+"""
 
 
 class SimulationError(Exception):
-    """The run cannot continue: it is deadlocked, or code blocks or spins outside of its control."""
+    """The run is deadlocked, or code blocks or spins outside the scheduler's control."""
 
 
-class _Shutdown(BaseException):
+class _SchedulerShutdown(BaseException):
     """Unwinds the threads that are still blocked when the scheduler is closed."""
 
 
@@ -51,10 +54,10 @@ class Timer:
 
     def __init__(
         self,
-        process: Process,
+        process: SimulatedProcess,
         callback: Callable[..., object] | None,
         args: tuple[object, ...] = (),
-        thread: Thread | None = None,
+        thread: SimulatedThread | None = None,
     ) -> None:
         self.process = process
         self.callback = callback
@@ -66,7 +69,7 @@ class Timer:
         self.is_cancelled = True
 
 
-class Event:
+class SimulatedEvent:
     """`threading.Event` in virtual time. Timer callbacks may set it."""
 
     __slots__ = ("_is_set", "_scheduler", "_waiters")
@@ -74,7 +77,7 @@ class Event:
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._is_set = False
-        self._waiters: list[Thread] = []
+        self._waiters: list[SimulatedThread] = []
 
     def is_set(self) -> bool:
         return self._is_set
@@ -102,7 +105,7 @@ class Event:
         return True
 
 
-class Thread:
+class SimulatedThread:
     """A simulated thread.
 
     Attributes:
@@ -111,7 +114,7 @@ class Thread:
         wakeup: The timer that ends its current wait, if there is one.
     """
 
-    def __init__(self, process: Process, target: Callable[[], object], name: str) -> None:
+    def __init__(self, process: SimulatedProcess, target: Callable[[], object], name: str) -> None:
         self.process = process
         self.name = name
         self.result: Future[Any] = Future()
@@ -119,7 +122,7 @@ class Thread:
         self.turn.acquire()
         self.wakeup: Timer | None = None
         self.native = threading.Thread(target=self._main, args=(target,), name=name, daemon=True)
-        self._finished = Event(process.scheduler)
+        self._finished = SimulatedEvent(process.scheduler)
 
     def is_alive(self) -> bool:
         return not self._finished.is_set()
@@ -131,22 +134,22 @@ class Thread:
         scheduler = self.process.scheduler
         try:
             self.result.set_result(target())
-        except _Shutdown:
+        except _SchedulerShutdown:
             return
         except BaseException as error:  # noqa: BLE001 - the root of a thread
             self.result.set_exception(error)
         self._finished.set()
-        scheduler.finish(self)
+        scheduler.finish_thread(self)
 
 
-class Process:
+class SimulatedProcess:
     """A simulated operating system process.
 
     Attributes:
         skew_s: How far its wall clock is ahead of the true time.
         on_exit: Called when it is killed, to release what the operating system would release.
         on_error: Receives the exceptions that end its threads. By default they end the run.
-        on_terminate: Its handler of SIGTERM.
+        on_terminate: Its SIGTERM handler.
         exit_code: The code with which it exited; None while it is alive, and after a kill.
     """
 
@@ -172,17 +175,17 @@ class Process:
         return self.scheduler.wall_s + self.skew_s
 
     def call_later(self, delay_s: float, callback: Callable[..., object], *args: object) -> Timer:
-        """Call a function that does not block, unless the process has been killed by then."""
+        """Schedule a non-blocking callback; it is dropped if the process is killed first."""
         return self.scheduler.enqueue(delay_s, Timer(self, callback, args))
 
-    def spawn(self, target: Callable[[], object], name: str) -> Thread:
+    def spawn(self, target: Callable[[], object], name: str) -> SimulatedThread:
         """Run a blocking function on a new thread of this process."""
-        thread = Thread(self, target, name)
+        thread = SimulatedThread(self, target, name)
         self.scheduler.wake(thread)
         return thread
 
     def kill(self) -> None:
-        """End the process. If the calling thread belongs to it, the call never returns."""
+        """Kill the process. Called from one of its own threads, this never returns."""
         if self.is_alive:
             self.is_alive = False
             self.scheduler.trace("exit", self.name, self.exit_code)
@@ -191,7 +194,7 @@ class Process:
         self.scheduler.yield_if_stopped()
 
     def pause(self) -> None:
-        """Suspend the process. If the calling thread belongs to it, the call waits for `resume`."""
+        """Suspend the process. Called from one of its threads, this waits for `resume`."""
         self.is_paused = True
         self.scheduler.yield_if_stopped()
 
@@ -223,17 +226,17 @@ class Scheduler:
         self.paths = Counter[str]()
         self.on_count: list[Callable[[str], None]] = []
         self.on_trace: list[Callable[[str], None]] = []
-        self.on_switch: list[Callable[[Process], None]] = []
-        self._outside = Process(self, "world")
+        self.on_switch: list[Callable[[SimulatedProcess], None]] = []
+        self._outside = SimulatedProcess(self, "world")
         self.current = self._outside
-        self.running: Thread
-        self._main: Thread | None = None
+        self.running: SimulatedThread
+        self._main: SimulatedThread | None = None
         self._timers: list[tuple[float, int, Timer]] = []
         self._sequence = count()
         self._streams: dict[str, Random] = {}
-        self._jitter = self.random("scheduler").random
+        self._jitter = self.get_random("scheduler").random
         self._digest = hashlib.sha256()
-        self._blocked: dict[Thread, None] = {}
+        self._blocked: dict[SimulatedThread, None] = {}
         self._waits = 0
         self._is_in_callback = False
         self._is_closed = False
@@ -242,7 +245,7 @@ class Scheduler:
 
     @property
     def wall_s(self) -> float:
-        """The true Unix time."""
+        """The simulated Unix time, without any process's clock skew."""
         return START_WALL_S + self.now
 
     @property
@@ -255,55 +258,55 @@ class Scheduler:
         """Whether the calling thread is the simulated thread that is running."""
         return self._main is not None and self.running.native.ident == threading.get_ident()
 
-    def random(self, stream: str) -> Random:
-        """Return the generator of a name. Drawing from one does not affect the others."""
+    def get_random(self, stream: str) -> Random:
+        """Return the random generator with this name, which is independent of the others."""
         if stream not in self._streams:
             self._streams[stream] = Random(f"{self.seed} {stream}")  # noqa: S311 - must repeat
         return self._streams[stream]
 
     def trace(self, *event: object) -> None:
-        """Add an event to the digest."""
+        """Record an event of the run in the hash that verifies that runs repeat exactly."""
         text = f"{self.now:.6f} {self.current.name} {event!r}"
         self._digest.update(text.encode())
         for listener in self.on_trace:
             listener(text)
 
-    def count(self, path: str) -> None:
-        """Record that a rare path was reached."""
+    def count_path(self, path: str) -> None:
+        """Count one execution of a named, rarely reached code path."""
         self.paths[path] += 1
         for listener in self.on_count:
             listener(path)
 
-    def process(self, name: str) -> Process:
-        return Process(self, name)
+    def create_process(self, name: str) -> SimulatedProcess:
+        return SimulatedProcess(self, name)
 
-    def event(self) -> Event:
-        return Event(self)
+    def create_event(self) -> SimulatedEvent:
+        return SimulatedEvent(self)
 
     def call_later(self, delay_s: float, callback: Callable[..., object], *args: object) -> Timer:
-        """Call a function that does not block, outside of any process."""
+        """Schedule a non-blocking callback that belongs to no process."""
         return self.enqueue(delay_s, Timer(self._outside, callback, args))
 
     def sleep(self, timeout_s: float | None) -> None:
         """Block the running thread for some seconds, or until `wake` is called for it."""
         if self._is_closed:
-            raise _Shutdown
+            raise _SchedulerShutdown
         if self._is_in_callback or not self.is_in_control:
             raise SimulationError("Only a simulated thread can wait in virtual time.")
         self._waits += 1
         thread = self.running
         if timeout_s is not None:
             thread.wakeup = self.enqueue(timeout_s, Timer(thread.process, None, thread=thread))
-        self._hand_over(thread)
+        self._switch_thread(thread)
 
     def run(self, main: Callable[[], T]) -> T:
-        """Run a function on a simulated thread, and everything else until that function returns.
+        """Run the simulation until ``main``, which gets its own simulated thread, returns.
 
         Raises:
             SimulationError: The run is deadlocked, or hangs in real time.
         """
-        thread = self._main = self.running = self.process("main").spawn(main, "main")
-        self._hand_over(None)
+        thread = self._main = self.running = self.create_process("main").spawn(main, "main")
+        self._switch_thread(None)
         waits = -1
         while not self._finished.wait(HANG_S):
             if self._waits == waits:
@@ -318,7 +321,7 @@ class Scheduler:
         return thread.result.result()
 
     def close(self) -> None:
-        """Unwind the threads that are still blocked. A process that is about to exit need not."""
+        """Unwind the threads that are still blocked; optional if the process exits next."""
         self._is_closed = True
         for thread in [*self._blocked]:
             self.running, self.current = thread, thread.process
@@ -336,26 +339,26 @@ class Scheduler:
         heappush(self._timers, (self.now + max(delay_s, 0.0), next(self._sequence), timer))
         return timer
 
-    def wake(self, thread: Thread) -> None:
+    def wake(self, thread: SimulatedThread) -> None:
         """End the wait of a blocked thread."""
         if thread.wakeup is not None:
             thread.wakeup.cancel()
         delay_s = self._jitter() * self.wakeup_delay_s
         thread.wakeup = self.enqueue(delay_s, Timer(thread.process, None, thread=thread))
 
-    def compute(self, seconds: float) -> None:
-        """Spend processor time. Other threads run in parallel, so they may overtake this one."""
+    def spend_cpu_time(self, seconds: float) -> None:
+        """Advance virtual time by some CPU work; other threads may run meanwhile."""
         self.now += seconds
         if self._timers and self._timers[0][0] <= self.now:
             self.sleep(0.0)
 
     def yield_if_stopped(self) -> None:
-        """Give up control if the running thread's process was killed or paused."""
+        """Yield control if the running thread's process was killed or paused."""
         if not self._is_in_callback and (self.current.is_paused or not self.current.is_alive):
             self.sleep(0.0)
 
-    def finish(self, thread: Thread) -> None:
-        """Give up the control of a thread whose target has returned or raised."""
+    def finish_thread(self, thread: SimulatedThread) -> None:
+        """Pass control on from a thread whose target has returned or raised."""
         if self._is_closed:
             return
         if thread is self._main:
@@ -363,10 +366,10 @@ class Scheduler:
             return
         if (error := thread.result.exception()) is not None:
             thread.process.call_later(0.0, thread.process.on_error, error)
-        self._hand_over(None)
+        self._switch_thread(None)
 
-    def _hand_over(self, caller: Thread | None) -> None:
-        successor = self._next_thread()
+    def _switch_thread(self, caller: SimulatedThread | None) -> None:
+        successor = self._advance_to_next_thread()
         if successor is caller and caller is not None:
             return
         if caller is not None:
@@ -381,9 +384,9 @@ class Scheduler:
         if caller is not None:
             caller.turn.acquire()
             if self._is_closed:
-                raise _Shutdown
+                raise _SchedulerShutdown
 
-    def _next_thread(self) -> Thread | None:
+    def _advance_to_next_thread(self) -> SimulatedThread | None:
         """Run timer callbacks until a thread is due; return None if the run has failed."""
         timers = self._timers
         while timers and self._error is None:
@@ -401,11 +404,11 @@ class Scheduler:
                 for listener in self.on_switch:
                     listener(process)
                 return timer.thread
-            self._call(timer)
+            self._run_timer_callback(timer)
         self.abort(SimulationError("Deadlock: all threads are blocked, and no timer is pending."))
         return None
 
-    def _call(self, timer: Timer) -> None:
+    def _run_timer_callback(self, timer: Timer) -> None:
         self._is_in_callback = True
         try:
             if timer.callback is not None:

@@ -12,14 +12,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
-from onceflow.environment import installed
+from onceflow.environment import use_environment
 from onceflow.observe.logs import EventLine
 from onceflow.simulation.environment import SimulatedEnvironment
 from onceflow.simulation.kafka import Cluster, CommittedTransaction
-from onceflow.simulation.library_patches import deterministic_libraries
+from onceflow.simulation.library_patches import make_libraries_deterministic
 from onceflow.simulation.loop import VirtualLoop
-from onceflow.simulation.scheduler import Scheduler, Thread
-from onceflow.simulation.worker import Exit, Worker
+from onceflow.simulation.scheduler import Scheduler, SimulatedThread
+from onceflow.simulation.worker import SimulatedWorker, WorkerExit
 
 T = TypeVar("T")
 
@@ -28,18 +28,26 @@ _POLL_S: Final = 0.05
 
 _WAKEUP_DELAYS_S: Final = (0.00005, 0.0005, 0.003)
 _CLOCK_READS_S: Final = (0.000001, 0.000001, 0.00002, 0.0003)
-"""Each run draws one value of each, and so models a machine between idle and overloaded."""
+"""The possible amounts of virtual time that one reading of the clock takes.
+
+Each run chooses one of these, and one of ``_WAKEUP_DELAYS_S``. Together they model a machine
+between idle and overloaded.
+"""
 
 
-class Problem(NamedTuple):
-    """A violation of a guarantee. Problems of the same kind count as the same when shrinking."""
+class GuaranteeViolation(NamedTuple):
+    """A processing guarantee that a simulated run has violated.
+
+    When a failing run is reduced to fewer faults, violations of the same kind count as the same
+    failure.
+    """
 
     kind: str
     detail: str
 
 
 class CommandKilled(Exception):  # noqa: N818 - named like the other errors
-    """The process of a command was killed before the command had ended."""
+    """A command's process was killed before the command finished."""
 
 
 class Simulation:
@@ -51,8 +59,8 @@ class Simulation:
 
     Attributes:
         sleep: Blocks the calling thread for some seconds.
-        problems: What the scenario has reported, and every exit that was not asked for.
-        is_expected_exit: Returns whether a worker may exit this way without being asked to.
+        problems: The problems that the scenario has reported, and every unrequested exit.
+        is_expected_exit: Returns whether a worker may exit this way without a request.
         on_log: Called with each log record, while the process that logs it is running.
     """
 
@@ -62,12 +70,12 @@ class Simulation:
         self.sleep = self.scheduler.sleep
         self.kafka = Cluster(self.scheduler)
         self.environment = SimulatedEnvironment(self.scheduler, self.kafka)
-        self.workers: list[Worker] = []
-        self.problems: list[Problem] = []
-        self.is_expected_exit: Callable[[Exit], bool] = lambda _: False
-        self.on_log: list[Callable[[logging.LogRecord], None]] = [self._count_event]
+        self.workers: list[SimulatedWorker] = []
+        self.problems: list[GuaranteeViolation] = []
+        self.is_expected_exit: Callable[[WorkerExit], bool] = lambda _: False
+        self.on_log: list[Callable[[logging.LogRecord], None]] = [self._count_log_event]
         self._commands = 0
-        machine = self.scheduler.random("machine")
+        machine = self.scheduler.get_random("machine")
         self.scheduler.wakeup_delay_s = machine.choice(_WAKEUP_DELAYS_S)
         self.environment.clock_read_s = machine.choice(_CLOCK_READS_S)
         self.kafka.on_commit.append(self._trace_commit)
@@ -94,26 +102,26 @@ class Simulation:
                 self._shut_down()
 
         with ExitStack() as stack:
-            stack.enter_context(installed(self.environment))
-            stack.enter_context(deterministic_libraries(self.scheduler))
-            stack.enter_context(_captured_logs(self.on_log))
+            stack.enter_context(use_environment(self.environment))
+            stack.enter_context(make_libraries_deterministic(self.scheduler))
+            stack.enter_context(_capture_logs(self.on_log))
             if gc.isenabled():  # when it runs depends on what the process has allocated before
                 gc.disable()
                 stack.callback(gc.enable)
             return self.scheduler.run(main)
 
-    def add_worker(self, make_app: Callable[[], Any], prefix: str = "worker") -> Worker:
-        """Add a machine that is not started yet. Each of its processes calls `make_app`."""
+    def add_worker(self, make_app: Callable[[], Any], prefix: str = "worker") -> SimulatedWorker:
+        """Add a worker without starting it. Each of its processes calls `make_app`."""
         name = f"{prefix}-{len(self.workers)}"
-        worker = Worker(self.scheduler, name, self.directory / name, make_app)
-        worker.on_exit.append(partial(self._check_exit, worker))
+        worker = SimulatedWorker(self.scheduler, name, self.directory / name, make_app)
+        worker.on_exit.append(partial(self._report_unexpected_exit, worker))
         self.workers.append(worker)
         return worker
 
-    def report(self, kind: str, detail: str) -> None:
-        """Record a problem."""
+    def report_problem(self, kind: str, detail: str) -> None:
+        """Record a `GuaranteeViolation` in ``problems``."""
         self.scheduler.trace("problem", kind)
-        self.problems.append(Problem(kind, detail))
+        self.problems.append(GuaranteeViolation(kind, detail))
 
     def wait_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
         """Block until a condition holds; return False after the timeout."""
@@ -124,9 +132,9 @@ class Simulation:
             self.sleep(_POLL_S)
         return True
 
-    def spawn(self, target: Callable[[], object], name: str) -> Thread:
+    def spawn(self, target: Callable[[], object], name: str) -> SimulatedThread:
         """Run another part of the scenario concurrently. An exception in it ends the run."""
-        process = self.scheduler.process(name)
+        process = self.scheduler.create_process(name)
         return process.spawn(target, name)
 
     def run_command(self, command: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -136,10 +144,10 @@ class Simulation:
             CommandKilled: A fault has killed that process.
         """
         self._commands += 1
-        process = self.scheduler.process(f"command-{self._commands}")
+        process = self.scheduler.create_process(f"command-{self._commands}")
         process.on_error = lambda _: None  # raised below
 
-        ended = self.scheduler.event()
+        ended = self.scheduler.create_event()
         process.on_exit.append(ended.set)
 
         def main() -> T:
@@ -162,40 +170,40 @@ class Simulation:
             worker.restart_s = None
             worker.kill()
 
-    def _check_exit(self, worker: Worker, ended: Exit) -> None:
+    def _report_unexpected_exit(self, worker: SimulatedWorker, ended: WorkerExit) -> None:
         if not ended.was_requested and not self.is_expected_exit(ended):
             cause = "".join(traceback.format_exception(ended.error, limit=-4))
             kind = f"worker exited: {type(ended.error).__name__}"
-            self.report(kind, f"{worker.name} exited with code {ended.code}\n{cause}")
+            self.report_problem(kind, f"{worker.name} exited with code {ended.code}\n{cause}")
 
     def _trace_commit(self, transaction: CommittedTransaction) -> None:
         records = [(each.topic, each.offset, each.key, each.value) for each in transaction.records]
         self.scheduler.trace("committed records", records)
 
-    def _count_event(self, record: logging.LogRecord) -> None:
+    def _count_log_event(self, record: logging.LogRecord) -> None:
         if isinstance(record.msg, EventLine):
             self.scheduler.trace("log", record.msg.event.value)
-            self.scheduler.count(f"log.{record.msg.event.value}")
+            self.scheduler.count_path(f"log.{record.msg.event.value}")
 
 
-class _Listeners(logging.Handler):
+class _ForwardingLogHandler(logging.Handler):
     def __init__(self, listeners: list[Callable[[logging.LogRecord], None]]) -> None:
         super().__init__()
         self._listeners = listeners
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Pass a record on without the handler's lock, which a killed thread could keep."""
+        """Forward a record without taking the lock, which a killed thread may still hold."""
         for listener in self._listeners:
             listener(record)
         return True
 
 
 @contextmanager
-def _captured_logs(listeners: list[Callable[[logging.LogRecord], None]]) -> Generator[None]:
+def _capture_logs(listeners: list[Callable[[logging.LogRecord], None]]) -> Generator[None]:
     """Send onceflow's log records, and the warnings of other libraries, only to the listeners."""
     root, own = logging.getLogger(), logging.getLogger("onceflow")
     handlers, root_level, own_level = root.handlers, root.level, own.level
-    root.handlers = [_Listeners(listeners)]
+    root.handlers = [_ForwardingLogHandler(listeners)]
     root.setLevel(logging.WARNING)
     own.setLevel(logging.INFO)
     try:

@@ -1,9 +1,9 @@
 """A model database, with a two-phase-commit sink and an outbox sink that write to it.
 
 The database outlives the workers. Every call is a request that travels in virtual time, takes
-effect atomically on arrival, and is answered after another delay. A request that has been sent
-takes effect even if its client is killed or has given up, so a PREPARE can arrive after another
-worker has taken over. Marker rows and their locks behave as in the PostgreSQL sink.
+effect atomically on arrival, and gets its response after another delay. A request that has been
+sent takes effect even if its client is killed or has timed out, so a PREPARE can arrive after
+another worker has taken over. Marker rows and their locks behave as in the PostgreSQL sink.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, o
 
 import msgspec
 
-from onceflow.columns.external_form import json_part
+from onceflow.columns.external_form import json_default
 from onceflow.decisions.outbox import Progress
 from onceflow.errors import (
     LaterVersion,
@@ -30,8 +30,8 @@ from onceflow.limits import OUTBOX_UNTOLD_MAX, PREPARE_S_MAX
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved, RefusedMessage
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
-from onceflow.sinks.rows import Delete, items_of
-from onceflow.sinks.sql_outbox import decode_message, encode_rows
+from onceflow.sinks.rows import Delete, to_row_items
+from onceflow.sinks.sql_outbox import decode_outbox_message, encode_outbox_messages
 
 if TYPE_CHECKING:
     from onceflow.simulation.scheduler import Scheduler
@@ -42,13 +42,16 @@ _LATENCIES_S: Final = (0.0002, 0.0005, 0.001, 0.001, 0.002, 0.005, 0.02, 0.1)
 """One-way latencies. The long ones let faults happen in the middle of a call."""
 
 _LATE_S: Final = (0.05, 0.5, 2.0, 12.0)
-"""How long a request without a client is delayed. The longest delay outlasts a rebalance."""
+"""The possible delays of a request whose client was killed or has disconnected.
+
+The longest delay is longer than a rebalance.
+"""
 
 _NO_MARKER: Final = MarkerRow(CommitEpoch(0), Standing.ACTIVE)
 
 
 @dataclass(slots=True)
-class _Request(Generic[T]):
+class _DatabaseRequest(Generic[T]):
     """One call of a sink. ``can_be_late`` is set if it may arrive after its client has gone."""
 
     effect: Callable[[], T]
@@ -59,14 +62,14 @@ class _Request(Generic[T]):
 
 
 @dataclass(slots=True)
-class _SinkTables:
-    """What the database stores for one sink name in one scope, apart from the rows."""
+class _SinkBookkeepingTables:
+    """The bookkeeping that the database stores for one sink name in one scope."""
 
     prepared: dict[BranchId, list[Any]] = field(default_factory=dict[BranchId, list[Any]])
-    preparing: dict[BranchId, _Request[None]] = field(default_factory=dict[BranchId, Any])
+    preparing: dict[BranchId, _DatabaseRequest[None]] = field(default_factory=dict[BranchId, Any])
     markers: dict[Incarnation, MarkerRow] = field(default_factory=dict[Incarnation, MarkerRow])
     progress: dict[int, Progress] = field(default_factory=dict[int, Progress])
-    refused: list[RefusedMessage] = field(default_factory=list[RefusedMessage])
+    rejected: list[RefusedMessage] = field(default_factory=list[RefusedMessage])
     """The rejected outbox messages that are not in the dead-letter queue yet."""
 
     def check_marker_is_unlocked(self, incarnation: Incarnation) -> None:
@@ -74,7 +77,7 @@ class _SinkTables:
             raise ParticipantUnavailable("a prepared transaction locks the marker row")
 
 
-class Database:
+class SimulatedDatabase:
     """An append-only table in a database that supports both kinds of sink.
 
     Args:
@@ -101,10 +104,10 @@ class Database:
         self.loss = 0.0
         self.rows: list[Any] = []
         self._scheduler = scheduler
-        self._random = scheduler.random(f"database.{name}")
+        self._random = scheduler.get_random(f"database.{name}")
         self._rejects = rejects
         self._columns = columns
-        self._tables: dict[tuple[str, str], _SinkTables] = {}
+        self._tables: dict[tuple[str, str], _SinkBookkeepingTables] = {}
 
     @property
     def prepared(self) -> dict[BranchId, list[Any]]:
@@ -116,53 +119,63 @@ class Database:
         return found
 
     def has_fenced(self, incarnation: Incarnation) -> bool:
-        """Return whether a sink has raised the marker row of a worker instance."""
+        """Return whether any sink has blocked a worker instance from preparing transactions.
+
+        A sink does this by setting the instance's marker row to fenced.
+        """
         rows = (each.markers.get(incarnation, _NO_MARKER) for each in self._tables.values())
         return any(row.raised is Standing.RAISED for row in rows)
 
     @overload
-    def sink(self, delivery: Literal["two_phase"], name: str | None = None) -> TwoPhaseSink: ...
+    def sink(
+        self, delivery: Literal["two_phase"], name: str | None = None
+    ) -> SimulatedTwoPhaseSink: ...
     @overload
-    def sink(self, delivery: Literal["outbox"], name: str | None = None) -> ModelOutboxSink: ...
-    def sink(self, delivery: str, name: str | None = None) -> TwoPhaseSink | ModelOutboxSink:
+    def sink(self, delivery: Literal["outbox"], name: str | None = None) -> SimulatedOutboxSink: ...
+    def sink(
+        self, delivery: str, name: str | None = None
+    ) -> SimulatedTwoPhaseSink | SimulatedOutboxSink:
         """Return a new sink for ``@app.agent(sink=[...])``."""
-        kind = TwoPhaseSink if delivery == "two_phase" else ModelOutboxSink
+        kind = SimulatedTwoPhaseSink if delivery == "two_phase" else SimulatedOutboxSink
         return kind(self, name or self.name)
 
-    def connect(self, scope: Scope, sink_name: str) -> _SinkTables:
+    def connect(self, scope: Scope, sink_name: str) -> _SinkBookkeepingTables:
         """Return the tables of a sink, after one round trip."""
-        self._scheduler.sleep(2 * self._latency_s())
+        self._scheduler.sleep(2 * self._draw_latency_s())
         if not self.is_available:
             raise Unreachable(f"The simulated database {self.name} is unavailable.")
-        return self._tables.setdefault((scope.scope, sink_name), _SinkTables())
+        return self._tables.setdefault((scope.scope, sink_name), _SinkBookkeepingTables())
 
     def encode(self, value: object) -> EncodedRows:
-        """Encode a yielded value as outbox messages, which both kinds of sink use."""
+        """Encode a value that an agent yielded as rows for a sink.
+
+        Both kinds of simulated sink use the outbox message format.
+        """
         rows: list[tuple[tuple[str, ...], bool, tuple[Any, ...]]] = []
-        for item in items_of(value):
+        for item in to_row_items(value):
             if isinstance(item, Delete):
-                rows.append((("key",), True, (_plain(item.key),)))
+                rows.append((("key",), True, (_to_builtin(item.key),)))
             elif self._columns is None or all(name in self._columns for name in item):
-                rows.append((tuple(map(str, item)), False, tuple(map(_plain, item.values()))))
+                rows.append((tuple(map(str, item)), False, tuple(map(_to_builtin, item.values()))))
             else:
                 raise SerializationError(f"table {self.name} has only the columns {self._columns}")
-        return encode_rows(rows)
+        return encode_outbox_messages(rows)
 
-    def checked_rows(self, messages: Sequence[bytes], culprit: int | None) -> list[Any]:
-        """Decode messages into rows, or raise `RowsRefused` with this culprit."""
+    def decode_and_check_rows(self, messages: Sequence[bytes], culprit: int | None) -> list[Any]:
+        """Decode messages into rows; raise `RowsRefused` with ``culprit`` if one is invalid."""
         try:
             rows = [
                 Delete(values[0])
                 if piece.is_delete
                 else dict(zip(piece.columns, values, strict=True))
                 for message in messages
-                for piece in decode_message(message)
+                for piece in decode_outbox_message(message)
                 for values in piece.rows
             ]
         except SerializationError as error:
             raise RowsRefused(str(error), culprit=culprit) from error
         if self._rejects is not None and any(map(self._rejects, rows)):
-            self._scheduler.count("sink.rows_refused")
+            self._scheduler.count_path("sink.rows_refused")
             # A deferred constraint does not identify the row.
             is_deferred = self._random.random() < 1 / 3
             raise RowsRefused(
@@ -171,34 +184,34 @@ class Database:
             )
         return rows
 
-    def call(self, request: _Request[T]) -> T:
+    def call(self, request: _DatabaseRequest[T]) -> T:
         """Send a request, and block until its response arrives or the connection breaks."""
         scheduler, client = self._scheduler, self._scheduler.current
-        answered = scheduler.event()
+        responded = scheduler.create_event()
         is_lost = self.loss > 0 and self._random.random() < self.loss
 
         def arrive() -> None:
             is_abandoned = is_lost or not client.is_alive
             if request.can_be_late and is_abandoned and self._random.random() < 1 / 2:
-                scheduler.count("sink.request_late")
+                scheduler.count_path("sink.request_late")
                 scheduler.call_later(self._random.choice(_LATE_S), self._execute, request)
             else:
                 self._execute(request)
-            scheduler.call_later(self._latency_s(), answered.set)
+            scheduler.call_later(self._draw_latency_s(), responded.set)
 
-        scheduler.call_later(self._latency_s(), arrive)
-        if not answered.wait(PREPARE_S_MAX) or is_lost:
-            scheduler.count("sink.response_lost")
+        scheduler.call_later(self._draw_latency_s(), arrive)
+        if not responded.wait(PREPARE_S_MAX) or is_lost:
+            scheduler.count_path("sink.response_lost")
             raise ParticipantUnavailable(f"the connection to database {self.name} broke")
         if request.error is not None:
             raise request.error
         return cast("T", request.result)
 
-    def _execute(self, request: _Request[Any]) -> None:
+    def _execute(self, request: _DatabaseRequest[Any]) -> None:
         if request.is_cancelled:
             request.error = ParticipantUnavailable("another worker ended the session")
         elif not self.is_available:
-            self._scheduler.count("sink.unavailable")
+            self._scheduler.count_path("sink.unavailable")
             request.error = ParticipantUnavailable(f"database {self.name} is unavailable")
         else:
             try:
@@ -206,19 +219,19 @@ class Database:
             except (ParticipantUnavailable, Superseded, RowsRefused, LaterVersion) as error:
                 request.error = error
 
-    def _latency_s(self) -> float:
+    def _draw_latency_s(self) -> float:
         return self._random.choice(_LATENCIES_S)
 
 
-class TwoPhaseSink(Participant):
-    """A sink that prepares transactions in a `Database`."""
+class SimulatedTwoPhaseSink(Participant):
+    """A sink that prepares transactions in a `SimulatedDatabase`."""
 
     system = "a simulated database"
 
-    def __init__(self, database: Database, name: str) -> None:
+    def __init__(self, database: SimulatedDatabase, name: str) -> None:
         self.name = self.label = name
         self._database = database
-        self._tables = _SinkTables()
+        self._tables = _SinkBookkeepingTables()
 
     def encode(self, value: object) -> EncodedRows:
         return self._database.encode(value)
@@ -235,7 +248,7 @@ class TwoPhaseSink(Participant):
             written = [
                 row
                 for index, messages in enumerate(payloads)
-                for row in database.checked_rows(messages, index)
+                for row in database.decode_and_check_rows(messages, index)
             ]
             tables.check_marker_is_unlocked(branch.incarnation)
             marker = tables.markers.get(branch.incarnation, _NO_MARKER)
@@ -243,7 +256,7 @@ class TwoPhaseSink(Participant):
                 raise Superseded(f"the marker row in {database.name} does not allow this epoch")
             tables.prepared[branch] = written
 
-        request = tables.preparing[branch] = _Request(effect, can_be_late=True)
+        request = tables.preparing[branch] = _DatabaseRequest(effect, can_be_late=True)
         database.call(request)
 
     def commit(self, branch: BranchId) -> FinishOutcome:
@@ -257,7 +270,7 @@ class TwoPhaseSink(Participant):
             is_done = marker is not None and marker.commit_epoch == branch.commit_epoch
             return FinishOutcome.DONE if is_done else FinishOutcome.MISSING
 
-        return database.call(_Request(effect))
+        return database.call(_DatabaseRequest(effect))
 
     def roll_back(self, branch: BranchId) -> None:
         tables = self._tables
@@ -268,13 +281,13 @@ class TwoPhaseSink(Participant):
                 tables.preparing.pop(branch).is_cancelled = True
             tables.prepared.pop(branch, None)
 
-        self._database.call(_Request(effect))
+        self._database.call(_DatabaseRequest(effect))
 
     def branches(self) -> list[BranchId]:
-        return self._database.call(_Request(lambda: list(self._tables.prepared)))
+        return self._database.call(_DatabaseRequest(lambda: list(self._tables.prepared)))
 
     def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
-        return self._database.call(_Request(lambda: self._tables.markers.get(incarnation)))
+        return self._database.call(_DatabaseRequest(lambda: self._tables.markers.get(incarnation)))
 
     def raise_marker(self, incarnation: Incarnation) -> None:
         tables = self._tables
@@ -284,7 +297,7 @@ class TwoPhaseSink(Participant):
             marker = tables.markers.get(incarnation, _NO_MARKER)
             tables.markers[incarnation] = MarkerRow(marker.commit_epoch, Standing.RAISED)
 
-        self._database.call(_Request(effect))
+        self._database.call(_DatabaseRequest(effect))
 
     def delete_bookkeeping(self) -> bool:
         markers = self._tables.markers
@@ -293,27 +306,27 @@ class TwoPhaseSink(Participant):
             for each in [each for each in markers if markers[each].raised is Standing.ACTIVE]:
                 del markers[each]
 
-        self._database.call(_Request(effect))
+        self._database.call(_DatabaseRequest(effect))
         return True
 
     def close(self) -> None:
         """Do nothing, because the sink keeps no connection between calls."""
 
 
-class ModelOutboxSink(OutboxSink):
-    """A sink that applies outbox messages to a `Database`.
+class SimulatedOutboxSink(OutboxSink):
+    """A sink that applies outbox messages to a `SimulatedDatabase`.
 
     A local transaction takes no locks. Its progress rows are compared again when it commits.
     """
 
     system = "a simulated database"
 
-    def __init__(self, database: Database, name: str) -> None:
+    def __init__(self, database: SimulatedDatabase, name: str) -> None:
         self.name = self.label = name
         self.where = f"the simulated database {database.name}"
         self.on_error = OnRefused.DEAD_LETTER
         self._database = database
-        self._tables = _SinkTables()
+        self._tables = _SinkBookkeepingTables()
         self._transaction: tuple[Sequence[OutboxRun], list[Any]] | None = None
 
     def encode(self, value: object) -> EncodedRows:
@@ -324,23 +337,25 @@ class ModelOutboxSink(OutboxSink):
         return f"identity-of-{self._database.name}"
 
     def progress(self) -> Mapping[int, Progress]:
-        return self._database.call(_Request(lambda: dict(self._tables.progress)))
+        return self._database.call(_DatabaseRequest(lambda: dict(self._tables.progress)))
 
     def write(self, runs: Sequence[OutboxRun]) -> None:
         self._transaction = None
         database, runs = self._database, list(runs)
 
         def effect() -> list[Any]:
-            self._moved_progress(runs)
+            self._compute_next_progress(runs)
             return [
                 row
                 for run in runs
                 if run.refusal is None
                 for index, message in enumerate(run.messages)
-                for row in database.checked_rows([message], index if len(runs) == 1 else None)
+                for row in database.decode_and_check_rows(
+                    [message], index if len(runs) == 1 else None
+                )
             ]
 
-        self._transaction = (runs, database.call(_Request(effect)))
+        self._transaction = (runs, database.call(_DatabaseRequest(effect)))
 
     def commit(self) -> None:
         if self._transaction is None:
@@ -349,40 +364,43 @@ class ModelOutboxSink(OutboxSink):
         database, tables = self._database, self._tables
 
         def effect() -> None:
-            tables.progress = self._moved_progress(runs)
+            tables.progress = self._compute_next_progress(runs)
             database.rows.extend(rows)
-            tables.refused.extend(
+            tables.rejected.extend(
                 RefusedMessage(run.topic_id, run.number, run.offsets[0], why, run.messages[0])
                 for run in runs
                 if (why := run.refusal) is not None
             )
 
-        database.call(_Request(effect, can_be_late=True))
+        database.call(_DatabaseRequest(effect, can_be_late=True))
 
     def untold(self, numbers: AbstractSet[int]) -> list[RefusedMessage]:
         def effect() -> list[RefusedMessage]:
-            wanted = [each for each in self._tables.refused if each.number in numbers]
+            wanted = [each for each in self._tables.rejected if each.number in numbers]
             return sorted(wanted, key=lambda each: (each.number, each.offset))[:OUTBOX_UNTOLD_MAX]
 
-        return self._database.call(_Request(effect))
+        return self._database.call(_DatabaseRequest(effect))
 
     def told(self, messages: Sequence[RefusedMessage]) -> None:
         tables, places = self._tables, {each.place for each in messages}
 
         def effect() -> None:
-            tables.refused = [each for each in tables.refused if each.place not in places]
+            tables.rejected = [each for each in tables.rejected if each.place not in places]
 
-        self._database.call(_Request(effect))
+        self._database.call(_DatabaseRequest(effect))
 
     def delete_bookkeeping(self) -> bool:
-        self._database.call(_Request(self._tables.progress.clear))
+        self._database.call(_DatabaseRequest(self._tables.progress.clear))
         return True
 
     def close(self) -> None:
         self._transaction = None
 
-    def _moved_progress(self, runs: Sequence[OutboxRun]) -> dict[int, Progress]:
-        """Return the progress rows after these runs, without storing them."""
+    def _compute_next_progress(self, runs: Sequence[OutboxRun]) -> dict[int, Progress]:
+        """Return the outbox offsets that would be stored after applying these messages.
+
+        Nothing is stored yet.
+        """
         progress = dict(self._tables.progress)
         for run in runs:
             expected = None if run.expected is None else Progress(run.topic_id, run.expected)
@@ -392,13 +410,13 @@ class ModelOutboxSink(OutboxSink):
         return progress
 
 
-def _plain(value: object) -> Any:
+def _to_builtin(value: object) -> Any:
     """Convert a column's value to types that msgpack stores unchanged."""
-    return msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=_plain_or_text)
+    return msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=_to_json_or_str)
 
 
-def _plain_or_text(value: object) -> Any:
+def _to_json_or_str(value: object) -> Any:
     try:
-        return json_part(value)
+        return json_default(value)
     except TypeError:
         return str(value)

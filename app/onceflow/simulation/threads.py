@@ -8,18 +8,23 @@ from concurrent.futures import Executor, Future
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
-from onceflow.simulation.scheduler import Event, Process, Scheduler, Thread
+from onceflow.simulation.scheduler import (
+    Scheduler,
+    SimulatedEvent,
+    SimulatedProcess,
+    SimulatedThread,
+)
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Lock:
+class SimulatedLock:
     """`threading.Lock` as a context manager whose holder may block in virtual time."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._is_held = False
-        self._released = scheduler.event()
+        self._released = scheduler.create_event()
 
     def __enter__(self) -> None:
         while self._is_held:
@@ -35,12 +40,12 @@ class Lock:
 class ThreadPool(Executor):
     """`ThreadPoolExecutor` on the threads of a simulated process."""
 
-    def __init__(self, process: Process, threads_max: int, name: str) -> None:
+    def __init__(self, process: SimulatedProcess, threads_max: int, name: str) -> None:
         self._process = process
         self._threads_max = threads_max
         self._name = name
-        self._threads: list[Thread] = []
-        self._idle: list[Event] = []
+        self._threads: list[SimulatedThread] = []
+        self._idle: list[SimulatedEvent] = []
         self._calls: deque[tuple[Future[Any], Callable[[], object]]] = deque()
         self._is_shut_down = False
 
@@ -52,7 +57,7 @@ class ThreadPool(Executor):
         if self._idle:
             self._idle.pop().set()
         elif len(self._threads) < self._threads_max:
-            self._threads.append(self._process.spawn(self._work, self._name))
+            self._threads.append(self._process.spawn(self._run_worker, self._name))
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:  # noqa: FBT001, FBT002 - inherited
@@ -65,16 +70,16 @@ class ThreadPool(Executor):
             for thread in self._threads:
                 thread.join()
 
-    def _work(self) -> None:
+    def _run_worker(self) -> None:
         while self._calls or not self._is_shut_down:
             if self._calls:
-                _run(*self._calls.popleft())
+                _run_into_future(*self._calls.popleft())
             else:
-                self._idle.append(submitted := self._process.scheduler.event())
+                self._idle.append(submitted := self._process.scheduler.create_event())
                 submitted.wait()
 
 
-def _run(future: Future[Any], call: Callable[[], object]) -> None:
+def _run_into_future(future: Future[Any], call: Callable[[], object]) -> None:
     if future.set_running_or_notify_cancel():
         try:
             result = call()

@@ -9,11 +9,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 
-from onceflow.engine.runtime.runtime import Runtime, runtime_of
+from onceflow.engine.runtime.runtime import Runtime, get_runtime
 from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.simulation.loop import VirtualLoop
-from onceflow.simulation.scheduler import Process, Scheduler, Timer
+from onceflow.simulation.scheduler import Scheduler, SimulatedProcess, Timer
 
 T = TypeVar("T")
 
@@ -21,18 +21,24 @@ RESTART_S: Final = 0.2
 """The default time between the exit of a process and the start of the next one."""
 
 _BACKOFF_S: Final = 0.1
-"""The unit of the growing delay after repeated failures, which keeps a crash loop cheap."""
+"""The unit of the delay before a crashed worker restarts.
+
+The delay grows quadratically with the number of crashes. This keeps crash loops cheap to simulate.
+"""
 
 _NAMES: Final = "names"
-"""The directory of a worker's names, which are valid only with the inode of their files."""
+"""The name of the subdirectory in which a worker stores its name files.
+
+Copies of the data directory skip it, because a name is tied to its file's inode.
+"""
 
 
 class WorkerUnavailable(Exception):  # noqa: N818 - named like the other errors
     """The worker is not running, or it exited or did not respond during a call."""
 
 
-class Exit(NamedTuple):
-    """The end of a worker process.
+class WorkerExit(NamedTuple):
+    """Describes how a worker process exited.
 
     Attributes:
         code: Its exit code; None if it was killed.
@@ -47,7 +53,7 @@ class Exit(NamedTuple):
     was_starting: bool = False
 
 
-class Worker:
+class SimulatedWorker:
     """A machine with a data directory, under a supervisor that restarts its worker process.
 
     Attributes:
@@ -65,13 +71,13 @@ class Worker:
     ) -> None:
         self.name = name
         self.directory = directory
-        self.process: Process | None = None
+        self.process: SimulatedProcess | None = None
         self.app: Any = None
         self.starts = 0
-        self.exits: list[Exit] = []
+        self.exits: list[WorkerExit] = []
         self.restart_s: float | None = RESTART_S
         self.skew_s = 0.0
-        self.on_exit: list[Callable[[Exit], None]] = []
+        self.on_exit: list[Callable[[WorkerExit], None]] = []
         self._scheduler = scheduler
         self._make_app = make_app
         self._loop: VirtualLoop | None = None
@@ -79,7 +85,7 @@ class Worker:
         self._error: BaseException | None = None
         self._is_terminated = False
         self._disk_changes: list[Callable[[], object]] = []
-        self._frozen: list[object] = []
+        self._retained_objects: list[object] = []
 
     def __repr__(self) -> str:
         return self.name
@@ -87,7 +93,7 @@ class Worker:
     @property
     def runtime(self) -> Runtime | None:
         """The engine of the current process."""
-        return None if self.app is None else runtime_of(self.app)
+        return None if self.app is None else get_runtime(self.app)
 
     def start(self) -> None:
         """Start a process now, unless one is running."""
@@ -97,11 +103,11 @@ class Worker:
             self._restart.cancel()
         self.starts += 1
         self._error, self._is_terminated, self.restart_s = None, False, RESTART_S
-        process = self.process = self._scheduler.process(f"{self.name}.{self.starts}")
+        process = self.process = self._scheduler.create_process(f"{self.name}.{self.starts}")
         process.skew_s = self.skew_s
-        process.on_error = partial(self._crash, process)
-        process.on_exit.append(self._exited)
-        process.spawn(partial(self._main, process), "event-loop")
+        process.on_error = partial(self._on_thread_error, process)
+        process.on_exit.append(self._on_process_exit)
+        process.spawn(partial(self._run_process, process), "event-loop")
 
     def kill(self) -> None:
         """Send SIGKILL. Called from one of the worker's own threads, this never returns."""
@@ -130,7 +136,7 @@ class Worker:
         if self.process is not None:
             self.process.resume()
 
-    def set_skew(self, skew_s: float) -> None:
+    def set_clock_skew(self, skew_s: float) -> None:
         """Set the machine's wall clock to this many seconds ahead of the true time."""
         self.skew_s = skew_s
         if self.process is not None:
@@ -143,12 +149,12 @@ class Worker:
 
     def back_up_disk(self) -> None:
         """Kill the worker, and copy its data directory before the next process starts."""
-        self._disk_changes.append(partial(_replace, self._backup, self.directory))
+        self._disk_changes.append(partial(_replace_directory, self._backup, self.directory))
         self.kill()
 
     def restore_disk(self) -> None:
         """Kill the worker, and let the next process start with the outdated copy."""
-        self._disk_changes.append(partial(_replace, self.directory, self._backup))
+        self._disk_changes.append(partial(_replace_directory, self.directory, self._backup))
         self.kill()
 
     def call(self, function: Callable[[Any], Coroutine[Any, Any, T]], timeout_s: float) -> T:
@@ -164,9 +170,9 @@ class Worker:
         async def run() -> T:
             return await function(app)
 
-        done = self._scheduler.event()
+        done = self._scheduler.create_event()
         process.on_exit.append(done.set)
-        self._frozen.append(coroutine := run())
+        self._retained_objects.append(coroutine := run())
         future = asyncio.run_coroutine_threadsafe(coroutine, loop)
         future.add_done_callback(lambda _: done.set())
         done.wait(timeout_s)
@@ -179,7 +185,7 @@ class Worker:
     def _backup(self) -> Path:
         return self.directory.with_name(f"{self.name}-backup")
 
-    def _main(self, process: Process) -> None:
+    def _run_process(self, process: SimulatedProcess) -> None:
         while self._disk_changes:
             self._disk_changes.pop(0)()
         loop = self._loop = VirtualLoop(process)
@@ -187,49 +193,53 @@ class Worker:
         terminated = asyncio.Event()
         process.on_terminate = lambda: self._terminate(loop, terminated)
         app = self._make_app()
-        self._configure(app)
+        self._configure_app(app)
         self.app = app
-        loop.run_until_complete(_serve(app, terminated))
+        loop.run_until_complete(_run_app(app, terminated))
         env.exit(0)
 
     def _terminate(self, loop: VirtualLoop, terminated: asyncio.Event) -> None:
         self._is_terminated = True
         loop.call_soon_threadsafe(terminated.set)
 
-    def _configure(self, app: Any) -> None:
-        """Make the app a worker that owns its process, without the services that need sockets."""
+    def _configure_app(self, app: Any) -> None:
+        """Configure the app as a standalone worker, without services that need sockets."""
         app.conf.datadir = self.directory
         app.conf.web_enabled = False
         app.conf.topic_allow_declare = True
-        runtime = runtime_of(app)
+        runtime = get_runtime(app)
         runtime.context.settings = runtime.context.settings.model_copy(
             update={"http": "off", "coordinator": None}
         )
-        runtime.ledger.is_required = False
-        runtime.context.is_guest = False
+        runtime.coordinator_reports.is_required = False
+        runtime.context.is_embedded = False
         runtime.tune_process = lambda: None
-        leave = runtime.context.leave
+        exit_with_error = runtime.context.exit_with_error
 
-        def record_and_leave(error: BaseException, exit_code: int) -> None:
+        def record_and_exit(error: BaseException, exit_code: int) -> None:
             self._error = error
-            leave(error, exit_code)
+            exit_with_error(error, exit_code)
 
-        runtime.context.leave = record_and_leave
+        runtime.context.exit_with_error = record_and_exit
 
-    def _crash(self, process: Process, error: BaseException) -> None:
-        """End the process after an exception that ended one of its threads."""
+    def _on_thread_error(self, process: SimulatedProcess, error: BaseException) -> None:
+        """Terminate the process after an unhandled exception in one of its threads."""
         self._error = error
         process.exit_code = error.exit_code if isinstance(error, OnceflowError) else 1
         process.kill()
 
-    def _exited(self) -> None:
+    def _on_process_exit(self) -> None:
         code = None if self.process is None else self.process.exit_code
         was_requested = code is None or (code == 0 and self._is_terminated)
-        was_starting = self.runtime is None or self.runtime.inflow.poll is None
-        ended = Exit(code, self._error, was_requested, was_starting)
+        was_starting = self.runtime is None or self.runtime.intake.poll is None
+        ended = WorkerExit(code, self._error, was_requested, was_starting)
         self.exits.append(ended)
         # Collecting the coroutines of a dead process would run their `finally` blocks.
-        self._frozen += [self.app, self._loop, self._loop and asyncio.all_tasks(self._loop)]
+        self._retained_objects += [
+            self.app,
+            self._loop,
+            self._loop and asyncio.all_tasks(self._loop),
+        ]
         self.process = self.app = self._loop = None
         for listener in self.on_exit:
             listener(ended)
@@ -239,7 +249,7 @@ class Worker:
             self._restart = self._scheduler.call_later(self.restart_s + backoff_s, self.start)
 
 
-async def _serve(app: Any, terminated: asyncio.Event) -> None:
+async def _run_app(app: Any, terminated: asyncio.Event) -> None:
     """Run an app until SIGTERM or a crash, as Faust's worker does."""
 
     async def run() -> None:
@@ -255,8 +265,8 @@ async def _serve(app: Any, terminated: asyncio.Event) -> None:
         raise app.crash_reason
 
 
-def _replace(target: Path, source: Path) -> None:
-    """Make a data directory a copy of another one."""
+def _replace_directory(target: Path, source: Path) -> None:
+    """Replace a data directory's contents with a copy of another's, except worker names."""
     for entry in [*target.iterdir()] if target.exists() else ():
         if entry.name != _NAMES:
             shutil.rmtree(entry) if entry.is_dir() else entry.unlink()

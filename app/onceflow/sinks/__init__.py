@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Delete", "Files", "MySQL", "OutboxSink", "Participant", "PostgreSQL", "SQLite"]
 
-_HOMES = {
+_MODULES_BY_NAME = {
     "Delete": "onceflow.sinks.rows",
     "Files": "onceflow.sinks.files.sink",
     "MySQL": "onceflow.sinks.mysql.sink",
@@ -55,7 +55,7 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
-    home = _HOMES.get(name)
+    home = _MODULES_BY_NAME.get(name)
     if home is None:
         raise AttributeError(f"module 'onceflow.sinks' has no attribute {name!r}")
     return getattr(import_module(home), name)

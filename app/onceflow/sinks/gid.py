@@ -1,14 +1,14 @@
-"""Names of branches in foreign systems, and of the participants in them.
+"""Global transaction ids (gids) of branches in external systems, and the sink names within them.
 
 A gid names one branch of one epoch of one participant: ``of1.`` + scope + ``.`` + incarnation +
 ``.`` + commit epoch + ``.`` + name of the participant. It fits the 64 bytes of MySQL's
 XA identifiers; PostgreSQL takes 199. A name that does not have exactly this form is not ours and is
-never touched: several applications may share a server, and people prepare transactions by hand.
+never touched: several applications may share a server, and people prepare transactions manually.
 
-Versions with another form of these names would neither commit nor roll back each other's branches.
-So the form may change only while nothing is in doubt.
+Releases with different gid formats would neither commit nor roll back each other's branches. So the
+format may change only while nothing is in doubt.
 
-Must never import a driver of a database, and does no I/O.
+Must never import a database driver, and does no I/O.
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import GID_BYTES_MAX
 
 _VERSION: Final = "of1"
-"""Grows when a field changes its meaning; another version's branches are not ours to finish."""
+"""The version prefix of the ids of prepared sink transactions.
+
+A transaction whose id has another version is never committed or rolled back.
+"""
 
 _NAME: Final = re.compile(r"[a-z0-9_]{1,16}")
 
-_FORM: Final = re.compile(
+_GID_PATTERN: Final = re.compile(
     r"of1\.(?P<scope>[0-9a-f]{16})\.(?P<incarnation>[A-Za-z0-9_-]{1,64})"
     r"\.(?P<commit_epoch>[1-9][0-9]{0,18})\.(?P<name>[a-z0-9_]{1,16})"
 )
@@ -61,12 +64,12 @@ class Scope:
 
     @property
     def gid_prefix(self) -> str:
-        """The beginning of the gids of all our branches, the last dot included."""
+        """The common prefix of all gids in this scope, including the trailing dot."""
         return f"{_VERSION}.{self.scope}."
 
 
-def checked_name(name: str) -> str:
-    """Give the name back if it may name a participant."""
+def validate_sink_name(name: str) -> str:
+    """Return the name if it is a valid sink name; otherwise raise ConfigError."""
     if _NAME.fullmatch(name) is None:
         raise ConfigError(
             f"{name!r} is not a valid sink name. Use 1 to 16 lower-case letters, digits and "
@@ -76,8 +79,8 @@ def checked_name(name: str) -> str:
     return name
 
 
-def derived_name(kind: str, *identity: str) -> str:
-    """The default name of a participant, the same in every process.
+def derive_sink_name(kind: str, *identity: str) -> str:
+    """Return the default name of a sink, which is the same in every process.
 
     Args:
         kind: a short word for the system, such as ``pg``.
@@ -85,14 +88,17 @@ def derived_name(kind: str, *identity: str) -> str:
             nothing that changes when a server moves, because branches are found by the name.
     """
     digest = hashlib.sha256("\0".join(identity).encode()).hexdigest()
-    return checked_name(f"{kind}_{digest[:8]}")
+    return validate_sink_name(f"{kind}_{digest[:8]}")
 
 
-def gid_of(scope: Scope, branch: BranchId, name: str) -> str:
-    """The name of a branch in the participant ``name``: ASCII, at most 64 bytes."""
+def format_gid(scope: Scope, branch: BranchId, name: str) -> str:
+    """Return the global id (gid) under which a sink transaction is prepared.
+
+    ``name`` is the name of the sink. The id is ASCII and has at most 64 bytes.
+    """
     gid = f"{scope.gid_prefix}{branch.incarnation}.{branch.commit_epoch}.{name}"
     invariant(
-        len(gid.encode()) <= GID_BYTES_MAX and _FORM.fullmatch(gid) is not None,
+        len(gid.encode()) <= GID_BYTES_MAX and _GID_PATTERN.fullmatch(gid) is not None,
         "INV-GID: the id of a prepared transaction must fit the length limit and parse back "
         "unchanged",
         gid=gid,
@@ -100,9 +106,12 @@ def gid_of(scope: Scope, branch: BranchId, name: str) -> str:
     return gid
 
 
-def branch_of(gid: str, scope: Scope, name: str) -> BranchId | None:
-    """Return the branch that a gid names; None if it is not one of the participant ``name``."""
-    found = _FORM.fullmatch(gid)
+def parse_gid(gid: str, scope: Scope, name: str) -> BranchId | None:
+    """Parse the global id (gid) of a prepared sink transaction.
+
+    Return None if the id belongs to another application or another sink.
+    """
+    found = _GID_PATTERN.fullmatch(gid)
     if found is None or found["scope"] != scope.scope or found["name"] != name:
         return None
     return BranchId(Incarnation(found["incarnation"]), CommitEpoch(int(found["commit_epoch"])))

@@ -1,15 +1,16 @@
-"""The protocol of outbox sinks: rows that reach a system once, after Kafka has committed them.
+"""The protocol of outbox sinks, which write rows exactly once after the Kafka commit.
 
-For systems that cannot prepare. A yielded value is encoded into *messages* that join the epoch's
-Kafka transaction, in the topic ``<app>-<name>-outbox``. They are applied later, in the order of
-their partition, each run of them in one local transaction of the target together with its *progress
-row*: a compare-and-set from the expected offset to the next one. Even if several workers apply the
-same message, or apply it late, the compare-and-set lets it through once.
+Outbox sinks serve systems that do not support two-phase commit. A yielded value is encoded into
+*messages* that join the epoch's Kafka transaction, in the topic ``<app>-<name>-outbox``. They are
+applied later, in the order of their partition, each run of them in one local transaction of the
+target together with its *progress row*: a compare-and-set from the expected offset to the next one.
+Even if several workers apply the same message, or apply it late, the compare-and-set lets it
+through once.
 
-Decided here: the shape of the protocol. The engine decides when each method is called.
-``onceflow.testing.outbox_contract`` checks an implementation line by line.
+This module defines the protocol. The engine decides when each method is called.
+``onceflow.testing.outbox_contract`` tests an implementation against each rule.
 
-Must never import a driver of a database, and does no I/O.
+Must never import a database driver, and does no I/O.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ from onceflow.sinks.participant import EncodedRows
 
 
 class OnRefused(StrEnum):
-    """What happens to rows that the target refuses for their data, long after their record."""
+    """The policy for rows that the target rejects, long after their input record was committed."""
 
     DEAD_LETTER = "dead_letter"
-    """They are kept in the target's table ``onceflow_refused``, and sent to the dead letters."""
+    """Store rejected rows in ``onceflow_refused``, and copy them to the dead-letter queue."""
     STOP = "stop"
-    """The worker stops at them (exit 1), and does so at every start until the cause is removed."""
+    """Exit with code 1 at a rejected row, and again at each start until it is fixed."""
 
 
 class ProgressMoved(ParticipantUnavailable):
@@ -68,7 +69,7 @@ class OutboxRun:
     refusal: str | None = None
 
     def __post_init__(self) -> None:
-        """Check what every run has."""
+        """Check the run's invariants."""
         invariant(
             self.next_offset > self.offsets[-1] >= self.offsets[0] >= (self.expected or 0)
             and len(self.offsets) == len(self.messages)
@@ -125,7 +126,7 @@ class RefusedMessage(NamedTuple):
 
     @property
     def place(self) -> tuple[str, int, int]:
-        """What identifies it among the messages of its sink."""
+        """The topic id, partition and offset, which identify the message within its sink."""
         return self.topic_id, self.number, self.offset
 
 
@@ -270,12 +271,12 @@ class OutboxSink(ABC):
         """Roll back uncommitted writes and close all connections. This must never raise."""
 
 
-def on_refused(given: str) -> OnRefused:
-    """Read a sink's ``on_error``."""
+def parse_on_error_policy(value: str) -> OnRefused:
+    """Parse a sink's ``on_error`` argument; raise ConfigError if it is invalid."""
     policies = [each.value for each in OnRefused]
-    if given not in policies:
+    if value not in policies:
         raise ConfigError(
-            f"on_error={given!r} is not valid for an outbox sink. No records were processed. Use "
+            f"on_error={value!r} is not valid for an outbox sink. No records were processed. Use "
             f"one of {', '.join(policies)}."
         )
-    return OnRefused(given)
+    return OnRefused(value)

@@ -1,19 +1,19 @@
-"""The protocol of two-phase sinks: what a system must do so that its rows match the stream exactly.
+"""The protocol of two-phase-commit sinks, whose rows commit atomically with the stream.
 
-A *participant* is one configured sink that can prepare. What one commit epoch does in it is a
-*branch*: rows, and as the last statement the compare-and-set of the *marker row*, all in one
-transaction of the foreign system. That is then prepared: durable, invisible, and finished later by
-any worker that knows Kafka's decision. The marker row is the proof of commit, and its ``raised``
-keeps a stopped process from preparing after another one has taken its partitions over.
+A *participant* is one configured sink that can prepare. A *branch* is the work of one commit epoch
+in a participant: one transaction of the external system that writes the rows and ends with a
+compare-and-set of the *marker row*. The branch is then prepared: durable, invisible, and finished
+later by any worker that knows Kafka's decision. The marker row is the proof of commit, and its
+``raised`` field fences a paused process after another worker has taken over its partitions.
 
-Marker rows of dead incarnations are kept, some 200 bytes for each. That no marker in Kafka names an
-incarnation does not prove that it is dead: a worker without partitions would miss its row. Only a
-person knows that all processes have ended.
+Marker rows of dead incarnations are kept, about 200 bytes for each. An incarnation may be alive
+even if no commit marker in Kafka names it: a worker without partitions still needs its row. Only an
+operator can know that all processes have exited.
 
-Decided here: the shape of the protocol. The engine and the decisions determine who calls a method,
-and when. ``onceflow.testing.participant_contract`` checks an implementation line by line.
+This module defines the protocol. The engine and the decisions determine who calls a method,
+and when. ``onceflow.testing.participant_contract`` tests an implementation against each rule.
 
-Must never import a driver of a database, and does no I/O.
+Must never import a database driver, and does no I/O.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Standing(StrEnum):
 
     ACTIVE = "active"
     RAISED = "raised"
-    """Another process took its partitions over: every later prepare of it fails."""
+    """Fenced: another worker took over its partitions, so all its later prepares fail."""
 
 
 class FinishOutcome(StrEnum):
@@ -51,10 +51,12 @@ class FinishOutcome(StrEnum):
     """
 
     DONE = "done"
-    """It is committed: by this call, or before, as the marker row proves."""
+    """The branch is committed, by this call or earlier, as the marker row proves."""
     MISSING = "missing"
-    """Neither prepared nor shown by the marker row: rows were lost outside of our protocol, for
-    instance by a restored backup. A heuristic outcome, which people must look into."""
+    """The branch is neither prepared nor recorded in the marker row. Its rows were lost outside the
+    protocol, for example by restoring a backup. An operator must investigate this heuristic
+    outcome.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +69,7 @@ class MarkerRow:
     """
 
     commit_epoch: CommitEpoch
-    """Of its last committed branch here; 0 for none."""
+    """The epoch of the instance's last committed branch in this sink; 0 if there is none."""
     raised: Standing
 
 
@@ -82,11 +84,11 @@ class EncodedRows(NamedTuple):
     """
 
     rows: int
-    """How many rows."""
+    """The number of rows."""
     size_bytes: int
-    """Their approximate size; the engine bounds an epoch by the sum."""
+    """The approximate size of the rows, by which the engine limits an epoch."""
     payload: Any
-    """What only the participant that encoded them can read."""
+    """The encoded rows, which only the sink that encoded them can read."""
 
 
 class Participant(ABC):
@@ -242,4 +244,4 @@ class Participant(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Close all connections and keep prepared transactions. A dead connection is no error."""
+        """Close all connections, even dead ones, without error; keep prepared transactions."""

@@ -1,12 +1,12 @@
-"""What outbox sinks of SQL databases share: the form of messages, and the tables beside the user's.
+"""The shared parts of SQL outbox sinks: the message format, and the bookkeeping tables.
 
 A message is msgpack: a version and *pieces*. A piece is rows with the same columns, or keys of rows
 to be deleted. Values are plain msgpack types that the sink can write without further conversion.
-Long yields become several messages, so that none comes near the brokers' bound.
+Long yields become several messages, so that none comes near the brokers' size limit.
 
-The statements that read and change the tables of progress and of refused messages are here as well.
-A subclass for a database adds how statements run, how transactions begin and end, and how rows are
-written.
+The statements that read and change the tables of progress and of rejected messages are here as
+well. A subclass for a database adds how statements run, how transactions begin and end, and how
+rows are written.
 """
 
 from __future__ import annotations
@@ -21,69 +21,80 @@ import msgspec
 from onceflow.decisions.outbox import Progress
 from onceflow.errors import LaterVersion, ParticipantUnavailable, RowsRefused, SerializationError
 from onceflow.limits import OUTBOX_MESSAGE_BYTES_MAX, OUTBOX_UNTOLD_MAX
-from onceflow.name_suffix import named
-from onceflow.sinks.gid import checked_name, derived_name
-from onceflow.sinks.outbox import OutboxRun, OutboxSink, ProgressMoved, RefusedMessage, on_refused
+from onceflow.name_suffix import add_name_suffix
+from onceflow.sinks.gid import derive_sink_name, validate_sink_name
+from onceflow.sinks.outbox import (
+    OutboxRun,
+    OutboxSink,
+    ProgressMoved,
+    RefusedMessage,
+    parse_on_error_policy,
+)
 from onceflow.sinks.participant import EncodedRows
-from onceflow.sinks.rows import key_columns
+from onceflow.sinks.rows import resolve_key_columns
 
 _VERSION: Final = 1
-"""Grows when a field changes its meaning."""
+"""The version of the message format; incremented when a field changes its meaning."""
 
 
-class OutboxPiece(msgspec.Struct, array_like=True, frozen=True):
-    """Rows with the same columns."""
+class OutboxRowGroup(msgspec.Struct, array_like=True, frozen=True):
+    """A part of an outbox message: consecutive rows, or deletions, with the same columns."""
 
     columns: tuple[str, ...]
     is_delete: bool
     rows: list[tuple[Any, ...]]
 
 
-class _Message(msgspec.Struct, array_like=True, frozen=True):
+class _OutboxMessage(msgspec.Struct, array_like=True, frozen=True):
     version: int
-    pieces: list[OutboxPiece]
+    pieces: list[OutboxRowGroup]
 
 
-class _Versioned(msgspec.Struct, array_like=True, frozen=True):
-    """A message of any version: what follows the version number is not decoded."""
+class _MessageVersion(msgspec.Struct, array_like=True, frozen=True):
+    """The version number at the start of an outbox message.
+
+    Decoding only this field works for messages of every format version.
+    """
 
     version: int
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_DECODER: Final = msgspec.msgpack.Decoder(_Message)
-_VERSIONS: Final = msgspec.msgpack.Decoder(_Versioned)
+_DECODER: Final = msgspec.msgpack.Decoder(_OutboxMessage)
+_VERSIONS: Final = msgspec.msgpack.Decoder(_MessageVersion)
 
 
-def encode_rows(rows: Iterable[tuple[tuple[str, ...], bool, tuple[Any, ...]]]) -> EncodedRows:
-    """Make messages of rows, given as (columns, whether it is a deletion, values).
+def encode_outbox_messages(
+    rows: Iterable[tuple[tuple[str, ...], bool, tuple[Any, ...]]],
+) -> EncodedRows:
+    """Encode rows, given as (columns, whether it is a deletion, values), as outbox messages.
 
     Raises:
-        SerializationError: a value that is not of a plain type, or too large a number.
+        SerializationError: a value is not a plain msgpack type, or a number is too large.
     """
     messages: list[bytes] = []
-    pieces: list[OutboxPiece] = []
+    pieces: list[OutboxRowGroup] = []
     count = bulk_bytes = 0
     for columns, is_delete, values in rows:
         count += 1
         row_bytes = sum([len(v) if type(v) in _SIZED else 9 for v in values])
         if pieces and bulk_bytes + row_bytes > OUTBOX_MESSAGE_BYTES_MAX:
-            messages.append(_encoded(pieces))
+            messages.append(_encode_message(pieces))
             pieces, bulk_bytes = [], 0
         bulk_bytes += row_bytes
         last = pieces[-1] if pieces else None
         if last is None or last.columns != columns or last.is_delete is not is_delete:
-            last = OutboxPiece(columns, is_delete, [])
+            last = OutboxRowGroup(columns, is_delete, [])
             pieces.append(last)
         last.rows.append(values)
     if pieces:
-        messages.append(_encoded(pieces))
+        messages.append(_encode_message(pieces))
     return EncodedRows(count, sum(map(len, messages)), messages)
 
 
-def _encoded(pieces: list[OutboxPiece]) -> bytes:
+def _encode_message(pieces: list[OutboxRowGroup]) -> bytes:
     try:
-        return _ENCODER.encode(_Message(_VERSION, pieces))
+        return _ENCODER.encode(_OutboxMessage(_VERSION, pieces))
     except (OverflowError, TypeError, UnicodeEncodeError) as error:
         raise SerializationError(
             f"a value in a row cannot be serialized for the outbox: {error}. Convert the value "
@@ -91,7 +102,7 @@ def _encoded(pieces: list[OutboxPiece]) -> bytes:
         ) from error
 
 
-def decode_message(message: bytes) -> Sequence[OutboxPiece]:
+def decode_outbox_message(message: bytes) -> Sequence[OutboxRowGroup]:
     try:
         version = _VERSIONS.decode(message).version
         if version > _VERSION:
@@ -106,10 +117,10 @@ def decode_message(message: bytes) -> Sequence[OutboxPiece]:
         raise SerializationError(f"not a valid outbox message: {error}") from error
 
 
-def readable(message: bytes) -> bytes:
-    """Return a message as JSON for people, bytes in base64; "" if it cannot be read here."""
+def outbox_message_to_json(message: bytes) -> bytes:
+    """Return a message as human-readable JSON, with bytes in base64; empty if undecodable."""
     try:
-        return msgspec.json.encode(decode_message(message))
+        return msgspec.json.encode(decode_outbox_message(message))
     except (LaterVersion, SerializationError):
         return b""
 
@@ -118,7 +129,7 @@ _SIZED: Final = frozenset({str, bytes})
 
 
 class SqlOutbox(OutboxSink):
-    """Keeps progress and refused messages in two tables beside the user's."""
+    """An outbox sink that keeps its progress and rejected messages in two SQL tables."""
 
     def __init__(
         self,
@@ -131,37 +142,39 @@ class SqlOutbox(OutboxSink):
         name: str | None,
         on_error: str,
     ) -> None:
-        self.name = derived_name(prefix, table) if name is None else checked_name(name)
-        self.label = self._table = named(table)
-        self.on_error = on_refused(on_error)
+        self.name = derive_sink_name(prefix, table) if name is None else validate_sink_name(name)
+        self.label = self._table = add_name_suffix(table)
+        self.on_error = parse_on_error_policy(on_error)
         self.where = self._place = place
-        self._key = key_columns(key, table, create_table)
+        self._key = resolve_key_columns(key, table, create_table)
         self._create_table = create_table
         self._scope = ""
         self._progress_table = "onceflow_progress"
-        self._refused_table = "onceflow_refused"
+        self._rejected_table = "onceflow_refused"
 
     @abstractmethod
-    def _answer(self, statement: str, values: Sequence[object]) -> list[tuple[Any, ...]]:
+    def _execute_standalone(
+        self, statement: str, values: Sequence[object]
+    ) -> list[tuple[Any, ...]]:
         """Run a statement in a transaction of its own, and return its rows.
 
-        In this method and in ``_change``, ``?`` stands for a value.
+        In this method and in ``_execute_update``, ``?`` stands for a value.
         """
 
     @abstractmethod
-    def _change(self, statement: str, values: Sequence[object]) -> int:
+    def _execute_update(self, statement: str, values: Sequence[object]) -> int:
         """Run a statement in the open transaction, and return how many rows it changed."""
 
     @abstractmethod
-    def _apply(self, run: OutboxRun) -> None:
-        """Write the rows of a run in the open transaction."""
+    def _apply_run(self, run: OutboxRun) -> None:
+        """Write the rows of consecutive outbox messages in the open transaction."""
 
     @abstractmethod
-    def _abandon(self) -> None:
+    def _roll_back_write(self) -> None:
         """Roll back the open transaction, if there is one."""
 
     def progress(self) -> dict[int, Progress]:
-        rows = self._answer(
+        rows = self._execute_standalone(
             f"SELECT number, topic_id, next_offset FROM {self._progress_table}"
             " WHERE scope = ? AND sink = ?",
             [self._scope, self.name],
@@ -169,58 +182,61 @@ class SqlOutbox(OutboxSink):
         return {number: Progress(topic_id, offset) for number, topic_id, offset in rows}
 
     def _write_runs(self, runs: Sequence[OutboxRun]) -> None:
-        """Move the progress rows, then write the rows, in the open transaction.
+        """Write batches of outbox messages and their new offsets in the open transaction.
 
-        Progress rows are locked in the order of their partitions, so that two workers never wait
-        for each other.
+        The offsets are updated first, in partition order. This lock order keeps two workers from
+        deadlocking.
         """
         for run in sorted(runs, key=lambda run: run.number):
-            self._move(run)
+            self._advance_stored_offset(run)
         for run in runs:
             if run.refusal is None:
-                self._apply(run)
+                self._apply_run(run)
             else:
-                self._keep_aside(run, run.refusal)
+                self._store_rejected_message(run, run.refusal)
 
-    def _move(self, run: OutboxRun) -> None:
-        """Change the progress row from the expected offset to the next one."""
+    def _advance_stored_offset(self, run: OutboxRun) -> None:
+        """Advance the outbox offset that the database stores for a partition.
+
+        Raise `ProgressMoved` if the stored offset is not the expected one.
+        """
         row = [self._scope, self.name, run.number, run.topic_id]
         if run.expected is None:
-            changed = self._change(
+            changed = self._execute_update(
                 f"INSERT INTO {self._progress_table} (scope, sink, number, topic_id, next_offset)"
                 " VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING",
                 [*row, run.next_offset],
             )
         else:
-            changed = self._change(
+            changed = self._execute_update(
                 f"UPDATE {self._progress_table} SET next_offset = ? WHERE scope = ? AND sink = ?"
                 " AND number = ? AND topic_id = ? AND next_offset = ?",
                 [run.next_offset, *row, run.expected],
             )
         if changed != 1:
-            self._abandon()
+            self._roll_back_write()
             raise ProgressMoved(
                 f"the progress row in {self._place} for partition {run.number} of the outbox of "
                 f"{self.name} is not at the expected offset {run.expected}: another worker is "
                 "applying this partition. No rows were written twice."
             )
 
-    def _keep_aside(self, run: OutboxRun, refusal: str) -> None:
-        place = [self._scope, self.name, run.topic_id, run.number, run.offsets[0]]
-        self._change(
-            f"INSERT INTO {self._refused_table}"
+    def _store_rejected_message(self, run: OutboxRun, reason: str) -> None:
+        location = [self._scope, self.name, run.topic_id, run.number, run.offsets[0]]
+        self._execute_update(
+            f"INSERT INTO {self._rejected_table}"
             " (scope, sink, topic_id, number, log_offset, error, message)"
             " VALUES (?, ?, ?, ?, ?, ?, ?)",
-            [*place, refusal.replace("\0", ""), run.messages[0]],
+            [*location, reason.replace("\0", ""), run.messages[0]],
         )
 
     def untold(self, numbers: AbstractSet[int]) -> list[RefusedMessage]:
         if not numbers:
             return []
-        # Numbers stand in the text, because SQLite bounds how many values a statement has.
+        # The numbers are inlined, because SQLite limits the parameters of a statement.
         ours = ", ".join(str(int(number)) for number in sorted(numbers))
-        rows = self._answer(
-            f"SELECT topic_id, number, log_offset, error, message FROM {self._refused_table}"
+        rows = self._execute_standalone(
+            f"SELECT topic_id, number, log_offset, error, message FROM {self._rejected_table}"
             f" WHERE scope = ? AND sink = ? AND NOT is_told AND number IN ({ours})"
             " ORDER BY number, log_offset LIMIT ?",
             [self._scope, self.name, OUTBOX_UNTOLD_MAX],
@@ -231,26 +247,26 @@ class SqlOutbox(OutboxSink):
         if not messages:
             return
         places = " OR ".join(["(topic_id = ? AND number = ? AND log_offset = ?)"] * len(messages))
-        self._answer(
-            f"UPDATE {self._refused_table} SET is_told = true"
+        self._execute_standalone(
+            f"UPDATE {self._rejected_table} SET is_told = true"
             f" WHERE scope = ? AND sink = ? AND ({places})",
             [self._scope, self.name, *[part for each in messages for part in each.place]],
         )
 
     def delete_bookkeeping(self) -> bool:
-        for table in (self._progress_table, self._refused_table):
+        for table in (self._progress_table, self._rejected_table):
             statement = f"DELETE FROM {table} WHERE scope = ? AND sink = ?"
-            self._answer(statement, [self._scope, self.name])
+            self._execute_standalone(statement, [self._scope, self.name])
         return True
 
-    def _refused(self, why: object, culprit: int | None) -> RowsRefused:
+    def _rejected_error(self, why: object, culprit: int | None) -> RowsRefused:
         return RowsRefused(
             f"{self._place} rejected a row for table {self._table}: {why}. No rows of the same "
             "batch were written.",
             culprit=culprit,
         )
 
-    def _unavailable(self, why: object) -> ParticipantUnavailable:
+    def _unavailable_error(self, why: object) -> ParticipantUnavailable:
         return ParticipantUnavailable(
             f"an operation on {self._place} failed: {why}. No data is lost: the rows stay in "
             "Kafka, and the operation will be retried."

@@ -1,8 +1,8 @@
-"""What connections to database servers share: their bounds, and what follows from their errors.
+"""The shared parts of database connections: deadlines, retries and error handling.
 
-Decided here: an idempotent call is repeated over lost connections until it answers or its bound is
-over; which errors end a worker's start, and how; and how all rows that a database refuses are found
-in a transaction that is rolled back. The subclass for a driver knows what each error means.
+An idempotent call is retried over lost connections until it succeeds or its deadline passes. This
+module also decides which errors abort a worker's start, and finds all rows that a database rejects,
+in a transaction that is rolled back. The subclass for each driver classifies its errors.
 """
 
 from __future__ import annotations
@@ -14,23 +14,24 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ParticipantUnavailable, RowsRefused, Unreachable
-from onceflow.limits import PARTICIPANT_AGAIN_S, PARTICIPANT_AGAIN_S_MAX, SINK_OPEN_S_MAX
+from onceflow.limits import PARTICIPANT_CALL_RETRY_S, PARTICIPANT_CALL_RETRY_S_MAX, SINK_OPEN_S_MAX
 from onceflow.sinks.participant import EncodedRows
-from onceflow.sinks.rows import refusals
+from onceflow.sinks.rows import bisect_rejected_rows
 
 T = TypeVar("T")
 E = TypeVar("E", bound=Exception)
 
 
-class ErrorMeanings(NamedTuple, Generic[E]):
-    """What the errors of a driver mean.
+class ErrorClassifier(NamedTuple, Generic[E]):
+    """The functions that classify the errors of a database driver.
 
     Attributes:
-        root: of all errors that the driver raises.
-        plain: returns what the server or the driver said, in one line.
-        is_refusal: whether no waiting mends it: login, database, rights, or a wrong statement.
-        is_lasting: whether a row with this error would be refused whatever else is in the database.
-        is_of_columns: whether all rows with the same columns are refused.
+        root: the base class of all errors that the driver raises.
+        plain: returns the error message as one line.
+        is_refusal: whether a retry cannot fix the error: login, database, privileges, or an invalid
+            statement.
+        is_lasting: whether the row would be rejected whatever else is in the database.
+        is_of_columns: whether all rows with the same columns would be rejected.
     """
 
     root: type[E]
@@ -41,18 +42,20 @@ class ErrorMeanings(NamedTuple, Generic[E]):
 
 
 class SqlSession(ABC, Generic[E]):
-    """A connection that is made when it is needed. Belongs to one thread."""
+    """A database connection that is opened on demand. It belongs to one thread."""
 
-    def __init__(self, product: str, where: str, database: str, meanings: ErrorMeanings[E]) -> None:
+    def __init__(
+        self, product: str, where: str, database: str, classifier: ErrorClassifier[E]
+    ) -> None:
         self.where = where
         self.system = f"{product} {database}".rstrip()
         self.place = f"{product} ({where})"
-        self._meanings = meanings
+        self._classifier = classifier
         self._deadline_s = 0.0
 
     @abstractmethod
-    def connection(self) -> Any:
-        """Return the living connection, or one made for this call; raises the driver's errors."""
+    def get_connection(self) -> Any:
+        """Return the open connection, connecting first if necessary; raises the driver's errors."""
 
     @abstractmethod
     def execute(self, statement: str) -> list[tuple[Any, ...]]:
@@ -63,130 +66,147 @@ class SqlSession(ABC, Generic[E]):
         """Whether the last call left no usable connection."""
 
     @abstractmethod
-    def drop(self) -> None:
-        """Give the connection up; the server rolls back what was not prepared."""
+    def disconnect(self) -> None:
+        """Close the connection; the server rolls back any transaction that is not prepared."""
 
     @contextmanager
-    def bounded(self, seconds: float) -> Generator[None]:
-        """Let every call within end after so many seconds altogether."""
+    def time_limit(self, seconds: float) -> Generator[None]:
+        """Set one deadline, ``seconds`` from now, for all calls in the block."""
         self._deadline_s = env.monotonic() + seconds
         yield
 
     @property
     def remaining_s(self) -> float:
-        """Return how many seconds of the bound are left."""
+        """The seconds left until the deadline."""
         return self._deadline_s - env.monotonic()
 
     @contextmanager
-    def opening(self, table: str) -> Generator[None]:
-        """Connect, and run the block, which checks server and table; if it fails, disconnect."""
-        meanings = self._meanings
-        with self.bounded(SINK_OPEN_S_MAX), ExitStack() as unfit:
+    def connect_for_checks(self, table: str) -> Generator[None]:
+        """Connect to the database for the startup checks of a server and a table.
+
+        The checks run inside the ``with`` block. If they fail, the connection is closed.
+        """
+        classifier = self._classifier
+        with self.time_limit(SINK_OPEN_S_MAX), ExitStack() as on_failure:
             # A connection that an earlier opening left behind may be dead without our knowing it.
-            self.drop()
-            unfit.callback(self.drop)
+            self.disconnect()
+            on_failure.callback(self.disconnect)
             try:
-                self.connection()
+                self.get_connection()
                 yield
-            except meanings.root as error:
-                if meanings.is_refusal(error):
-                    refused = (
+            except classifier.root as error:
+                if classifier.is_refusal(error):
+                    rejected = (
                         "the connection"
                         if self.is_lost()
                         else (f"an operation required for table {table}")
                     )
                     raise ConfigError(
-                        f"{self.place} rejected {refused}: {meanings.plain(error)}. No records "
+                        f"{self.place} rejected {rejected}: {classifier.plain(error)}. No records "
                         "were processed. Check the sink's dsn and table name, that the user may "
                         "connect (pg_hba.conf in PostgreSQL), and that it has the required "
                         "privileges."
                     ) from error
                 raise Unreachable(
-                    f"{self.place} is unavailable: {meanings.plain(error)}. No records were "
+                    f"{self.place} is unavailable: {classifier.plain(error)}. No records were "
                     "processed. Check that the server is running and accepts writes, then start "
                     "the worker again."
                 ) from error
-            unfit.pop_all()
+            on_failure.pop_all()
 
-    def persist(self, attempt: Callable[[], T], again: Callable[[E], bool]) -> T:
-        """Repeat an idempotent call over lost connections until it answers or the bound is over.
+    def call_with_retries(self, attempt: Callable[[], T], should_retry: Callable[[E], bool]) -> T:
+        """Retry an idempotent call over lost connections until it succeeds or the deadline passes.
 
         Args:
             attempt: the call.
-            again: whether to repeat the call after an error other than a lost connection; it may
-                remove the cause first.
+            should_retry: whether to repeat the call after an error other than a lost connection; it
+                may remove the cause first.
 
         Raises:
-            ParticipantUnavailable: the bound is over, or ``again`` returned False or failed.
+            ParticipantUnavailable: the deadline has passed, or ``should_retry`` returned False or
+                failed.
         """
-        pause_s = PARTICIPANT_AGAIN_S
+        pause_s = PARTICIPANT_CALL_RETRY_S
         while True:
             try:
                 return attempt()
-            except self._meanings.root as error:
-                left = error if self.remaining_s <= pause_s else self._left_of(error, again)
-                if left is not None:
-                    raise self.unavailable(left) from left
+            except self._classifier.root as error:
+                final_error = (
+                    error
+                    if self.remaining_s <= pause_s
+                    else self._get_error_unless_retriable(error, should_retry)
+                )
+                if final_error is not None:
+                    raise self.unavailable_error(final_error) from final_error
             env.sleep(pause_s)
-            pause_s = min(2 * pause_s, PARTICIPANT_AGAIN_S_MAX)
+            pause_s = min(2 * pause_s, PARTICIPANT_CALL_RETRY_S_MAX)
 
-    def _left_of(self, error: E, again: Callable[[E], bool]) -> E | None:
-        """Return the error that ends the repetition: this one, or one that ``again`` raised."""
+    def _get_error_unless_retriable(self, error: E, should_retry: Callable[[E], bool]) -> E | None:
+        """Return the error that ends the retries, or None to retry.
+
+        The result is ``error`` itself, or an error that ``should_retry`` raised.
+        """
         if not self.is_lost():
             try:
-                return None if again(error) else error
-            except self._meanings.root as further:
+                return None if should_retry(error) else error
+            except self._classifier.root as further:
                 if not self.is_lost():
                     return further
-        self.drop()
+        self.disconnect()
         return None
 
-    def unavailable(self, error: E) -> ParticipantUnavailable:
-        """Return the error for a call that was not completed; a lost connection is dropped."""
+    def unavailable_error(self, error: E) -> ParticipantUnavailable:
+        """Wrap a driver error in `ParticipantUnavailable`, and close a lost connection."""
         if self.is_lost():
-            self.drop()
+            self.disconnect()
         return ParticipantUnavailable(
-            f"an operation on {self.place} failed: {self._meanings.plain(error)}. No data is "
+            f"an operation on {self.place} failed: {self._classifier.plain(error)}. No data is "
             "lost: the operation will be retried, and the partitions that write to this sink wait "
             "until it succeeds."
         )
 
-    def find_refused(
+    def find_rejected_rows(
         self,
         begin: str,
         rows: Sequence[EncodedRows],
         write: Callable[[Sequence[EncodedRows]], E | None],
     ) -> dict[int | None, E]:
-        """Find the refused yields and their errors, as far as time allows; write nothing."""
+        """Find out which yielded values the database rejects; return the error for each.
 
-        def tried(part: Sequence[EncodedRows]) -> E | None:
-            refused = write(part)
-            undo = "SAVEPOINT" if refused is None else "ROLLBACK TO SAVEPOINT"
+        The search has a time limit, so it may miss some values. Nothing is committed.
+        """
+
+        def try_write(part: Sequence[EncodedRows]) -> E | None:
+            error = write(part)
+            undo = "SAVEPOINT" if error is None else "ROLLBACK TO SAVEPOINT"
             self.execute(f"{undo} onceflow_tried")
-            return refused
+            return error
 
         found: dict[int | None, E] = {}
         try:
             self.execute(begin)
             self.execute("SAVEPOINT onceflow_tried")
-            found.update(refusals(rows, tried, self._meanings.is_of_columns))
+            found.update(bisect_rejected_rows(rows, try_write, self._classifier.is_of_columns))
             self.execute("ROLLBACK")
-        except (self._meanings.root, ParticipantUnavailable):
-            # It is a help, not a must: without it the engine tries records one by one.
-            self.drop()
+        except (self._classifier.root, ParticipantUnavailable):
+            # The search is only an optimization: without it the engine tries records one by one.
+            self.disconnect()
         return found
 
-    def refused(self, table: str, found: Mapping[int | None, E]) -> RowsRefused:
-        """Return the error for refused yields of an epoch, given by their numbers."""
+    def rejected_error(self, table: str, found: Mapping[int | None, E]) -> RowsRefused:
+        """Build the `RowsRefused` error for the yielded values that the database rejected.
+
+        ``found`` maps the index of each rejected value to the database's error.
+        """
         first, *further = [
             RowsRefused(
-                f"{self.place} rejected a row for table {table}: {self._meanings.plain(error)}. "
+                f"{self.place} rejected a row for table {table}: {self._classifier.plain(error)}. "
                 "No rows of this transaction were prepared, and the record that yielded the row "
                 "counts as failed.",
-                culprit=place,
-                is_lasting=self._meanings.is_lasting(error),
+                culprit=index,
+                is_lasting=self._classifier.is_lasting(error),
             )
-            for place, error in found.items()
+            for index, error in found.items()
         ]
         first.further = tuple(further)
         return first

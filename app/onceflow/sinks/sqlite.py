@@ -1,13 +1,13 @@
 """SQLite as an outbox sink: rows and progress in one transaction of a file on this host.
 
-Decided here: the file is in WAL mode, so that readers never wait for the applier nor it for them,
+The file is in WAL mode, so that readers never wait for the applier nor it for them,
 and synchronous, so that committed rows survive a power cut. The first statement after ``BEGIN
-IMMEDIATE`` changes the progress row: of two appliers one locks the file, and the other then finds
+IMMEDIATE`` changes the progress row: a concurrent applier waits for the file lock and then finds
 the row changed.
 
-SQLite has integers of 64 bits, floats, texts and blobs. Other Python values become a text that
-sorts and reads well; a value that SQLite would change is refused. For that, these rules follow how
-a column converts values into its own kind, and where SQLite rounds.
+SQLite stores 64-bit integers, floats, text and blobs. Other Python values become readable, sortable
+text. A value that SQLite would change is rejected, so this module mirrors SQLite's rules for type
+affinity and rounding.
 
 The only importer of sqlite3. Must never import Faust.
 """
@@ -29,8 +29,8 @@ from uuid import UUID
 
 import msgspec
 
-from onceflow.columns.external_form import json_part
-from onceflow.columns.scalar_conversion import plain_scalar
+from onceflow.columns.external_form import json_default
+from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.environment import env, token_hex
 from onceflow.errors import (
     ConfigError,
@@ -40,35 +40,40 @@ from onceflow.errors import (
     SerializationError,
     Unreachable,
 )
-from onceflow.limits import PARTICIPANT_AGAIN_S, PARTICIPANT_LOCK_S_MAX, SINK_OPEN_S_MAX
+from onceflow.limits import PARTICIPANT_CALL_RETRY_S, PARTICIPANT_LOCK_S_MAX, SINK_OPEN_S_MAX
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OutboxRun
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.rows import (
     Delete,
     Row,
-    TableRows,
-    definitions,
-    exact_json,
-    for_msgspec,
-    identifier,
-    is_document,
-    items_of,
-    not_open,
+    RowValidator,
+    format_column_definitions,
+    needs_json_storage,
+    prepare_for_msgspec,
+    quote_identifier,
+    sink_not_open_error,
+    to_checked_json,
+    to_row_items,
 )
-from onceflow.sinks.sql_outbox import OutboxPiece, SqlOutbox, decode_message, encode_rows
+from onceflow.sinks.sql_outbox import (
+    OutboxRowGroup,
+    SqlOutbox,
+    decode_outbox_message,
+    encode_outbox_messages,
+)
 
 _INTEGER_MAX: Final = 2**63 - 1
 
 
 _TEXT_DIGITS: Final = 15
-"""SQLite writes a float into a text with this many digits."""
+"""The number of significant digits that SQLite keeps when it converts a float to text."""
 
 _NUMBER: Final = re.compile(r"[+-]?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?", re.ASCII)
 
 
-class Affinity(Enum):
-    """The kind into which a column converts its values where it can."""
+class ColumnAffinity(Enum):
+    """A column's type affinity: the type to which SQLite converts values if it can."""
 
     TEXT = "text"
     REAL = "real"
@@ -76,101 +81,121 @@ class Affinity(Enum):
 
 
 class SqliteColumn(NamedTuple):
-    """A column of a table."""
+    """The name, declared type and nullability of a column of the sink's table."""
 
     name: str
     type_name: str
     is_required: bool
 
 
-class SqliteRows:
-    """Turns what an agent yields into messages for one table."""
+class SqliteRowEncoder:
+    """Converts yielded values to outbox messages for one table."""
 
     def __init__(self, table: str, columns: Sequence[SqliteColumn], key: Sequence[str]) -> None:
-        self._affinities = {c.name: affinity_of(c.type_name) for c in columns}
+        self._affinities = {c.name: get_column_affinity(c.type_name) for c in columns}
         required = [column.name for column in columns if column.is_required]
-        self._rows = TableRows(table, self._affinities, required, key)
+        self._validator = RowValidator(table, self._affinities, required, key)
 
     def encode(self, value: object) -> EncodedRows:
-        return encode_rows(self._checked(items_of(value)))
+        return encode_outbox_messages(self._check_and_convert_rows(to_row_items(value)))
 
-    def _checked(
+    def _check_and_convert_rows(
         self, rows: Sequence[Row | Delete]
     ) -> Iterator[tuple[tuple[str, ...], bool, tuple[Any, ...]]]:
         for row in rows:
             if isinstance(row, Delete):
-                yield self._rows.key, True, self._values(self._rows.key, self._rows.key_of(row))
+                yield (
+                    self._validator.key,
+                    True,
+                    self._convert_values(
+                        self._validator.key, self._validator.extract_delete_key(row)
+                    ),
+                )
                 continue
             columns = tuple(row)
-            self._rows.check_names(columns)
-            self._rows.check_values(row)
-            yield columns, False, self._values(columns, tuple(row.values()))
+            self._validator.check_column_names(columns)
+            self._validator.check_required_values(row)
+            yield columns, False, self._convert_values(columns, tuple(row.values()))
 
-    def _values(self, columns: Sequence[str], values: tuple[Any, ...]) -> tuple[Any, ...]:
-        kept: list[Any] = []
+    def _convert_values(self, columns: Sequence[str], values: tuple[Any, ...]) -> tuple[Any, ...]:
+        converted: list[Any] = []
         for name, value in zip(columns, values, strict=True):
             try:
-                plain = _plain(value)
+                plain = _to_sqlite_value(value)
             except SerializationError as error:
                 raise SerializationError(
-                    f"column {name!r} of table {self._rows.table} {error} Convert the value "
+                    f"column {name!r} of table {self._validator.table} {error} Convert the value "
                     "before you yield it."
                 ) from error
             affinity = self._affinities[name]
-            as_kept = plain if affinity is None or plain is None else _kept(affinity, plain, value)
-            if as_kept is None and plain is not None:
+            fitted = (
+                plain
+                if affinity is None or plain is None
+                else _fit_to_affinity(affinity, plain, value)
+            )
+            if fitted is None and plain is not None:
                 better = "INTEGER" if type(plain) is int else "TEXT"
                 raise SerializationError(
-                    f"column {name!r} of table {self._rows.table} has numeric affinity, so SQLite "
-                    f"would alter the value {plain!r}. Declare the column as {better}."
+                    f"column {name!r} of table {self._validator.table} has numeric affinity, so "
+                    f"SQLite would alter the value {plain!r}. Declare the column as {better}."
                 )
-            kept.append(as_kept)
-        return tuple(kept)
+            converted.append(fitted)
+        return tuple(converted)
 
 
-def affinity_of(type_name: str) -> Affinity | None:
-    """Return how a column of a declared type converts values; None if it does not convert them.
+def get_column_affinity(type_name: str) -> ColumnAffinity | None:
+    """Return the affinity of a declared column type; None if it converts nothing (BLOB).
 
     Source: https://www.sqlite.org/datatype3.html 3.1
     """
     declared = type_name.upper()
     if "INT" in declared:
-        return Affinity.NUMERIC
+        return ColumnAffinity.NUMERIC
     if any(word in declared for word in ("CHAR", "CLOB", "TEXT")):
-        return Affinity.TEXT
+        return ColumnAffinity.TEXT
     if "BLOB" in declared or not declared:
         return None
     is_real = any(word in declared for word in ("REAL", "FLOA", "DOUB"))
-    return Affinity.REAL if is_real else Affinity.NUMERIC
+    return ColumnAffinity.REAL if is_real else ColumnAffinity.NUMERIC
 
 
-def _kept(affinity: Affinity, plain: Any, value: object) -> Any:
-    """Return what to write so that the column keeps a value; None if it would change the value."""
+def _fit_to_affinity(affinity: ColumnAffinity, plain: Any, value: object) -> Any:
+    """Return a form of a value that a column of this affinity stores unchanged.
+
+    Return None if SQLite would alter the value in every form.
+    """
     if type(plain) is float:
         # SQLite's own text would be shorter, so that two keys might become one.
-        is_cut = affinity is Affinity.TEXT and float(f"{plain:.{_TEXT_DIGITS}g}") != plain
-        return repr(plain) if is_cut else plain
+        is_rounded = affinity is ColumnAffinity.TEXT and float(f"{plain:.{_TEXT_DIGITS}g}") != plain
+        return repr(plain) if is_rounded else plain
     if type(plain) is int:
-        return None if affinity is Affinity.REAL and int(float(plain)) != plain else plain
-    is_kept = type(plain) is bytes or affinity is Affinity.TEXT or _stays(affinity, plain, value)
-    return plain if is_kept else None
+        return None if affinity is ColumnAffinity.REAL and int(float(plain)) != plain else plain
+    is_preserved = (
+        type(plain) is bytes
+        or affinity is ColumnAffinity.TEXT
+        or _is_text_preserved(affinity, plain, value)
+    )
+    return plain if is_preserved else None
 
 
-def _stays(affinity: Affinity, text: str, value: object) -> bool:
-    """Whether a numeric column keeps a text: of a Decimal the value, of others each character."""
+def _is_text_preserved(affinity: ColumnAffinity, text: str, value: object) -> bool:
+    """Return whether a numeric column preserves a string.
+
+    For a Decimal, the numeric value must survive; for other values, every character must.
+    """
     if _NUMBER.fullmatch(text.strip()) is None:
         return True
     number, stored = Decimal(text), repr(float(text))
     if abs(float(text)) < _INTEGER_MAX and number == number.to_integral_value():
         stored = str(int(number))
-        if affinity is Affinity.REAL and int(float(text)) != number:
+        if affinity is ColumnAffinity.REAL and int(float(text)) != number:
             return False
     return Decimal(stored) == number and (isinstance(value, Decimal) or stored == text)
 
 
-def _plain(value: Any) -> Any:
-    """Return a value as one that msgpack and SQLite take unchanged."""
-    value = plain_scalar(value)
+def _to_sqlite_value(value: Any) -> Any:
+    """Convert a value to a type that msgpack and SQLite store unchanged."""
+    value = to_builtin_scalar(value)
     kind = cast("type[object]", type(value))
     if value is None or kind is str or kind is bytes:
         return value
@@ -185,54 +210,54 @@ def _plain(value: Any) -> Any:
     convert = next((each for base, each in _CONVERSIONS if isinstance(value, base)), None)
     if convert is not None:
         return convert(value)
-    if not is_document(value):
+    if not needs_json_storage(value):
         raise SerializationError(f"does not accept {kind.__name__} values.")
-    return _json(value)
+    return _encode_json(value)
 
 
-_JSON: Final = msgspec.json.Encoder(enc_hook=json_part, order="deterministic").encode
+_JSON: Final = msgspec.json.Encoder(enc_hook=json_default, order="deterministic").encode
 
 
-def _json(value: object) -> str:
+def _encode_json(value: object) -> str:
     try:
-        value = for_msgspec(value)
+        value = prepare_for_msgspec(value)
         try:
-            return exact_json(value, _JSON(value))
+            return to_checked_json(value, _JSON(value))
         except TypeError:  # msgspec sorts only keys that are strings
-            value = msgspec.to_builtins(value, str_keys=True, enc_hook=json_part)
-            return exact_json(value, _JSON(value))
+            value = msgspec.to_builtins(value, str_keys=True, enc_hook=json_default)
+            return to_checked_json(value, _JSON(value))
     except (TypeError, ValueError, SerializationError) as error:
         raise SerializationError(
             f"accepts a list or dict only if it can be serialized as JSON: {error}."
         ) from error
 
 
-def _span(value: timedelta) -> float:
+def _timedelta_to_seconds(value: timedelta) -> float:
     seconds = value.total_seconds()
     if timedelta(seconds=seconds) != value:
         raise SerializationError(f"cannot store the timedelta {value} without losing precision.")
     return seconds
 
 
-def _datetime(value: datetime) -> str:
+def _format_datetime(value: datetime) -> str:
     return value.isoformat(" ")
 
 
 _CONVERSIONS: Final[tuple[tuple[Any, Callable[[Any], Any]], ...]] = (
     (bool, int),
-    (datetime, _datetime),
+    (datetime, _format_datetime),
     (date | time, lambda value: value.isoformat()),
-    (timedelta, _span),
+    (timedelta, _timedelta_to_seconds),
     (Decimal | UUID, str),
-    (list, _json),
-    (tuple, _json),
-    (Mapping, _json),
+    (list, _encode_json),
+    (tuple, _encode_json),
+    (Mapping, _encode_json),
 )
-"""Functions that convert values of other types, subclasses included; the first match counts."""
+"""The converters for non-SQLite types and their subclasses; the first match applies."""
 
 
 _VERSION_MIN: Final = (3, 24)
-"""SQLite 3.24 has ON CONFLICT DO UPDATE."""
+"""The oldest supported SQLite version: the first with ON CONFLICT DO UPDATE."""
 
 _TABLES: Final = """
     CREATE TABLE IF NOT EXISTS onceflow_target (
@@ -246,7 +271,7 @@ _TABLES: Final = """
         message BLOB NOT NULL, is_told INTEGER NOT NULL DEFAULT 0,
         PRIMARY KEY (scope, sink, topic_id, number, log_offset))"""
 
-_OURS: Final = ("onceflow_target", "onceflow_progress", "onceflow_refused")
+_INTERNAL_TABLES: Final = ("onceflow_target", "onceflow_progress", "onceflow_refused")
 
 _WITH_FOREIGN_KEYS: Final = "PRAGMA foreign_keys = ON"
 
@@ -309,13 +334,13 @@ class SQLite(SqlOutbox):
         self._path = Path(path)
         self.system = f"SQLite {self._path.name}"
         self._connection: sqlite3.Connection | None = None
-        self._rows: SqliteRows | None = None
+        self._encoder: SqliteRowEncoder | None = None
         self._statements: dict[tuple[tuple[str, ...], bool], str] = {}
 
     def encode(self, value: object) -> EncodedRows:
-        if self._rows is None:
-            raise not_open(f"sink of table {self._table}")
-        return self._rows.encode(value)
+        if self._encoder is None:
+            raise sink_not_open_error(f"sink of table {self._table}")
+        return self._encoder.encode(value)
 
     def open(self, scope: Scope) -> str:
         self.close()
@@ -325,7 +350,7 @@ class SQLite(SqlOutbox):
                 "which requires 3.24 or later. No records were processed."
             )
         try:
-            columns = self._insist_on_opening()
+            columns = self._open_with_retries()
         except sqlite3.Error as error:
             self.close()
             raise Unreachable(
@@ -335,61 +360,69 @@ class SQLite(SqlOutbox):
                 "the worker again."
             ) from error
         self._scope = scope.scope
-        self._rows = SqliteRows(self._table, columns, self._key)
-        [(identity,)] = self._connected().execute("SELECT identity FROM onceflow_target")
+        self._encoder = SqliteRowEncoder(self._table, columns, self._key)
+        [(identity,)] = self._get_connection().execute("SELECT identity FROM onceflow_target")
         return str(identity)
 
-    def _insist_on_opening(self) -> list[SqliteColumn]:
-        """Open the file; repeat if it is locked: SQLite does not wait for a switch to WAL mode."""
+    def _open_with_retries(self) -> list[SqliteColumn]:
+        """Open the file and set up its tables, retrying while it is locked.
+
+        SQLite's busy timeout does not apply to the switch to WAL mode.
+        """
         deadline_s = env.monotonic() + SINK_OPEN_S_MAX
         while True:
             try:
-                return self._opened(self._connected())
+                return self._set_up_tables(self._get_connection())
             except sqlite3.OperationalError as error:
                 is_busy = error.sqlite_errorcode in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}
                 self.close()
                 if not is_busy or env.monotonic() > deadline_s:
                     raise
-            env.sleep(PARTICIPANT_AGAIN_S)
+            env.sleep(PARTICIPANT_CALL_RETRY_S)
 
-    def _opened(self, connection: sqlite3.Connection) -> list[SqliteColumn]:
-        """Make missing tables, and check the user's table."""
-        if self._is_missing(connection):
-            self._make_tables(connection)
-        return self._checked(connection)
+    def _set_up_tables(self, connection: sqlite3.Connection) -> list[SqliteColumn]:
+        """Create missing tables, and check the user's table."""
+        if self._has_missing_tables(connection):
+            self._create_tables(connection)
+        return self._check_table(connection)
 
-    def _is_missing(self, connection: sqlite3.Connection) -> bool:
-        """Whether tables must be made. If not, the file can be opened while others write."""
-        wanted = [*_OURS, *([self._table] if self._create_table is not None else [])]
-        given = ", ".join("?" for _ in wanted)
+    def _has_missing_tables(self, connection: sqlite3.Connection) -> bool:
+        """Return whether any table that the sink needs is missing.
+
+        If none is missing, opening the file needs no write lock, so others can write meanwhile.
+        """
+        wanted = [*_INTERNAL_TABLES, *([self._table] if self._create_table is not None else [])]
+        placeholders = ", ".join("?" for _ in wanted)
         [(found,)] = connection.execute(
-            f"SELECT count(*) FROM sqlite_master WHERE name IN ({given})",  # noqa: S608 - marks
+            f"SELECT count(*) FROM sqlite_master WHERE name IN ({placeholders})",  # noqa: S608 - marks
             wanted,
         )
         return found < len(wanted)
 
-    def _make_tables(self, connection: sqlite3.Connection) -> None:
+    def _create_tables(self, connection: sqlite3.Connection) -> None:
         connection.execute("BEGIN IMMEDIATE")
         for statement in _TABLES.split(";"):
             connection.execute(statement)
         connection.execute("INSERT OR IGNORE INTO onceflow_target VALUES (1, ?)", (token_hex(8),))
         if self._create_table is not None:
-            columns = definitions(self._create_table, self._key)
-            connection.execute(f"CREATE TABLE IF NOT EXISTS {identifier(self._table)} ({columns})")
+            columns = format_column_definitions(self._create_table, self._key)
+            connection.execute(
+                f"CREATE TABLE IF NOT EXISTS {quote_identifier(self._table)} ({columns})"
+            )
         connection.execute("COMMIT")
 
-    def _checked(self, connection: sqlite3.Connection) -> list[SqliteColumn]:
+    def _check_table(self, connection: sqlite3.Connection) -> list[SqliteColumn]:
         found = connection.execute(
             'SELECT name, type, "notnull", dflt_value, pk FROM pragma_table_xinfo(?)'
             " WHERE hidden = 0",
             (self._table,),
         ).fetchall()
         if not found:
-            raise self._wrong(
+            raise self._table_error(
                 "does not exist. Create the table, or let the sink create it with "
                 "create_table={column: type}."
             )
-        # SQLite chooses the integer of a primary key itself if it is left out.
+        # SQLite assigns an INTEGER PRIMARY KEY itself if a row omits it.
         columns = [
             SqliteColumn(
                 name,
@@ -402,19 +435,19 @@ class SQLite(SqlOutbox):
         for name, kind in (self._create_table or {}).items():
             wanted = kind.split()[0].upper() if kind.split() else ""
             if name not in have or wanted != (have[name].upper().split() or [""])[0]:
-                raise self._wrong(
+                raise self._table_error(
                     f"exists, but its column {name!r} is {have.get(name, 'missing')!r}, whereas "
                     f"create_table declares {kind!r}. Alter the table, or change create_table."
                 )
-        self._check_key(connection, {name: pk for name, *_, pk in found})
-        every = OutboxPiece(tuple(have), is_delete=False, rows=[])
+        self._check_upsert_key(connection, {name: pk for name, *_, pk in found})
+        every = OutboxRowGroup(tuple(have), is_delete=False, rows=[])
         try:
-            connection.execute(f"EXPLAIN {self._statement(every)}", [None] * len(have))
+            connection.execute(f"EXPLAIN {self._get_statement(every)}", [None] * len(have))
         except sqlite3.OperationalError as error:
-            raise self._wrong(f"cannot be written: {error}.") from error
+            raise self._table_error(f"cannot be written: {error}.") from error
         return columns
 
-    def _check_key(self, connection: sqlite3.Connection, primary: dict[str, int]) -> None:
+    def _check_upsert_key(self, connection: sqlite3.Connection, primary: dict[str, int]) -> None:
         keys = [{name for name, pk in primary.items() if pk}]
         indexes = connection.execute(
             'SELECT name FROM pragma_index_list(?) WHERE "unique" AND NOT partial', (self._table,)
@@ -423,16 +456,19 @@ class SQLite(SqlOutbox):
             named = connection.execute("SELECT name FROM pragma_index_info(?)", (index,))
             keys.append({name for (name,) in named})
         if self._key and set(self._key) not in keys:
-            listed = ", ".join(map(identifier, self._key))
-            raise self._wrong(
+            listed = ", ".join(map(quote_identifier, self._key))
+            raise self._table_error(
                 f"has no primary key or unique index on exactly ({listed}), which upserts "
-                f"require. Run CREATE UNIQUE INDEX ... ON {identifier(self._table)} ({listed})."
+                f"require. Run CREATE UNIQUE INDEX ... ON {quote_identifier(self._table)} "
+                f"({listed})."
             )
 
-    def _wrong(self, what: str) -> ConfigError:
-        return ConfigError(f"table {self._table} in {self._path} {what} No records were processed.")
+    def _table_error(self, problem: str) -> ConfigError:
+        return ConfigError(
+            f"table {self._table} in {self._path} {problem} No records were processed."
+        )
 
-    def _connected(self) -> sqlite3.Connection:
+    def _get_connection(self) -> sqlite3.Connection:
         if self._connection is None:
             connection = sqlite3.connect(
                 self._path,
@@ -447,39 +483,41 @@ class SQLite(SqlOutbox):
             connection.execute(_WITH_FOREIGN_KEYS)
         return self._connection
 
-    def _answer(self, statement: str, values: Sequence[object]) -> list[tuple[Any, ...]]:
+    def _execute_standalone(
+        self, statement: str, values: Sequence[object]
+    ) -> list[tuple[Any, ...]]:
         try:
-            self._abandon()
-            return self._connected().execute(statement, values).fetchall()
+            self._roll_back_write()
+            return self._get_connection().execute(statement, values).fetchall()
         except sqlite3.Error as error:
-            raise self._lost(error) from error
+            raise self._close_after_error(error) from error
 
-    def _change(self, statement: str, values: Sequence[object]) -> int:
-        return self._connected().execute(statement, values).rowcount
+    def _execute_update(self, statement: str, values: Sequence[object]) -> int:
+        return self._get_connection().execute(statement, values).rowcount
 
     def write(self, runs: Sequence[OutboxRun]) -> None:
         try:
-            self._abandon()
-            self._connected().execute("BEGIN IMMEDIATE")
+            self._roll_back_write()
+            self._get_connection().execute("BEGIN IMMEDIATE")
             self._write_runs(runs)
         except (LaterVersion, RowsRefused):
-            self._abandon()
+            self._roll_back_write()
             raise
         except sqlite3.Error as error:
-            raise self._lost(error) from error
+            raise self._close_after_error(error) from error
 
-    def _apply(self, run: OutboxRun) -> None:
-        connection = self._connected()
-        for place, message in enumerate(run.messages):
+    def _apply_run(self, run: OutboxRun) -> None:
+        connection = self._get_connection()
+        for index, message in enumerate(run.messages):
             try:
-                for piece in decode_message(message):
-                    self._run(connection, piece)
+                for piece in decode_outbox_message(message):
+                    self._write_row_group(connection, piece)
             except (*_DATA_ERRORS, SerializationError) as error:
-                raise self._refused(error, place) from error
+                raise self._rejected_error(error, index) from error
 
-    def _run(self, connection: sqlite3.Connection, piece: OutboxPiece) -> None:
+    def _write_row_group(self, connection: sqlite3.Connection, piece: OutboxRowGroup) -> None:
         """Write rows with the same columns."""
-        statement = self._statement(piece)
+        statement = self._get_statement(piece)
         try:
             connection.executemany(statement, piece.rows)
         except sqlite3.OperationalError as error:
@@ -492,19 +530,22 @@ class SQLite(SqlOutbox):
                 fresh.execute(f"EXPLAIN {statement}", [None] * len(piece.columns))
             raise sqlite3.DataError(str(error)) from error
 
-    def _statement(self, piece: OutboxPiece) -> str:
+    def _get_statement(self, piece: OutboxRowGroup) -> str:
         known = self._statements.get((piece.columns, piece.is_delete))
         if known is not None:
             return known
-        table, names = identifier(self._table), [identifier(name) for name in piece.columns]
+        table, names = (
+            quote_identifier(self._table),
+            [quote_identifier(name) for name in piece.columns],
+        )
         if piece.is_delete:
             same = " AND ".join(f"{name} = ?" for name in names)
             statement = f"DELETE FROM {table} WHERE {same}"  # noqa: S608 - names are quoted
         else:
-            given = ", ".join("?" for _ in names)
-            statement = f"INSERT INTO {table} ({', '.join(names)}) VALUES ({given})"  # noqa: S608
+            placeholders = ", ".join("?" for _ in names)
+            statement = f"INSERT INTO {table} ({', '.join(names)}) VALUES ({placeholders})"  # noqa: S608
             if self._key:
-                key = [identifier(name) for name in self._key]
+                key = [quote_identifier(name) for name in self._key]
                 changes = ", ".join(f"{n} = excluded.{n}" for n in names if n not in key)
                 change = f"UPDATE SET {changes}" if changes else "NOTHING"
                 statement += f" ON CONFLICT ({', '.join(key)}) DO {change}"
@@ -513,12 +554,12 @@ class SQLite(SqlOutbox):
 
     def commit(self) -> None:
         try:
-            self._connected().execute("COMMIT")
+            self._get_connection().execute("COMMIT")
         except _DATA_ERRORS as error:
-            self._abandon()
-            raise self._refused(error, None) from error
+            self._roll_back_write()
+            raise self._rejected_error(error, None) from error
         except sqlite3.Error as error:
-            raise self._lost(error) from error
+            raise self._close_after_error(error) from error
 
     def close(self) -> None:
         connection, self._connection = self._connection, None
@@ -526,11 +567,11 @@ class SQLite(SqlOutbox):
             with suppress(sqlite3.Error):
                 connection.close()
 
-    def _abandon(self) -> None:
+    def _roll_back_write(self) -> None:
         if self._connection is not None and self._connection.in_transaction:
             self._connection.execute("ROLLBACK")
 
-    def _lost(self, error: sqlite3.Error) -> ParticipantUnavailable:
+    def _close_after_error(self, error: sqlite3.Error) -> ParticipantUnavailable:
         # A new connection finds out whether the transaction was committed.
         self.close()
-        return self._unavailable(error)
+        return self._unavailable_error(error)

@@ -7,8 +7,8 @@ them, and every iteration must end with the store.
 
 rocksdict raises bare ``Exception`` with the text of a RocksDB ``Status`` ("IO error: ...",
 "Corruption: ..."), so the text decides which error is raised here. Every call into rocksdict that
-can fail stands in a ``try`` whose handler raises ``translate(...)``; nothing outside this room sees
-a rocksdict error.
+can fail is in a ``try`` whose handler raises ``translate_rocksdb_error(...)``; nothing outside this
+package sees a rocksdict error.
 
 RocksDB's memory is the block cache (data, indexes and filters, which would otherwise live outside)
 and the memtables. Both are shared by all stores: memtables are charged to the same cache, so that
@@ -17,8 +17,8 @@ the store that is writing flushes. Outside the budget remain RocksDB's open file
 store), the buffers of at most one compaction and one flush per process, and iterators.
 
 Writers are never stalled on the budget (``allow_stall``): memory held by an idle store's memtables
-is freed only by flushing that store, so a stalled writer could wait for ever. Idle stores are
-flushed by age instead (``MemoryBudget.flush_old``).
+is freed only by flushing that store, so a stalled writer could wait forever. Idle stores are
+flushed by age instead (``StoreMemoryBudget.flush_old``).
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ _LOCKED = ("lock hold by current process", "While lock file")
 _MISSING = "No such file or directory"
 
 
-def translate(error: Exception, path: Path) -> Exception:
-    """The error to raise instead of rocksdict's ``error`` about the store at ``path``.
+def translate_rocksdb_error(error: Exception, path: Path) -> Exception:
+    """Return the onceflow error to raise for a rocksdict ``error`` in the store at ``path``.
 
     Also empties the frames that ``error`` has passed through: a cursor kept alive by a traceback
     would keep RocksDB's lock, and the store could not be opened again while the error is handled.
@@ -72,7 +72,7 @@ def translate(error: Exception, path: Path) -> Exception:
     if isinstance(error, OnceflowError) or type(error) is not Exception:
         return error
     if any(mark in text for mark in _LOCKED):
-        return locked(path, text)
+        return build_store_locked_error(path, text)
     if text.startswith("IO error") and _MISSING not in text:
         return StorageFailed(
             f"The state store {path} cannot be read or written: {text}. No data is lost: the store "
@@ -87,8 +87,8 @@ def translate(error: Exception, path: Path) -> Exception:
     )
 
 
-def locked(path: Path, details: str) -> ConfigError:
-    """The error for a store that another process (or another part of this one) has open."""
+def build_store_locked_error(path: Path, details: str) -> ConfigError:
+    """Return the error for a store that is already open in this or another process."""
     return ConfigError(
         f"The state store {path} is already open, most likely in another process ({details}). Two "
         "workers that share a data directory would overwrite each other's state, so this worker is "
@@ -98,69 +98,82 @@ def locked(path: Path, details: str) -> ConfigError:
 
 
 _MEMTABLE_SHARE = 4
-"""Memtables get one part in four: reads of a warm state gain more from the cache."""
+"""The memory budget is divided by this number to get the memtables' share. The rest goes to the
+block cache, which helps reads more.
+"""
 
 _STALL_STEP_S = 0.001
-"""Step of waiting for flushes; one takes some 10 ms."""
+"""The polling interval while a write waits for flushes. A flush takes about 10 ms."""
 
 _ARENA_BYTES = 64 * 1024
 _ARENA_BYTES_MIN = 4 * 1024
-"""Step in which a memtable grows, and the least that RocksDB knows. All first steps together take
-half of the memtables' budget at the most: with RocksDB's default, 1 MB, a handful of rows in each
-table would exceed it, and every write would wait for flushes."""
+"""RocksDB's minimum size for the blocks by which a memtable grows.
+
+``_ARENA_BYTES`` is the preferred size. The size is reduced so that the first blocks of all
+memtables take at most half of the memtable budget. With RocksDB's default of 1 MB, a few rows in
+each table would exceed the budget, and every write would wait for flushes.
+"""
 
 _MEMTABLE_BYTES = 4 * 1024 * 1024
-"""Size at which one memtable is flushed, below a quarter of the memtables' budget. Small ones
-stay in the processor's cache: inserting a random row takes 0.8 us instead of the 1.7 us of one of
-32 MB."""
+"""The size at which a memtable is flushed, capped at a quarter of the memtable budget. Small
+memtables stay in the CPU cache: a random insert takes 0.8 us, against 1.7 us at 32 MB.
+"""
 
 _FILTER_SHARE = 0.01
-"""Size of a memtable's filter, as a part of the memtable. Most rows that are looked up are not in
-it, and to search it in vain takes a tenth of the time of an agent whose keys are new."""
+"""The size of a memtable's Bloom filter, as a fraction of the memtable. Most lookups miss the
+memtable, and without a filter these misses take a tenth of the time of an agent whose keys are new.
+"""
 
 _FILTERS_SHARE = 4
-"""Filters get at most one part in four of the memtables' budget: idle memtables have them too."""
+"""The memtable budget is divided by this number to get the limit for Bloom filters. The limit is
+needed because idle memtables have filters too.
+"""
 
 _MEMTABLES_MAX = 8
-"""Memtables of a family that may wait for their flush before a write stalls, with the interpreter
-held. The budget bounds their bytes long before."""
+"""The maximum number of unflushed memtables per column family.
+
+At this limit, RocksDB stalls a write while the GIL is held. The memory budget normally limits the
+memtables long before that.
+"""
 
 _L0_MERGE_FILES = 8
 _L1_BYTES = 16 * 1024 * 1024
 _FILE_BYTES = 8 * 1024 * 1024
-"""Shape of the tree. The first level is as large as what is merged into it at once; with RocksDB's
-default of 256 MB every merge rewrites the whole table: measured with 12 tables of 16 MB, half of
-the processor time per row (1.1 instead of 1.8 us) and a third of the stalls."""
+"""The shape of the LSM tree. Level 1 is as large as the data that one compaction merges into it;
+with RocksDB's default of 256 MB, every compaction rewrites the whole table. Measured with 12 tables
+of 16 MB, this takes 1.1 instead of 1.8 us of CPU time per row, with a third of the stalls.
+"""
 
 _L1_BYTES_MAX = 64 * 1024 * 1024
-_L1S_BYTES = 512 * 1024 * 1024
-"""The first level where tables are few, and those of all tables together. A larger one saves a
-level: a busy table of 0.8 GB rewrites 250 instead of 550 bytes for each row of 80 that changes. But
-where little is written, each merge rewrites that level for a few rows, so it costs with each table
-that a process has."""
+_L1_TOTAL_BYTES = 512 * 1024 * 1024
+"""Maximum size of level 1 per table, and for all tables together. A larger level 1 saves a level: a
+busy table of 0.8 GB rewrites 250 instead of 550 bytes per changed 80-byte row. But with few writes,
+each compaction rewrites that level for a few rows, a cost that grows with the number of tables.
+"""
 
-_FILES_OF_ITS_OWN = 10
-"""What RocksDB takes off the number of files that may be open, for its log and manifest."""
+_RESERVED_FILES = 10
+"""The number of open files that RocksDB reserves for its log and manifest."""
 
 _FILE_GROWTH = 2
-"""How much larger the files of each next level are, so that large stores have fewer."""
+"""The factor by which file size grows per level, so that large stores have fewer files."""
 
 _L0_SLOWDOWN_FILES = 32
 _L0_STOP_FILES = 64
-"""Unmerged files at which RocksDB delays and stops writers: later than by default, because files
-are small and a delayed write delays the whole worker."""
+"""The numbers of level-0 files at which RocksDB slows down and stops writes. They are above the
+defaults, because files are small and a delayed write delays the whole worker.
+"""
 
 BLOOM_BITS = 10
 """Bits per key of the filters: 1 % of the reads of missing keys go to disk."""
 
 
-class MemoryBudget:
-    """The bytes that all stores of this process may use together.
+class StoreMemoryBudget:
+    """The memory limit that all stores of this process share.
 
     Args:
-        total_bytes: bound on block cache and memtables together.
+        total_bytes: the limit on block cache and memtables together.
         files_per_store: table files that each store may keep open.
-        families: tables of all stores, each store's metadata included.
+        families: the number of column families in all stores, including those for metadata.
 
     Raises:
         ConfigError: the budget is too small to work with; raise the setting.
@@ -187,7 +200,9 @@ class MemoryBudget:
         )
         first_bytes = self.memtable_bytes_max // 2 // max(1, families)
         self._arena_bytes: Final = max(_ARENA_BYTES_MIN, min(_ARENA_BYTES, first_bytes))
-        self._l1_bytes: Final = max(_L1_BYTES, min(_L1_BYTES_MAX, _L1S_BYTES // max(1, families)))
+        self._l1_bytes: Final = max(
+            _L1_BYTES, min(_L1_BYTES_MAX, _L1_TOTAL_BYTES // max(1, families))
+        )
         # RocksDB divides a cache into up to 64 shards, by its first size. Filters take up to a
         # megabyte each and evict each other from a shard, so that a look-up reads a whole filter.
         self._cache: Final = Cache(1)
@@ -196,8 +211,8 @@ class MemoryBudget:
             self.memtable_bytes_max, allow_stall=False, cache=self._cache
         )
         self._stores: Final[dict[Callable[[], None], Callable[[int], None]]] = {}
-        """Per open store the function that flushes it, and the one that does so if rows are old."""
-        self._looked_ms: int | None = None
+        """Maps each open store's ``flush`` function to its ``flush_if_old`` function."""
+        self._checked_ms: int | None = None
         self._registry_lock: Final = env.lock()
         """Stores are added on the event loop and removed on the thread that closes them, while a
         restoring thread iterates over all of them."""
@@ -212,15 +227,15 @@ class MemoryBudget:
         with self._registry_lock:
             self._stores.pop(flush, None)
 
-    def after_write(self, now_ms: int) -> None:
-        """Flush stores if a write has made it necessary; every write of every store ends with this.
+    def flush_stores_if_needed(self, now_ms: int) -> None:
+        """Flush stores if necessary. Every write to any store must end with this call.
 
         Stores whose oldest unflushed row is due are flushed in the background, idle ones too, which
         bounds what a killed worker replays. Where memtables exceed their share, all stores are
-        flushed and the caller waits, without holding the interpreter: flushes that cannot keep up
+        flushed and the caller waits, without holding the GIL: flushes that cannot keep up
         (a slow disk, a busy machine) must slow the worker down rather than fill its memory.
         """
-        is_known, self._looked_ms = now_ms == self._looked_ms, now_ms
+        is_known, self._checked_ms = now_ms == self._checked_ms, now_ms
         if is_known and self.memtable_bytes() <= self.memtable_bytes_max:
             return  # a commit writes to each of its stores, at the same time
         with self._registry_lock:
@@ -236,7 +251,7 @@ class MemoryBudget:
             sleep(_STALL_STEP_S)
 
     @contextmanager
-    def pressure(self) -> Generator[None, None, None]:
+    def force_flush_on_write(self) -> Generator[None, None, None]:
         """Make the next write of any store flush all its column families, in the background.
 
         rocksdict's ``flush`` flushes one column family, also under ``atomic_flush``: a position
@@ -251,15 +266,15 @@ class MemoryBudget:
             self._write_buffers.set_buffer_size(self.memtable_bytes_max)
 
     def cache_bytes(self) -> int:
-        """Bytes in the cache, memtables included."""
+        """Return the bytes in use in the block cache, including memtables."""
         return self._cache.get_usage()
 
     def memtable_bytes(self) -> int:
-        """Bytes of all memtables of all stores."""
+        """Return the total size of all stores' memtables, in bytes."""
         return self._write_buffers.get_usage()
 
-    def options(self) -> Options:
-        """Options of a database and of each of its column families."""
+    def build_rocksdb_options(self) -> Options:
+        """Return the RocksDB options for a database or a column family."""
         blocks = BlockBasedOptions()
         blocks.set_block_cache(self._cache)
         blocks.set_bloom_filter(BLOOM_BITS, block_based=False)
@@ -285,7 +300,7 @@ class MemoryBudget:
         options.set_atomic_flush(atomic_flush=True)
         options.set_compression_type(DBCompressionType.lz4())
         options.set_max_background_jobs(2)
-        options.set_max_open_files(self._files_per_store + _FILES_OF_ITS_OWN)
+        options.set_max_open_files(self._files_per_store + _RESERVED_FILES)
         # RocksDB divides this number among the parts of its cache, 64 by default: then some 15
         # files are enough to close each other.
         options.set_table_cache_num_shard_bits(0)
@@ -299,7 +314,7 @@ class MemoryBudget:
 _METADATA_FAMILY = "default"
 _TABLE_PREFIX = "table."
 _FLUSH_STEP_S = 0.001
-"""Pause between checks of a flush; a small flush takes some milliseconds."""
+"""The polling interval while waiting for a flush. A small flush takes a few milliseconds."""
 
 _BACKGROUND_WORK = (
     *("num-immutable-mem-table", "num-running-flushes"),
@@ -310,8 +325,8 @@ _BACKGROUND_WORK = (
 _Value = TypeVar("_Value")
 
 
-class _ByTable(dict[str, _Value]):
-    """A dictionary that raises an error of its own for a table that is not open here."""
+class _OpenTableMap(dict[str, _Value]):
+    """A dict by table name that raises `InvariantViolation` for a table that is not open."""
 
     def __missing__(self, table: str) -> NoReturn:
         raise InvariantViolation(
@@ -320,70 +335,72 @@ class _ByTable(dict[str, _Value]):
         )
 
 
-class Database:
+class RocksDatabase:
     """An open RocksDB."""
 
-    def __init__(self, path: Path, tables: Iterable[str], budget: MemoryBudget) -> None:
+    def __init__(self, path: Path, tables: Iterable[str], budget: StoreMemoryBudget) -> None:
         self.path: Final = path
-        self.families: Final[_ByTable[Rdict]] = _ByTable()
-        self.handles: Final[_ByTable[ColumnFamily]] = _ByTable()
+        self.families: Final[_OpenTableMap[Rdict]] = _OpenTableMap()
+        self.handles: Final[_OpenTableMap[ColumnFamily]] = _OpenTableMap()
         self._write_options: Final = WriteOptions()
         # rocksdict's stub calls it a method; it is a property.
         setattr(self._write_options, "disable_wal", True)  # noqa: B010
         wanted = {_TABLE_PREFIX + table for table in tables}
         try:
-            present = _families_in(path)
-            self._rdict: Final = _open(path, {_METADATA_FAMILY, *present, *wanted}, budget)
+            present = _list_column_families(path)
+            self._rdict: Final = _open_rdict(path, {_METADATA_FAMILY, *present, *wanted}, budget)
         except Exception as error:
-            raise translate(error, path) from error
-        self.created_tables: Final = {_table_of(name) for name in wanted - present}
+            raise translate_rocksdb_error(error, path) from error
+        self.created_tables: Final = {_to_table_name(name) for name in wanted - present}
         for name in (present | wanted) - {_METADATA_FAMILY}:
-            table = _table_of(name)
+            table = _to_table_name(name)
             self.families[table] = self._rdict.get_column_family(name)
             self.handles[table] = self._rdict.get_column_family_handle(name)
         self.is_open = True
         env.register_database(self)
 
-    def metadata_rows(self) -> list[tuple[bytes, bytes]]:
-        """All rows of the metadata family."""
+    def read_metadata_rows(self) -> list[tuple[bytes, bytes]]:
+        """Return all rows of the metadata column family."""
         try:
-            return _rows_of(self._rdict)
+            return _read_all_rows(self._rdict)
         except Exception as error:
-            raise translate(error, self.path) from error
+            raise translate_rocksdb_error(error, self.path) from error
 
     def write(self, batch: WriteBatch) -> None:
-        """Write a batch over all families, all or nothing. Holds the interpreter meanwhile."""
+        """Write a batch atomically across column families. Holds the GIL meanwhile."""
         try:
             self._rdict.write(batch, self._write_options)
         except Exception as error:
-            raise translate(error, self.path) from error
+            raise translate_rocksdb_error(error, self.path) from error
 
     def wait_flushed(self) -> None:
-        """Wait until a flush that was started has written all tables, for STORE_CLOSE_S_MAX."""
+        """Wait until a started flush has written all tables, for at most STORE_CLOSE_S_MAX."""
         until_s = monotonic() + limits.STORE_CLOSE_S_MAX
-        while self._is_unflushed() and monotonic() < until_s:
+        while self._has_unflushed_rows() and monotonic() < until_s:
             sleep(_FLUSH_STEP_S)
 
     def wait_idle(self) -> None:
         """Wait until no flush or compaction is pending, so that the files do not change."""
         until_s = monotonic() + limits.STORE_CLOSE_S_MAX
-        while self.is_open and self._is_busy() and monotonic() < until_s:
+        while self.is_open and self._has_background_work() and monotonic() < until_s:
             sleep(_FLUSH_STEP_S)
 
-    def _is_busy(self) -> bool:
+    def _has_background_work(self) -> bool:
         families = [self._rdict, *self.families.values()]
-        return any(_number(family, name) for family in families for name in _BACKGROUND_WORK)
+        return any(
+            _read_int_property(family, name) for family in families for name in _BACKGROUND_WORK
+        )
 
-    def _is_unflushed(self) -> bool:
+    def _has_unflushed_rows(self) -> bool:
         # The write that started the flush is itself in the metadata's next memtable.
-        waiting = [_number(self._rdict, "num-immutable-mem-table")]
+        waiting = [_read_int_property(self._rdict, "num-immutable-mem-table")]
         for family in self.families.values():
-            waiting.append(_number(family, "num-immutable-mem-table"))
-            waiting.append(_number(family, "num-entries-active-mem-table"))
+            waiting.append(_read_int_property(family, "num-immutable-mem-table"))
+            waiting.append(_read_int_property(family, "num-entries-active-mem-table"))
         return any(waiting)
 
     def close(self) -> None:
-        """Close; what is not flushed is flushed family by family. Idempotent."""
+        """Close the database, flushing unflushed column families one by one. Idempotent."""
         self.is_open = False
         self.handles.clear()
         for family in self.families.values():
@@ -392,24 +409,24 @@ class Database:
         try:
             self._rdict.close()
         except Exception as error:
-            raise translate(error, self.path) from error
+            raise translate_rocksdb_error(error, self.path) from error
 
 
-def _number(family: Rdict, name: str) -> int:
+def _read_int_property(family: Rdict, name: str) -> int:
     return family.property_int_value(f"rocksdb.{name}") or 0
 
 
-def _families_in(path: Path) -> set[str]:
-    """Names of the families on disk: all must be opened, RocksDB refuses to leave one closed."""
+def _list_column_families(path: Path) -> set[str]:
+    """Return the names of the column families on disk. RocksDB requires opening all of them."""
     return set(Rdict.list_cf(str(path))) if (path / "CURRENT").exists() else set()
 
 
-def _open(path: Path, names: Iterable[str], budget: MemoryBudget) -> Rdict:
-    families = {name: budget.options() for name in sorted(names)}
-    return Rdict(str(path), budget.options(), column_families=families)
+def _open_rdict(path: Path, names: Iterable[str], budget: StoreMemoryBudget) -> Rdict:
+    families = {name: budget.build_rocksdb_options() for name in sorted(names)}
+    return Rdict(str(path), budget.build_rocksdb_options(), column_families=families)
 
 
-def _rows_of(family: Rdict) -> list[tuple[bytes, bytes]]:
+def _read_all_rows(family: Rdict) -> list[tuple[bytes, bytes]]:
     rows: list[tuple[bytes, bytes]] = []
     cursor = family.iter()
     cursor.seek_to_first()
@@ -420,5 +437,5 @@ def _rows_of(family: Rdict) -> list[tuple[bytes, bytes]]:
     return rows
 
 
-def _table_of(family_name: str) -> str:
+def _to_table_name(family_name: str) -> str:
     return family_name.removeprefix(_TABLE_PREFIX)

@@ -1,20 +1,20 @@
 """A store's directory: which worker holds it, and whether its files can be trusted and opened.
 
 Each directory has a marker file, written before RocksDB's files and locked (``flock``) while the
-store is open. The marker makes sure that only directories which onceflow made are ever emptied, and
-the lock that none is emptied under another worker: RocksDB's own lock file cannot serve, because it
-is itself among what a wipe removes. The kernel releases the lock when its process dies. The marker
-also has what must be known before RocksDB opens: the format version, and whether an earlier run
-found the files damaged.
+store is open. The marker makes sure that only directories that onceflow created are ever emptied.
+The lock makes sure that none is emptied while another worker uses it; RocksDB's own lock file
+cannot do that, because a wipe removes it. The kernel releases the lock when its process dies. The
+marker also holds the facts that are needed before RocksDB opens: the format version, and whether an
+earlier run found the files damaged.
 
-The store's metadata is written in the same batch as the rows of the tables, which is what makes a
-table and its changelog position one. It decides whether a warm store may be used:
+The store's metadata is written in the same batch as the rows of the tables, which keeps each table
+consistent with its changelog position. It decides whether a warm store may be used:
 
 * A store belongs to one application and one Kafka cluster, and each table to one changelog topic
-  by its topic id: a topic deleted and created anew starts again at offset 0, and its offsets mean
+  by its topic id: a topic deleted and recreated starts again at offset 0, and its offsets mean
   something else.
 * A changelog forgets a deleted key's tombstone ``delete.retention.ms`` after compacting it. A
-  store that has not followed the changelog for longer could keep such a key for ever, so it is
+  store that has not followed the changelog for longer could keep such a key forever, so it is
   trusted for half of that time only.
 * A table is complete *as of* a time: that of the store's last applied epoch, because the task's
   only owner writes all its tables and so knows that they are current. A table that is being
@@ -24,7 +24,6 @@ table and its changelog position one. It decides whether a warm store may be use
   an older record still finds the tombstone for that long after it began.) A table that only follows
   its changelog, as a GlobalTable does away from its owner, updates that time whenever it reaches
   the end.
-  reached the end.
 
 Each reason to start empty is returned. Files are removed only under the directory's lock, and
 only after RocksDB has let go of them.
@@ -47,26 +46,27 @@ import orjson
 from onceflow.environment import env
 from onceflow.errors import ConfigError, StorageFailed, TaskCorrupted
 from onceflow.limits import STORE_CLOCK_SKEW_MS
-from onceflow.state.database import Database, MemoryBudget, locked
+from onceflow.state.database import RocksDatabase, StoreMemoryBudget, build_store_locked_error
 
 FORMAT_VERSION = 1
-"""Version of the layout of files, metadata and keys. Another one is rebuilt, never converted,
-because the changelog holds the same rows."""
+"""The format version of a store's files, metadata and keys. A store with another version is
+rebuilt, never converted, because the changelog holds the same rows.
+"""
 
 WHOLE_STORE = "*"
 """Key of a rebuild reason that concerns all tables of a store."""
 
 
 class StoreIdentity(NamedTuple):
-    """The owner of a state: application, Kafka cluster id, and each changelog's Kafka topic id."""
+    """The application, Kafka cluster and changelog topic ids that a store belongs to."""
 
     app: str
     cluster_id: str
     changelog_topic_ids: Mapping[str, str]
 
 
-class Reason(Enum):
-    """Why a store or a table of it is rebuilt from the changelog."""
+class RebuildCause(Enum):
+    """Why a store or one of its tables is rebuilt from the changelog."""
 
     OTHER_APP = "other_app"
     OTHER_CLUSTER = "other_cluster"
@@ -79,33 +79,32 @@ class Reason(Enum):
 
 
 class RebuildReason(NamedTuple):
-    """A reason as a code for programs, and as a text for people."""
+    """The reason for a rebuild, as a machine-readable cause and a human-readable message."""
 
-    reason: Reason
+    reason: RebuildCause
     text: str
 
 
 @dataclass(slots=True)
 class StoreMetadata:
-    """The metadata of a store. Empty strings and dictionaries in a new one."""
+    """The metadata of a store. In a new store, all fields are empty."""
 
     app: str = ""
     cluster_id: str = ""
     applied_ms: int | None = None
-    """Wall clock of the last apply, None before the first."""
+    """The wall-clock time at which the last epoch was applied; None before the first."""
     topic_ids: dict[str, str] = field(default_factory=dict[str, str])
     positions: dict[str, int] = field(default_factory=dict[str, int])
     """Next changelog offset to replay, per table that has rows."""
     as_of_ms: dict[str, int] = field(default_factory=dict[str, int])
-    """Time as of which each table is complete that follows its changelog instead of being written
-    by epochs."""
+    """For each table that is loaded from its changelog, the time when it was last complete."""
 
     def complete_as_of_ms(self, table: str) -> int | None:
-        """The time at which ``table`` was complete; None if it has never been written."""
+        """Return the time at which ``table`` was last complete, or None if it was never written."""
         return self.as_of_ms.get(table, self.applied_ms)
 
 
-def distrust(
+def find_rebuild_reasons(
     stored: StoreMetadata,
     identity: StoreIdentity,
     tables: Sequence[str],
@@ -113,18 +112,18 @@ def distrust(
     now_ms: int,
     trusted_for_ms: int,
 ) -> dict[str, RebuildReason]:
-    """The tables that must be rebuilt, with reasons; ``{"*": ...}`` alone for the whole store."""
+    """Return the tables to rebuild, with reasons. The key ``"*"`` means the whole store."""
     if stored.app and stored.app != identity.app:
         return {
             WHOLE_STORE: RebuildReason(
-                Reason.OTHER_APP,
+                RebuildCause.OTHER_APP,
                 f"it belongs to the application {stored.app!r}, not to {identity.app!r}",
             )
         }
     if stored.cluster_id and identity.cluster_id not in {"", stored.cluster_id}:
         return {
             WHOLE_STORE: RebuildReason(
-                Reason.OTHER_CLUSTER,
+                RebuildCause.OTHER_CLUSTER,
                 f"it was built from the Kafka cluster {stored.cluster_id}, but the worker is "
                 f"connected to {identity.cluster_id}, where the same offsets refer to different "
                 "records",
@@ -132,13 +131,13 @@ def distrust(
         }
     reasons: dict[str, RebuildReason] = {}
     for table in tables:
-        reason = _distrust_table(stored, identity, table, now_ms, trusted_for_ms)
+        reason = _find_table_rebuild_reason(stored, identity, table, now_ms, trusted_for_ms)
         if reason is not None:
             reasons[table] = reason
     return reasons
 
 
-def _distrust_table(
+def _find_table_rebuild_reason(
     stored: StoreMetadata, identity: StoreIdentity, table: str, now_ms: int, trusted_for_ms: int
 ) -> RebuildReason | None:
     if table not in stored.positions:
@@ -146,20 +145,20 @@ def _distrust_table(
     topic_id = identity.changelog_topic_ids[table]
     if stored.topic_ids.get(table) != topic_id:
         return RebuildReason(
-            Reason.OTHER_TOPIC,
+            RebuildCause.OTHER_TOPIC,
             f"the changelog of table {table!r} was deleted and recreated: its topic id is "
             f"{topic_id}, but the store was built from id {stored.topic_ids.get(table)}",
         )
     as_of_ms = stored.complete_as_of_ms(table)
     if as_of_ms is None or as_of_ms - now_ms > STORE_CLOCK_SKEW_MS:
         return RebuildReason(
-            Reason.CLOCK,
+            RebuildCause.CLOCK,
             f"table {table!r} was last up to date at {as_of_ms} ms, which is in the future (now: "
             f"{now_ms} ms): a system clock was wrong, so the table's age is unknown",
         )
     if now_ms - as_of_ms >= trusted_for_ms:
         return RebuildReason(
-            Reason.TOO_OLD,
+            RebuildCause.TOO_OLD,
             f"table {table!r} was last up to date {(now_ms - as_of_ms) // 1000} s ago; after "
             f"{trusted_for_ms // 1000} s (half of the changelog's delete.retention.ms), it could "
             "miss tombstones",
@@ -171,7 +170,10 @@ APP_ROW = b"app"
 CLUSTER_ROW = b"cluster"
 APPLIED_ROW = b"applied_ms"
 FLUSHED_ROW = b"flushed_ms"
-"""Time of the oldest row of the last flush. Written because a flush is started by a write."""
+"""The metadata key that is written to trigger a flush.
+
+Only a write can start an atomic flush. The value is the time of the oldest unflushed row.
+"""
 
 _TOPIC_PREFIX = b"topic/"
 _POSITION_PREFIX = b"position/"
@@ -179,27 +181,27 @@ _AS_OF_PREFIX = b"as_of_ms/"
 _NUMBER_BYTES = 8
 
 
-def topic_row(table: str) -> bytes:
-    """Key of the topic id of a table's changelog."""
+def topic_id_key(table: str) -> bytes:
+    """Return the metadata key of a table's changelog topic id."""
     return _TOPIC_PREFIX + table.encode()
 
 
-def position_row(table: str) -> bytes:
-    """Key of a table's next changelog offset."""
+def position_key(table: str) -> bytes:
+    """Return the metadata key of a table's next changelog offset."""
     return _POSITION_PREFIX + table.encode()
 
 
-def as_of_row(table: str) -> bytes:
-    """Key of the time as of which a table is complete, while it follows its changelog."""
+def as_of_time_key(table: str) -> bytes:
+    """Return the metadata key of the time when a table was last caught up with its changelog."""
     return _AS_OF_PREFIX + table.encode()
 
 
 def encode_number(number: int) -> bytes:
-    """An offset or a time in milliseconds, as 8 bytes."""
+    """Encode an offset or a time in milliseconds as 8 bytes."""
     return number.to_bytes(_NUMBER_BYTES, "big", signed=True)
 
 
-def read_metadata(rows: Iterable[tuple[bytes, bytes]]) -> StoreMetadata:
+def decode_metadata(rows: Iterable[tuple[bytes, bytes]]) -> StoreMetadata:
     """Decode the metadata of a store.
 
     Raises:
@@ -212,17 +214,19 @@ def read_metadata(rows: Iterable[tuple[bytes, bytes]]) -> StoreMetadata:
         elif key == CLUSTER_ROW:
             found.cluster_id = value.decode()
         elif key == APPLIED_ROW:
-            found.applied_ms = _number(key, value)
+            found.applied_ms = _decode_number(key, value)
         elif key.startswith(_TOPIC_PREFIX):
             found.topic_ids[key.removeprefix(_TOPIC_PREFIX).decode()] = value.decode()
         elif key.startswith(_POSITION_PREFIX):
-            found.positions[key.removeprefix(_POSITION_PREFIX).decode()] = _number(key, value)
+            found.positions[key.removeprefix(_POSITION_PREFIX).decode()] = _decode_number(
+                key, value
+            )
         elif key.startswith(_AS_OF_PREFIX):
-            found.as_of_ms[key.removeprefix(_AS_OF_PREFIX).decode()] = _number(key, value)
+            found.as_of_ms[key.removeprefix(_AS_OF_PREFIX).decode()] = _decode_number(key, value)
     return found
 
 
-def _number(key: bytes, value: bytes) -> int:
+def _decode_number(key: bytes, value: bytes) -> int:
     if len(value) != _NUMBER_BYTES:
         raise TaskCorrupted(
             f"The state store's metadata entry {key!r} has {len(value)} bytes instead of "
@@ -236,7 +240,7 @@ MARKER_NAME = "onceflow-store.json"
 """Name of the marker file in a store's directory."""
 
 
-def require_writable(path: Path, chosen_by: str) -> None:
+def require_writable_directory(path: Path, chosen_by: str) -> None:
     """Create a directory if it is missing, and check that this process may write in it.
 
     Args:
@@ -261,43 +265,45 @@ class StoreDirectory:
 
     Raises:
         ConfigError: it is held by another process, or it holds files that are not a store's.
-        StorageFailed: it cannot be made or written.
+        StorageFailed: it cannot be created or written.
     """
 
     def __init__(self, path: Path) -> None:
         self.path: Final = path
-        with _using(path):
-            self._marker_fd = self._acquire()
+        with _translate_os_errors(path):
+            self._marker_fd = self._acquire_lock()
 
-    def distrust(self) -> RebuildReason | None:
-        """Return the reason why the files must not be opened at all; None if they may be."""
-        stated = self._read_marker()
-        version = stated.get("format")
+    def find_rebuild_reason(self) -> RebuildReason | None:
+        """Return why the store must be rebuilt without being opened, or None."""
+        marker = self._read_marker()
+        version = marker.get("format")
         if version != FORMAT_VERSION:
             return RebuildReason(
-                Reason.OTHER_FORMAT,
+                RebuildCause.OTHER_FORMAT,
                 f"its format version is {version}, but this version of onceflow reads format "
                 f"{FORMAT_VERSION}",
             )
-        damage = stated.get("damage")
+        damage = marker.get("damage")
         if damage is not None:
-            return RebuildReason(Reason.CORRUPT, str(damage))
-        if stated.get("opened") and not (self.path / "CURRENT").exists():
-            return RebuildReason(Reason.CORRUPT, f"files of {self.path} are missing")
+            return RebuildReason(RebuildCause.CORRUPT, str(damage))
+        if marker.get("opened") and not (self.path / "CURRENT").exists():
+            return RebuildReason(RebuildCause.CORRUPT, f"files of {self.path} are missing")
         return None
 
-    def note_opened(self) -> None:
+    def mark_opened(self) -> None:
         """Record that RocksDB's files exist, so that a store that lost them does not look new."""
         if not self._read_marker().get("opened"):
             self._write_marker({"format": FORMAT_VERSION, "opened": True})
 
-    def note_damage(self, text: str) -> None:
+    def mark_damaged(self, text: str) -> None:
         """Record in the marker file that files are damaged, so that the next open wipes them."""
         self._write_marker({"format": FORMAT_VERSION, "opened": True, "damage": text})
 
-    def empty(self) -> None:
-        """Remove everything but the marker, which keeps the lock, and reset its contents."""
-        with _using(self.path):
+    def wipe(self) -> None:
+        """Delete all files except the marker file, and reset the marker's contents. The marker file
+        stays because it holds the lock.
+        """
+        with _translate_os_errors(self.path):
             for entry in sorted(self.path.iterdir()):
                 if entry.name == MARKER_NAME:
                     continue
@@ -308,20 +314,20 @@ class StoreDirectory:
         self._write_marker({"format": FORMAT_VERSION})
 
     def remove(self) -> None:
-        """Remove the directory itself and give up the lock."""
-        self.empty()
-        with _using(self.path):
+        """Remove the directory itself and release the lock."""
+        self.wipe()
+        with _translate_os_errors(self.path):
             (self.path / MARKER_NAME).unlink()
             self.path.rmdir()
         self.release()
 
     def release(self) -> None:
-        """Give up the lock. Idempotent."""
+        """Release the lock. Idempotent."""
         if self._marker_fd >= 0:
             os.close(self._marker_fd)
             self._marker_fd = -1
 
-    def _acquire(self) -> int:
+    def _acquire_lock(self) -> int:
         self.path.mkdir(parents=True, exist_ok=True)
         marker = self.path / MARKER_NAME
         if not marker.exists() and any(self.path.iterdir()):
@@ -335,7 +341,7 @@ class StoreDirectory:
             env.lock_file(marker_fd)
         except BlockingIOError as error:
             os.close(marker_fd)
-            raise locked(self.path, f"{MARKER_NAME} is locked") from error
+            raise build_store_locked_error(self.path, f"{MARKER_NAME} is locked") from error
         self._marker_fd = marker_fd
         try:
             if os.fstat(marker_fd).st_size == 0:
@@ -346,28 +352,28 @@ class StoreDirectory:
         return marker_fd
 
     def _read_marker(self) -> dict[str, object]:
-        with _using(self.path):
+        with _translate_os_errors(self.path):
             text = os.pread(self._marker_fd, 65_536, 0)
         try:
-            stated: object = orjson.loads(text)
+            contents: object = orjson.loads(text)
         except orjson.JSONDecodeError:
             return {"format": None}
-        return cast("dict[str, object]", stated) if isinstance(stated, dict) else {}
+        return cast("dict[str, object]", contents) if isinstance(contents, dict) else {}
 
-    def _write_marker(self, stated: dict[str, object]) -> None:
+    def _write_marker(self, contents: dict[str, object]) -> None:
         """Overwrite the marker in place: replacing the file would lose the lock on it.
 
         A half-written marker reads as an unknown format, so that the store is rebuilt.
         """
-        with _using(self.path):
-            text = orjson.dumps(stated)
+        with _translate_os_errors(self.path):
+            text = orjson.dumps(contents)
             os.ftruncate(self._marker_fd, 0)
             os.pwrite(self._marker_fd, text, 0)
             os.fsync(self._marker_fd)
 
 
 @contextmanager
-def _using(path: Path) -> Generator[None]:
+def _translate_os_errors(path: Path) -> Generator[None]:
     try:
         yield
     except OSError as error:
@@ -378,62 +384,64 @@ def _using(path: Path) -> Generator[None]:
         ) from error
 
 
-class OpenedFiles(NamedTuple):
+class OpenedStoreDatabase(NamedTuple):
     """An open database, its metadata, and the tables in it that must be cleared."""
 
-    database: Database
+    database: RocksDatabase
     metadata: StoreMetadata
     reasons: dict[str, RebuildReason]
 
 
-def open_trusted(
+def open_or_rebuild_store(
     directory: StoreDirectory,
     identity: StoreIdentity,
     tables: Sequence[str],
-    budget: MemoryBudget,
+    budget: StoreMemoryBudget,
     *,
     now_ms: int,
     trusted_for_ms: int,
-) -> OpenedFiles:
-    """Open the store in a directory; if the whole store is distrusted, replace it by an empty one.
+) -> OpenedStoreDatabase:
+    """Open the store in a directory, or replace it with an empty one if it cannot be trusted.
 
     Raises:
         ConfigError: RocksDB finds the store open elsewhere.
     """
-    reason = directory.distrust()
+    reason = directory.find_rebuild_reason()
     if reason is None:
         try:
-            database, metadata = _open_files(directory, tables, budget)
+            database, metadata = _open_database_and_metadata(directory, tables, budget)
         except TaskCorrupted as error:
-            reason = RebuildReason(Reason.CORRUPT, str(error))
+            reason = RebuildReason(RebuildCause.CORRUPT, str(error))
         else:
-            reasons = distrust(
+            reasons = find_rebuild_reasons(
                 metadata, identity, tables, now_ms=now_ms, trusted_for_ms=trusted_for_ms
             )
             if WHOLE_STORE not in reasons:
-                return OpenedFiles(database, metadata, reasons)
+                return OpenedStoreDatabase(database, metadata, reasons)
             reason = reasons[WHOLE_STORE]
             database.close()
-    directory.empty()
-    database = Database(directory.path, tables, budget)
-    return OpenedFiles(database, StoreMetadata(), {WHOLE_STORE: reason})
+    directory.wipe()
+    database = RocksDatabase(directory.path, tables, budget)
+    return OpenedStoreDatabase(database, StoreMetadata(), {WHOLE_STORE: reason})
 
 
-def _open_files(
-    directory: StoreDirectory, tables: Sequence[str], budget: MemoryBudget
-) -> tuple[Database, StoreMetadata]:
-    database = Database(directory.path, tables, budget)
+def _open_database_and_metadata(
+    directory: StoreDirectory, tables: Sequence[str], budget: StoreMemoryBudget
+) -> tuple[RocksDatabase, StoreMetadata]:
+    database = RocksDatabase(directory.path, tables, budget)
     try:
-        metadata = read_metadata(database.metadata_rows())
-        _check_families(metadata, database)
+        metadata = decode_metadata(database.read_metadata_rows())
+        _check_column_families_exist(metadata, database)
     except TaskCorrupted:
         database.close()
         raise
     return database, metadata
 
 
-def _check_families(metadata: StoreMetadata, database: Database) -> None:
-    """Refuse a position without the table that it belongs to: the rows would be lost for good."""
+def _check_column_families_exist(metadata: StoreMetadata, database: RocksDatabase) -> None:
+    """Raise `TaskCorrupted` if a table has a changelog position but no column family. Its rows
+    would otherwise never be restored.
+    """
     lost = sorted(metadata.positions.keys() & database.created_tables)
     if lost:
         raise TaskCorrupted(

@@ -1,4 +1,4 @@
-"""Keys of stores: how a changelog key becomes bytes that sort usefully, and back, byte for byte.
+"""Converts changelog keys to store keys that sort by time, and back, byte for byte.
 
 Plain tables use the changelog key as it is. A windowed table's changelog key is what Faust writes,
 ``[<inner JSON>,[<start>,<end>]]`` with both bounds as floats in seconds (Faust's key is the tuple
@@ -11,10 +11,10 @@ Plain tables use the changelog key as it is. A windowed table's changelog key is
 
 Start comes first, so that expired windows are one range, and the range of one window is a prefix.
 
-A changelog key whose bounds are not spelled as Faust spells them (``0`` for ``0.0``, or a
-trailing blank) is a key of its own, because Kafka and Faust compare bytes. It is kept whole behind
-a zero byte after the 16 bytes of its bounds; no JSON text begins with a zero byte, so the two forms
-cannot meet. That makes the round trip exact for every key that is accepted.
+A changelog key whose bounds are not spelled as Faust spells them (``0`` for ``0.0``, or a trailing
+space) is a key of its own, because Kafka and Faust compare bytes. It is stored whole, following a
+zero byte after the 16 bytes of its bounds; no JSON text begins with a zero byte, so the two forms
+cannot collide. That makes the round trip exact for every key that is accepted.
 
 Sans-IO: imports no rocksdict.
 """
@@ -37,7 +37,7 @@ BOUNDS_BYTES = 16
 _WHOLE_KEY = b"\x00"
 _FIRST_USUAL = b"[" + _WHOLE_KEY
 _AFTER_USUAL = b"\\"
-# A changelog key is taken the usual way if its first two bytes lie between these: a bracket, and no
+# A changelog key takes the fast path if its first two bytes lie between these: a bracket, and no
 # zero byte after it.
 
 _DOUBLE = struct.Struct(">d")
@@ -46,8 +46,8 @@ _SIGN = 1 << 63
 _ALL = (1 << 64) - 1
 
 
-class WindowKey(NamedTuple):
-    """A windowed store key taken apart: the inner key's bytes, start and end in seconds."""
+class WindowKeyParts(NamedTuple):
+    """The parts of a windowed store key: the inner key's bytes, and the bounds in seconds."""
 
     inner: bytes
     start_s: float
@@ -55,7 +55,7 @@ class WindowKey(NamedTuple):
 
 
 def encode_seconds(seconds: float) -> bytes:
-    """Eight bytes that sort as the number does; exact for every finite float.
+    """Encode a finite float exactly, as eight bytes that sort in numeric order.
 
     Non-negative numbers get their sign bit set, negative ones all bits inverted, which is the
     customary order-preserving form of IEEE doubles. ``-0.0`` sorts before ``0.0`` and is kept
@@ -71,7 +71,7 @@ def encode_seconds(seconds: float) -> bytes:
 
 
 def decode_seconds(encoded: bytes) -> float:
-    """The float that ``encode_seconds`` was given."""
+    """Decode the output of ``encode_seconds``."""
     if encoded[0] & 0x80:  # it is not negative
         return -cast("float", _DOUBLE.unpack(encoded)[0])
     (bits,) = cast("tuple[int]", _BITS.unpack(encoded))
@@ -79,27 +79,27 @@ def decode_seconds(encoded: bytes) -> float:
 
 
 def window_bounds(start_s: float, end_s: float) -> bytes:
-    """The 16 bytes that all store keys of this window begin with: build it once per window."""
+    """Return the 16-byte prefix of a window's store keys. Compute it once per window."""
     return encode_seconds(start_s) + encode_seconds(end_s)
 
 
 def window_key(inner: bytes, start_s: float, end_s: float) -> bytes:
-    """Store key of ``inner`` (the key's JSON bytes) in the window ``[start_s, end_s]``."""
+    """Return the store key of the JSON key ``inner`` in the window ``[start_s, end_s]``."""
     return encode_seconds(start_s) + encode_seconds(end_s) + inner
 
 
-def split_window_key(store_key: bytes) -> WindowKey:
-    """Take a windowed store key apart. The inner key is its JSON, whatever form the key has."""
+def split_window_key(store_key: bytes) -> WindowKeyParts:
+    """Split a windowed store key into its inner JSON key and bounds, for either key form."""
     start_s = decode_seconds(store_key[:8])
     end_s = decode_seconds(store_key[8:BOUNDS_BYTES])
     inner = store_key[BOUNDS_BYTES:]
     if inner.startswith(_WHOLE_KEY):
         inner = inner[2 : inner.rindex(b",[")]
-    return WindowKey(inner, start_s, end_s)
+    return WindowKeyParts(inner, start_s, end_s)
 
 
-def expired_ranges(table: str, horizon_start_s: float) -> tuple[bytes, bytes]:
-    """The key range ``[first, second)`` of all windows that start before ``horizon_start_s``."""
+def expired_key_range(table: str, horizon_start_s: float) -> tuple[bytes, bytes]:
+    """Return the half-open key range of all windows that start before ``horizon_start_s``."""
     invariant(
         math.isfinite(horizon_start_s),
         "INV-KEY-1: an expiry horizon must be a finite number",
@@ -109,36 +109,36 @@ def expired_ranges(table: str, horizon_start_s: float) -> tuple[bytes, bytes]:
     return b"", encode_seconds(horizon_start_s)
 
 
-BEHIND_S = 1e300
-"""No window starts so late."""
+END_OF_TIME_S = 1e300
+"""A time later than the start of any window."""
 
-BEHIND = encode_seconds(BEHIND_S)
-"""A store key behind those of all windows."""
+AFTER_WINDOWS_KEY = encode_seconds(END_OF_TIME_S)
+"""A store key that sorts after those of all windows."""
 
-GRACE_KEY = window_key(b"null", BEHIND_S, 2 * BEHIND_S)
-"""Store key of the row that records which windows a table has closed for good."""
+GRACE_KEY = window_key(b"null", END_OF_TIME_S, 2 * END_OF_TIME_S)
+"""Store key of the row that records which windows a table has closed permanently."""
 
-SIDES_KEY = window_key(b'"sides"', BEHIND_S, 3 * BEHIND_S)
-"""Store key of the row that records the sides of a join on which its topics are. It is the last."""
+SIDES_KEY = window_key(b'"sides"', END_OF_TIME_S, 3 * END_OF_TIME_S)
+"""The store key of the row that records which side of a join each topic is on. It sorts last."""
 
 
-def from_changelog(key: bytes) -> bytes:
-    """Store key of a windowed table's changelog key.
+def from_changelog_key(key: bytes) -> bytes:
+    """Convert a windowed table's changelog key to its store key.
 
     Raises:
         DeserializationError: the key is not of Faust's windowed form, so the topic is not the
             changelog of a windowed table. The message says which key; stop and check the table.
     """
-    return from_changelog_many((key,))[0]
+    return from_changelog_keys((key,))[0]
 
 
-def to_changelog(store_key: bytes) -> bytes:
-    """The changelog key that ``from_changelog`` was given, byte for byte."""
-    return to_changelog_many((store_key,))[0]
+def to_changelog_key(store_key: bytes) -> bytes:
+    """Convert a windowed store key back to its exact changelog key."""
+    return to_changelog_keys((store_key,))[0]
 
 
-def from_changelog_many(keys: Iterable[bytes]) -> list[bytes]:
-    """``from_changelog`` over a column. Few windows share many keys, so bounds are looked up."""
+def from_changelog_keys(keys: Iterable[bytes]) -> list[bytes]:
+    """Convert a column of changelog keys to store keys, caching the shared window bounds."""
     store_keys: list[bytes] = []
     add = store_keys.append
     known = _bounds_of_suffix.get
@@ -146,14 +146,14 @@ def from_changelog_many(keys: Iterable[bytes]) -> list[bytes]:
         cut = key.rfind(b",[")
         bounds = known(key[cut:])
         if bounds is None or not _FIRST_USUAL < key[:2] < _AFTER_USUAL:
-            add(_from_unseen(key, cut))
+            add(_convert_uncached_key(key, cut))
         else:
             add(bounds + key[1:cut])
     return store_keys
 
 
-def to_changelog_many(store_keys: Iterable[bytes]) -> list[bytes]:
-    """``to_changelog`` over a column."""
+def to_changelog_keys(store_keys: Iterable[bytes]) -> list[bytes]:
+    """Convert a column of store keys to changelog keys."""
     keys: list[bytes] = []
     add = keys.append
     known = _suffix_of_bounds.get
@@ -163,7 +163,7 @@ def to_changelog_many(store_keys: Iterable[bytes]) -> list[bytes]:
             add(inner[1:])
             continue
         bounds = store_key[:BOUNDS_BYTES]
-        add(b"[" + inner + (known(bounds) or _suffix_of(bounds)))
+        add(b"[" + inner + (known(bounds) or _cache_bounds_suffix(bounds)))
     return keys
 
 
@@ -173,11 +173,11 @@ _bounds_of_suffix: dict[bytes, bytes] = {}
 _suffix_of_bounds: dict[bytes, bytes] = {}
 
 
-def _from_unseen(key: bytes, cut: int) -> bytes:
-    """Parse the bounds of one changelog key and remember them if they are spelled as usual."""
+def _convert_uncached_key(key: bytes, cut: int) -> bytes:
+    """Convert one changelog key, and cache its bounds if they use Faust's spelling."""
     suffix = key[cut:]
     bounds = _parse_bounds(key, suffix)
-    if _spelling(bounds) != suffix or key[1:2] == _WHOLE_KEY:
+    if _format_bounds_suffix(bounds) != suffix or key[1:2] == _WHOLE_KEY:
         return bounds + _WHOLE_KEY + key
     if len(_bounds_of_suffix) >= WINDOW_CODES_MAX:
         _bounds_of_suffix.clear()
@@ -186,7 +186,7 @@ def _from_unseen(key: bytes, cut: int) -> bytes:
 
 
 def _parse_bounds(key: bytes, suffix: bytes) -> bytes:
-    """The encoded bounds in ``,[start,end]]``, or the error that names the key."""
+    """Parse the key suffix ``,[start,end]]`` into encoded bounds, or raise if it is invalid."""
     try:
         parsed: object = orjson.loads(suffix.rstrip()[1:-1]) if key.startswith(b"[") else None
     except orjson.JSONDecodeError:
@@ -203,21 +203,21 @@ def _parse_bounds(key: bytes, suffix: bytes) -> bytes:
     )
 
 
-def _spelling(bounds: bytes) -> bytes:
-    """How Faust writes these bounds at the end of a windowed key."""
+def _format_bounds_suffix(bounds: bytes) -> bytes:
+    """Return the suffix with which Faust writes these bounds in a windowed key."""
     start, end = decode_seconds(bounds[:8]), decode_seconds(bounds[8:])
     return b"," + orjson.dumps([start, end]) + b"]"
 
 
-def _suffix_of(bounds: bytes) -> bytes:
+def _cache_bounds_suffix(bounds: bytes) -> bytes:
     if len(_suffix_of_bounds) >= WINDOW_CODES_MAX:
         _suffix_of_bounds.clear()
-    suffix = _suffix_of_bounds[bounds] = _spelling(bounds)
+    suffix = _suffix_of_bounds[bounds] = _format_bounds_suffix(bounds)
     return suffix
 
 
-def record_key(key: bytes) -> bytes:
-    """Return a table's key as records have it: a text without its spelling in JSON."""
+def to_record_key(key: bytes) -> bytes:
+    """Convert a table key to the record key, by removing the JSON quoting of a string."""
     if key[:1] != b'"':
         return key
     if b"\\" not in key and len(key) > 1 and key.endswith(b'"'):

@@ -12,17 +12,17 @@ from contextlib import suppress
 
 from onceflow.limits import OTHER_FILES, STORE_OPEN_FILES_MAX, STORE_OPEN_FILES_MIN
 
-_ENDLESS = 2**31
+_UNLIMITED = 2**31
 
 
-def raise_limit() -> int:
-    """Raise the limit of open files as far as the user may; return what it is now."""
-    # macOS has an endless hard limit, and refuses it.
+def raise_open_file_limit() -> int:
+    """Raise the soft open-file limit to the hard limit if possible, and return the result."""
+    # macOS has an unlimited hard limit, and rejects it as the soft limit.
     with suppress(ValueError, OSError):
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return _ENDLESS if soft == resource.RLIM_INFINITY else soft
+    return _UNLIMITED if soft == resource.RLIM_INFINITY else soft
 
 
 def files_per_store(allowed: int, stores_max: int) -> int:
@@ -31,6 +31,6 @@ def files_per_store(allowed: int, stores_max: int) -> int:
     return min(STORE_OPEN_FILES_MAX, max(STORE_OPEN_FILES_MIN, share))
 
 
-def files_needed(stores_max: int) -> int:
-    """Return the limit below which stores get fewer files than are of use."""
+def min_open_file_limit(stores_max: int) -> int:
+    """Return the lowest open-file limit that gives each store its minimum number of files."""
     return stores_max * STORE_OPEN_FILES_MIN + OTHER_FILES

@@ -1,7 +1,7 @@
 """Reads of one task's committed tables.
 
 rocksdict's ``items()`` and ``keys()`` end without an error when they meet a damaged block (seen
-with 0.3.29), so a scan would silently miss the rest. Every scan therefore ends with a look at the
+with 0.3.29), so a scan would silently miss the rest. Every scan therefore ends by checking the
 status of a cursor placed on its last key.
 """
 
@@ -14,15 +14,15 @@ from weakref import WeakSet
 from rocksdict import Rdict, RdictIter, ReadOptions
 
 from onceflow.errors import TaskCorrupted
-from onceflow.state.database import BLOOM_BITS, Database, translate
+from onceflow.state.database import BLOOM_BITS, RocksDatabase, translate_rocksdb_error
 from onceflow.state.directory import StoreDirectory
 
 _INDEX_SHARE = 0.01
-"""Size of a file's index, as a part of the file: some 20 bytes for each block of 2 to 4 kB."""
+"""A file's index size as a fraction of the file: about 20 bytes per block of 2 to 4 kB."""
 
 
 class TableSizes(NamedTuple):
-    """How much a table holds: bytes on disk and in memtables.
+    """The size of a table on disk and in memtables, and its RocksDB statistics.
 
     ``pending_compaction_bytes`` are still to be rewritten; ``background_errors`` are flushes and
     compactions that failed since the store was opened. ``index_bytes`` estimates the indexes and
@@ -36,43 +36,44 @@ class TableSizes(NamedTuple):
     index_bytes: int
 
 
-class TableReads:
-    """Reads over the tables of an open store; all keys and values are bytes.
+class StoreReader:
+    """Reads the tables of an open store. All keys and values are bytes.
 
     Each read raises:
         TaskCorrupted: a block is damaged. Close the store and open it again: it then starts empty,
             reports the reason, and is restored.
-        StorageFailed: the disk does not answer. Stop the worker.
+        StorageFailed: the disk failed. Stop the worker.
     """
 
-    def __init__(self, directory: StoreDirectory, database: Database) -> None:
+    def __init__(self, directory: StoreDirectory, database: RocksDatabase) -> None:
         self._directory = directory
         self._database = database
         self._families = database.families
         self._scans: WeakSet[Generator[object, None, None]] = WeakSet()
 
     def get(self, table: str, key: bytes) -> bytes | None:
-        """The committed value of ``key``."""
+        """Return the committed value of ``key``, or None."""
         try:
             value: bytes | None = self._families[table].get(key)
         except Exception as error:
-            raise self._explain(error) from error
+            raise self._translate_error(error) from error
         return value
 
     def get_many(self, table: str, keys: list[bytes]) -> list[bytes | None]:
-        """The committed values in the order of ``keys``; cheaper per key than ``get``."""
+        """Return the committed values of ``keys``, in order. Cheaper per key than ``get``."""
         wanted = cast("list[str | int | float | bytes | bool]", keys)
         try:
             return cast("list[bytes | None]", self._families[table].get(wanted))
         except Exception as error:
-            raise self._explain(error) from error
+            raise self._translate_error(error) from error
 
     def scan(
         self, table: str, start: bytes | None = None, stop: bytes | None = None
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Rows with ``start <= key < stop`` in key order, as they were at the first step.
+        """Iterate over the rows with ``start <= key < stop``, in key order.
 
-        Applies made meanwhile are not seen. The iterator ends with the store.
+        The rows come from a snapshot taken at the first step, so later writes are not seen. Closing
+        the store ends the iterator.
         """
         scan = self._scan(self._families[table], start, stop)
         self._scans.add(scan)
@@ -81,75 +82,75 @@ class TableReads:
     def scan_keys(
         self, table: str, start: bytes | None = None, stop: bytes | None = None
     ) -> Iterator[bytes]:
-        """The keys of ``scan``, at half its price."""
+        """Iterate over the keys that ``scan`` would return, at half the cost."""
         scan = self._scan_keys(self._families[table], start, stop)
         self._scans.add(scan)
         return scan
 
     def first_key(self, table: str, start: bytes | None = None) -> bytes | None:
-        """The lowest key, from ``start`` on if it is given; None if there is none."""
+        """Return the lowest key, at or after ``start`` if given; None if there is none."""
         try:
-            return _first_key_of(self._families[table], start)
+            return _seek_first_key(self._families[table], start)
         except Exception as error:
-            raise self._explain(error) from error
+            raise self._translate_error(error) from error
 
     def last_key(self, table: str, limit: bytes | None = None) -> bytes | None:
-        """The highest key, up to ``limit`` if it is given; None if there is none."""
+        """Return the highest key, at or before ``limit`` if given; None if there is none."""
         try:
-            return _last_key_of(self._families[table], limit)
+            return _seek_last_key(self._families[table], limit)
         except Exception as error:
-            raise self._explain(error) from error
+            raise self._translate_error(error) from error
 
-    def sizes(self) -> dict[str, TableSizes]:
-        """Sizes per table."""
+    def read_table_sizes(self) -> dict[str, TableSizes]:
+        """Return the sizes of each table."""
         try:
-            return {table: _sizes(family) for table, family in self._families.items()}
+            return {table: _read_family_sizes(family) for table, family in self._families.items()}
         except Exception as error:
-            raise self._explain(error) from error
+            raise self._translate_error(error) from error
 
     def _scan(
         self, family: Rdict, start: bytes | None, stop: bytes | None
     ) -> Generator[tuple[bytes, bytes], None, None]:
         last = start
         try:
-            rows = family.items(from_key=start, read_opt=_until(stop))
+            rows = family.items(from_key=start, read_opt=_upper_bound_options(stop))
             for row in cast("Iterator[tuple[bytes, bytes]]", rows):
                 last = row[0]
                 yield row
-            _check_end(family, last, stop)
+            _check_scan_status(family, last, stop)
         except Exception as error:
-            raise self._explain(error) from error
+            raise self._translate_error(error) from error
 
     def _scan_keys(
         self, family: Rdict, start: bytes | None, stop: bytes | None
     ) -> Generator[bytes, None, None]:
         last = start
         try:
-            keys = family.keys(from_key=start, read_opt=_until(stop))
+            keys = family.keys(from_key=start, read_opt=_upper_bound_options(stop))
             for last in cast("Iterator[bytes]", keys):
                 yield last
-            _check_end(family, last, stop)
+            _check_scan_status(family, last, stop)
         except Exception as error:
-            raise self._explain(error) from error
+            raise self._translate_error(error) from error
 
-    def _explain(self, error: Exception) -> Exception:
+    def _translate_error(self, error: Exception) -> Exception:
         """Translate an error of rocksdict; record damage in the directory, for the next open."""
-        explained = translate(error, self._database.path)
+        explained = translate_rocksdb_error(error, self._database.path)
         if isinstance(explained, TaskCorrupted):
-            self._directory.note_damage(str(explained))
+            self._directory.mark_damaged(str(explained))
         return explained
 
 
-def _until(stop: bytes | None) -> ReadOptions:
+def _upper_bound_options(stop: bytes | None) -> ReadOptions:
     options = ReadOptions()
     if stop is not None:
         options.set_iterate_upper_bound(stop)
     return options
 
 
-def _check_end(family: Rdict, last: bytes | None, stop: bytes | None) -> None:
-    """Raise the error that ended a scan early, if any: step over its last key, get the status."""
-    cursor = family.iter(_until(stop))
+def _check_scan_status(family: Rdict, last: bytes | None, stop: bytes | None) -> None:
+    """Raise the error that ended a scan early, if any, by stepping past its last key."""
+    cursor = family.iter(_upper_bound_options(stop))
     if last is None:
         cursor.seek_to_first()
     else:
@@ -159,40 +160,41 @@ def _check_end(family: Rdict, last: bytes | None, stop: bytes | None) -> None:
     cursor.status()
 
 
-def _first_key_of(family: Rdict, start: bytes | None) -> bytes | None:
+def _seek_first_key(family: Rdict, start: bytes | None) -> bytes | None:
     cursor = family.iter()
     if start is None:
         cursor.seek_to_first()
     else:
         cursor.seek(start)
-    return _key_under(cursor)
+    return _read_cursor_key(cursor)
 
 
-def _last_key_of(family: Rdict, limit: bytes | None) -> bytes | None:
+def _seek_last_key(family: Rdict, limit: bytes | None) -> bytes | None:
     cursor = family.iter()
     if limit is None:
         cursor.seek_to_last()
     else:
         cursor.seek_for_prev(limit)
-    return _key_under(cursor)
+    return _read_cursor_key(cursor)
 
 
-def _key_under(cursor: RdictIter) -> bytes | None:
+def _read_cursor_key(cursor: RdictIter) -> bytes | None:
     if cursor.valid():
         return cast("bytes", cursor.key())
     cursor.status()
     return None
 
 
-def _sizes(family: Rdict) -> TableSizes:
-    def number(name: str) -> int:
+def _read_family_sizes(family: Rdict) -> TableSizes:
+    def read_property(name: str) -> int:
         return family.property_int_value(f"rocksdb.{name}") or 0
 
-    sst_bytes = number("total-sst-files-size")
+    sst_bytes = read_property("total-sst-files-size")
     return TableSizes(
         sst_bytes=sst_bytes,
-        memtable_bytes=number("cur-size-all-mem-tables"),
-        pending_compaction_bytes=number("estimate-pending-compaction-bytes"),
-        background_errors=number("background-errors"),
-        index_bytes=number("estimate-num-keys") * BLOOM_BITS // 8 + round(sst_bytes * _INDEX_SHARE),
+        memtable_bytes=read_property("cur-size-all-mem-tables"),
+        pending_compaction_bytes=read_property("estimate-pending-compaction-bytes"),
+        background_errors=read_property("background-errors"),
+        index_bytes=read_property("estimate-num-keys") * BLOOM_BITS // 8
+        + round(sst_bytes * _INDEX_SHARE),
     )

@@ -1,11 +1,11 @@
 """Bulk loading of a table from its changelog.
 
 The caller reads committed changelog records in columns and hands them over; this module turns their
-keys into store keys, keeps of each key only the last value of a piece, and writes pieces with the
-position that follows them. A piece may end anywhere in the changelog, because it brings its own
-position: an interrupted restore goes on where it stopped.
+keys into store keys, keeps only each key's last value per chunk, and writes each chunk with the
+position that follows it. A chunk may end anywhere in the changelog, because it brings its own
+position: an interrupted restore resumes where it stopped.
 
-RocksDB's write holds the interpreter, so pieces are bounded (``RESTORE_CHUNK_RECORDS``), and the
+RocksDB's write holds the GIL, so chunks are bounded (``RESTORE_CHUNK_RECORDS``), and the
 caller yields to its event loop between two of them.
 
 Imports no rocksdict: writes go through the store.
@@ -19,25 +19,25 @@ from typing import Final
 
 from onceflow.errors import DeserializationError
 from onceflow.limits import RESTORE_CHUNK_BYTES, RESTORE_CHUNK_RECORDS
-from onceflow.state.keys import from_changelog_many
-from onceflow.state.set_rows import fold_operations
-from onceflow.state.task_store import Changes, TaskStore
+from onceflow.state.keys import from_changelog_keys
+from onceflow.state.set_rows import fold_set_operations
+from onceflow.state.task_store import TableChanges, TaskStore
 
 
 class KeyLayout(Enum):
-    """How a table's store keys come from its changelog keys."""
+    """The mapping from a table's changelog keys to its store keys."""
 
     PLAIN = "plain"
-    """As they are."""
+    """Store keys are identical to changelog keys."""
     WINDOWED = "windowed"
-    """Window bounds first, see ``keys``."""
+    """Store keys begin with the window bounds; see ``keys``."""
     SETS = "sets"
-    """Rows of set members, see ``set_rows``."""
+    """Each set member has its own store key; see ``set_rows``."""
     WINDOWED_SETS = "windowed_sets"
-    """The same behind window bounds."""
+    """Each set member has its own store key, which begins with the window bounds."""
 
     @property
-    def is_lasting(self) -> bool:
+    def is_permanent(self) -> bool:
         """Whether rows never expire. Stock Faust lets the topic's retention delete old windows."""
         return self in {KeyLayout.PLAIN, KeyLayout.SETS}
 
@@ -47,7 +47,7 @@ class KeyLayout(Enum):
         return self in {KeyLayout.SETS, KeyLayout.WINDOWED_SETS}
 
 
-def store_rows(
+def to_store_rows(
     table: str, layout: KeyLayout, keys: Sequence[bytes | None], values: Sequence[bytes | None]
 ) -> Mapping[bytes, bytes | None]:
     """Return the rows that consecutive changelog records leave in a store; None deletes a row.
@@ -63,9 +63,9 @@ def store_rows(
         )
     present: list[bytes] = list(keys)  # pyright: ignore[reportAssignmentType] - checked above
     if layout.has_sets:
-        return fold_operations(present, values, windowed=layout is KeyLayout.WINDOWED_SETS)
+        return fold_set_operations(present, values, windowed=layout is KeyLayout.WINDOWED_SETS)
     if layout is KeyLayout.WINDOWED:
-        present = from_changelog_many(present)
+        present = from_changelog_keys(present)
     return dict(zip(present, values, strict=True))
 
 
@@ -85,18 +85,18 @@ class RestoreLoader:
         *,
         now_ms: int,
     ) -> None:
-        """Write consecutive records as one piece, all or nothing with their position.
+        """Write consecutive records and their position as one atomic chunk.
 
         Args:
-            keys: changelog keys; at most RESTORE_CHUNK_RECORDS, else the event loop stands still.
+            keys: changelog keys; at most RESTORE_CHUNK_RECORDS, else the event loop stalls.
             values: changelog values, None for a tombstone.
             position: the next offset to read after these records.
             now_ms: wall clock.
         """
-        rows = store_rows(self._table, self._layout, keys, values)
-        self._store.replay(self._table, Changes(rows.items(), (), position), now_ms=now_ms)
+        rows = to_store_rows(self._table, self._layout, keys, values)
+        self._store.replay(self._table, TableChanges(rows.items(), (), position), now_ms=now_ms)
 
-    def load_pieces(
+    def load_in_chunks(
         self,
         keys: Sequence[bytes | None],
         values: Sequence[bytes | None],
@@ -104,36 +104,41 @@ class RestoreLoader:
         *,
         now_ms: int,
     ) -> Iterator[int]:
-        """Write a column of any length in bounded pieces; yields the position after each one.
+        """Write any number of records in bounded chunks, yielding the position after each.
 
         Let the event loop run between two steps. Raises as ``load``.
         """
         start = 0
         while start < len(keys):
-            stop = _piece_end(keys, values, start)
+            stop = _find_chunk_end(keys, values, start)
             position = offsets[stop - 1] + 1
             self.load(keys[start:stop], values[start:stop], position, now_ms=now_ms)
             yield position
             start = stop
 
-    def caught_up(self, *, now_ms: int) -> None:
-        """Record that the table has all of its changelog; call it when the end was reached.
+    def mark_caught_up(self, *, now_ms: int) -> None:
+        """Record that the table has reached the end of its changelog.
 
         Raises as ``TaskStore.apply``.
         """
-        self._store.caught_up(self._table, now_ms=now_ms)
+        self._store.mark_caught_up(self._table, now_ms=now_ms)
 
 
-def _piece_end(keys: Sequence[bytes | None], values: Sequence[bytes | None], start: int) -> int:
-    """Return the end of the piece from ``start``: within both bounds, but at least one record."""
+def _find_chunk_end(
+    keys: Sequence[bytes | None], values: Sequence[bytes | None], start: int
+) -> int:
+    """Return the end index of the chunk of records that begins at ``start``.
+
+    The chunk stays within the count and size limits, but has at least one record.
+    """
     stop = min(start + RESTORE_CHUNK_RECORDS, len(keys))
     while stop - start > 1:
-        size_bytes = _bytes_in(keys[start:stop]) + _bytes_in(values[start:stop])
+        size_bytes = _total_bytes(keys[start:stop]) + _total_bytes(values[start:stop])
         if size_bytes <= RESTORE_CHUNK_BYTES:
             break
         stop = start + (stop - start) // 2
     return stop
 
 
-def _bytes_in(column: Sequence[bytes | None]) -> int:
+def _total_bytes(column: Sequence[bytes | None]) -> int:
     return sum(map(len, filter(None, column)))

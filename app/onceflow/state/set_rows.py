@@ -12,9 +12,9 @@ row, and folding operations in order is the same as writing and deleting rows in
     n bytes   the set's key, its JSON
     m bytes   the member, its JSON
 
-Without a ``key_type`` Faust has bytes. It writes them into JSON as Python shows them: ``"b'ann'"``.
-Rows have the same form. Earlier versions wrote the bare bytes into rows and changelogs; when a
-changelog has bare bytes, they are folded into rows of the present form.
+Without a ``key_type``, Faust's keys are bytes. It writes them into JSON as their Python repr:
+``"b'ann'"``. Rows have the same form. Earlier versions wrote the bare bytes into rows and
+changelogs; when a changelog has bare bytes, they are folded into rows of the present form.
 
 Sans-IO: imports no rocksdict.
 """
@@ -29,55 +29,55 @@ from typing import cast
 import msgspec
 import orjson
 
-from onceflow.columns.json_parsing import plain_json, read_json, read_strictly
+from onceflow.columns.json_parsing import encode_plain_json, parse_strict_json, read_json
 from onceflow.errors import DeserializationError
-from onceflow.state.keys import BOUNDS_BYTES, from_changelog, to_changelog
+from onceflow.state.keys import BOUNDS_BYTES, from_changelog_key, to_changelog_key
 
 ADD, DISCARD, UPDATE = 0x1, 0x2, 0xF
-"""Faust's numbers of the operations."""
+"""Faust's codes for the set operations."""
 
-BYTES_SHOWN = (b"\"b'", b'"b\\"')
-"""Beginnings of the JSON of bytes as Python shows them."""
+BYTES_REPR_PREFIXES = (b"\"b'", b'"b\\"')
+"""The prefixes of a JSON string that contains the ``repr`` of bytes."""
 
 PRESENT = b""
 """The value of a member's row."""
 
 _LENGTH_BYTES = 4
 _BARE_KEY = re.compile(rb"\[(\d+),(.*)\]", re.DOTALL)
-"""A changelog key of earlier versions whose set has a key of bytes."""
+"""Matches a changelog key in which earlier versions wrote a set's key as raw bytes."""
 
 
 def set_prefix(inner: bytes, bounds: bytes = b"") -> bytes:
-    """Return how the keys of one set's rows begin: its window's bounds, then its key's JSON."""
+    """Return the store key prefix of a set: its window bounds, key length and JSON key."""
     return bounds + len(inner).to_bytes(_LENGTH_BYTES, "big") + inner
 
 
-def after_prefix(prefix: bytes) -> bytes:
-    """The first key behind all rows of a set."""
+def set_range_end(prefix: bytes) -> bytes:
+    """Return a store key that sorts after all rows of a set."""
     # A member is JSON text, whose bytes are below 0xff.
     return prefix + b"\xff"
 
 
-def split_row(store_key: bytes, *, windowed: bool) -> tuple[bytes, bytes, bytes]:
-    """Take a row's key apart: bounds, the set's key, the member."""
+def split_member_key(store_key: bytes, *, windowed: bool) -> tuple[bytes, bytes, bytes]:
+    """Split a member's store key into window bounds, set key and member."""
     start = BOUNDS_BYTES if windowed else 0
     begin = start + _LENGTH_BYTES
     end = begin + int.from_bytes(store_key[start:begin], "big")
     return store_key[:start], store_key[begin:end], store_key[end:]
 
 
-def shown(text: bytes) -> bytes:
-    """Return JSON as it is, and bare bytes as the JSON of how Python shows them."""
+def quote_raw_bytes(text: bytes) -> bytes:
+    """Return JSON unchanged, and encode any other bytes as the JSON string of their ``repr``."""
     try:
-        read_strictly(text)
+        parse_strict_json(text)
     except ValueError:
         return orjson.dumps(str(text))
     return text
 
 
-def bare(text: bytes) -> bytes:
-    """Return the bytes that `shown` was given; other JSON as it is, ``"b'tis"`` as well."""
-    if not text.startswith(BYTES_SHOWN):
+def unquote_raw_bytes(text: bytes) -> bytes:
+    """Reverse `quote_raw_bytes`. Other JSON, such as ``"b'tis"``, is returned unchanged."""
+    if not text.startswith(BYTES_REPR_PREFIXES):
         return text
     printed = cast("str", read_json(text))
     try:
@@ -87,24 +87,24 @@ def bare(text: bytes) -> bytes:
     return found if isinstance(found, bytes) and str(found) == printed else text
 
 
-def operation_key(operation: int, bounds: bytes, inner: bytes) -> bytes:
-    """Faust's changelog key of an operation on a set."""
-    inner = shown(inner)
-    key = to_changelog(bounds + inner) if bounds else inner
+def encode_operation_key(operation: int, bounds: bytes, inner: bytes) -> bytes:
+    """Return Faust's changelog key for an operation on a set."""
+    inner = quote_raw_bytes(inner)
+    key = to_changelog_key(bounds + inner) if bounds else inner
     return b"[%d,%b]" % (operation, key)
 
 
-def fold_operations(
+def fold_set_operations(
     keys: Sequence[bytes], values: Sequence[bytes | None], *, windowed: bool
 ) -> dict[bytes, bytes | None]:
-    """Rows that a piece of the log writes (``PRESENT``) and deletes (None)."""
+    """Fold a sequence of set operations into the rows to write (``PRESENT``) or delete (None)."""
     rows: dict[bytes, bytes | None] = {}
     for key, value in zip(keys, values, strict=True):
         try:
-            operation, of_set = _operation(key)
-            prefix = _prefix_of(of_set, windowed=windowed)
-            operand: object = read_json(shown(value) if value else b"")
-            added, removed = _changes(operation, operand)
+            operation, of_set = _parse_operation_key(key)
+            prefix = _to_set_prefix(of_set, windowed=windowed)
+            operand: object = read_json(quote_raw_bytes(value) if value else b"")
+            added, removed = _split_added_removed(operation, operand)
         except (ValueError, TypeError) as error:
             raise DeserializationError(
                 f"The changelog record with key {key[:200]!r} is not a set operation ([operation, "
@@ -113,17 +113,17 @@ def fold_operations(
                 "a new name."
             ) from error
         for member in added:
-            rows[prefix + plain_json(member)] = PRESENT
+            rows[prefix + encode_plain_json(member)] = PRESENT
         for member in removed:
-            rows[prefix + plain_json(member)] = None
+            rows[prefix + encode_plain_json(member)] = None
     return rows
 
 
-def _operation(key: bytes) -> tuple[int, bytes]:
-    """Return the number of an operation, and the key of the set that it is on."""
+def _parse_operation_key(key: bytes) -> tuple[int, bytes]:
+    """Parse a changelog key into the operation code and the set's key."""
     try:
-        operation, of_set = cast("tuple[int, object]", read_strictly(key))
-        return operation, plain_json(of_set)
+        operation, of_set = cast("tuple[int, object]", parse_strict_json(key))
+        return operation, encode_plain_json(of_set)
     except msgspec.DecodeError:
         bare = _BARE_KEY.fullmatch(key)
         if bare is None:
@@ -131,8 +131,8 @@ def _operation(key: bytes) -> tuple[int, bytes]:
         return int(bare[1]), bare[2]
 
 
-def _changes(operation: int, operand: object) -> tuple[list[object], list[object]]:
-    """Members that an operation adds and removes, in this order, as Faust applies them."""
+def _split_added_removed(operation: int, operand: object) -> tuple[list[object], list[object]]:
+    """Return the members that an operation adds and removes. Faust applies them in this order."""
     if operation == ADD:
         return [operand], []
     if operation == DISCARD:
@@ -143,8 +143,8 @@ def _changes(operation: int, operand: object) -> tuple[list[object], list[object
     raise ValueError(f"unknown set operation {operation}")
 
 
-def _prefix_of(of_set: bytes, *, windowed: bool) -> bytes:
+def _to_set_prefix(of_set: bytes, *, windowed: bool) -> bytes:
     if not windowed:
-        return set_prefix(shown(of_set))
-    store_key = from_changelog(of_set)
-    return set_prefix(shown(store_key[BOUNDS_BYTES:]), store_key[:BOUNDS_BYTES])
+        return set_prefix(quote_raw_bytes(of_set))
+    store_key = from_changelog_key(of_set)
+    return set_prefix(quote_raw_bytes(store_key[BOUNDS_BYTES:]), store_key[:BOUNDS_BYTES])

@@ -9,14 +9,14 @@ Decides when local state may be used, and keeps it a prefix of the changelog:
 
 There is no write-ahead log. It would save only the latest applies of a killed worker, which the
 changelog holds too and a restore replays. Measured in batches of 10,000 rows of 60 bytes, it adds
-0.06 us to the 0.69 us that a row takes, and writes every byte to disk once more. What makes its
-absence safe is that all column families are flushed atomically (``atomic_flush``, and
-``MemoryBudget.pressure`` for the flushes that we start), so that after a kill the disk holds all
-families as of one batch. Rows wait for a flush no longer than STORE_FLUSH_MS, which bounds the
-replay.
+0.06 us to the 0.69 us that a row takes, and writes every byte to disk once more. Omitting it is
+safe because all column families are flushed atomically (``atomic_flush``, and
+``StoreMemoryBudget.force_flush_on_write`` for the flushes that we start), so that after a kill the
+disk holds all families as of one batch. Rows wait for a flush no longer than STORE_FLUSH_MS, which
+bounds the replay.
 
-What cannot be trusted is wiped and rebuilt, with the reason kept in ``rebuild_reasons``, never
-silently: the caller reports it.
+State that cannot be trusted is wiped and rebuilt, with the reason kept in ``rebuild_reasons``,
+never silently: the caller reports it.
 
 Not thread-safe: opened, used and closed by the event loop's thread. Imports no Kafka and no Faust.
 """
@@ -32,31 +32,38 @@ from rocksdict import WriteBatch
 
 from onceflow.errors import TaskCorrupted, invariant
 from onceflow.limits import STORE_FLUSH_MS
-from onceflow.state.database import MemoryBudget
+from onceflow.state.database import StoreMemoryBudget
 from onceflow.state.directory import (
     APP_ROW,
     APPLIED_ROW,
     CLUSTER_ROW,
     FLUSHED_ROW,
     FORMAT_VERSION,
-    OpenedFiles,
-    Reason,
+    OpenedStoreDatabase,
+    RebuildCause,
     RebuildReason,
     StoreDirectory,
     StoreIdentity,
-    as_of_row,
+    as_of_time_key,
     encode_number,
-    open_trusted,
-    position_row,
-    topic_row,
+    open_or_rebuild_store,
+    position_key,
+    topic_id_key,
 )
-from onceflow.state.reads import TableReads
+from onceflow.state.reads import StoreReader
 
-__all__ = ["FORMAT_VERSION", "Changes", "Reason", "RebuildReason", "StoreIdentity", "TaskStore"]
+__all__ = [
+    "FORMAT_VERSION",
+    "RebuildCause",
+    "RebuildReason",
+    "StoreIdentity",
+    "TableChanges",
+    "TaskStore",
+]
 
 
-class Changes(NamedTuple):
-    """What one epoch changes in one table: range deletes first, then rows.
+class TableChanges(NamedTuple):
+    """One epoch's changes to one table: range deletes first, then rows.
 
     ``rows`` are (store key, value or None to delete), ``deleted_ranges`` are ``[start, stop)``,
     and ``position`` is the next changelog offset after these changes, None if it does not move.
@@ -67,8 +74,8 @@ class Changes(NamedTuple):
     position: int | None = None
 
 
-class TaskStore(TableReads):
-    """The open store of one task; made by ``open``.
+class TaskStore(StoreReader):
+    """The open state store of one task. Create it with ``open``.
 
     ``rebuild_reasons`` says per table, or under ``"*"`` for the whole store, why its earlier rows
     were removed; such tables have no position and must be restored from the changelog's start.
@@ -77,8 +84,8 @@ class TaskStore(TableReads):
     def __init__(
         self,
         directory: StoreDirectory,
-        files: OpenedFiles,
-        budget: MemoryBudget,
+        files: OpenedStoreDatabase,
+        budget: StoreMemoryBudget,
     ) -> None:
         super().__init__(directory, files.database)
         self.rebuild_reasons: Final[dict[str, RebuildReason]] = dict(files.reasons)
@@ -94,7 +101,7 @@ class TaskStore(TableReads):
         path: Path,
         identity: StoreIdentity,
         tables: Sequence[str],
-        budget: MemoryBudget,
+        budget: StoreMemoryBudget,
         *,
         now_ms: int,
         trusted_for_ms: int,
@@ -102,10 +109,10 @@ class TaskStore(TableReads):
         """Open the store at ``path``; whatever cannot be trusted there is replaced by empty tables.
 
         Args:
-            path: the task's own directory; made if missing.
+            path: the task's own directory; created if missing.
             identity: the expected owner of the state; names the changelog topic id of every table.
             tables: the task's tables. One that is not in the store yet has no position; one that
-                is in the store but not named keeps its rows until ``clear_table`` is asked for it.
+                is in the store but not named keeps its rows until ``clear_table`` is called for it.
             budget: memory shared with the other stores of the process.
             now_ms: wall clock.
             trusted_for_ms: half of the changelogs' ``delete.retention.ms``.
@@ -120,14 +127,14 @@ class TaskStore(TableReads):
             missing=missing,
         )
         try:
-            return _open_once(path, identity, tables, budget, now_ms, trusted_for_ms)
+            return _open_store_without_retry(path, identity, tables, budget, now_ms, trusted_for_ms)
         except TaskCorrupted:
-            # Damage met while clearing a table is noted in the directory, so that the second time
-            # the store starts empty, with that reason.
-            return _open_once(path, identity, tables, budget, now_ms, trusted_for_ms)
+            # Damage met while clearing a table is recorded in the directory, so that the second
+            # time the store starts empty, with that reason.
+            return _open_store_without_retry(path, identity, tables, budget, now_ms, trusted_for_ms)
 
     def changelog_position(self, table: str) -> int | None:
-        """The next changelog offset to replay for ``table``; None if it has nothing yet."""
+        """Return the next changelog offset to restore for ``table``, or None if it has none yet."""
         invariant(
             table in self._families,
             "INV-STATE-3: a state store may be accessed only for its own tables",
@@ -136,11 +143,11 @@ class TaskStore(TableReads):
         return self._metadata.positions.get(table)
 
     def complete_as_of_ms(self, table: str) -> int | None:
-        """The time at which ``table`` had all of its changelog; None if it never had."""
+        """Return the time when ``table`` was last caught up with its changelog, or None."""
         return self._metadata.complete_as_of_ms(table)
 
-    def check_position(self, table: str, high_watermark: int) -> bool:
-        """Whether ``table`` is not ahead of its changelog; if it is, it is cleared.
+    def validate_position_or_clear(self, table: str, high_watermark: int) -> bool:
+        """Return whether ``table`` is not ahead of its changelog. If it is ahead, clear it.
 
         A position beyond the end means that the topic lost records (recreated, or an unclean
         election): rows from records that no longer exist must go (INV-STATE-2).
@@ -150,14 +157,14 @@ class TaskStore(TableReads):
             return True
         self.clear_table(table)
         self.rebuild_reasons[table] = RebuildReason(
-            Reason.AHEAD_OF_CHANGELOG,
+            RebuildCause.AHEAD_OF_CHANGELOG,
             f"table {table!r} was at changelog offset {position}, but the changelog ends at "
             f"{high_watermark}: records that the table was built from are no longer in Kafka",
         )
         return False
 
-    def apply(self, changes: Mapping[str, Changes], *, now_ms: int) -> None:
-        """Write what one committed epoch changed, all tables and positions in one atomic batch.
+    def apply(self, changes: Mapping[str, TableChanges], *, now_ms: int) -> None:
+        """Write one committed epoch's changes to all tables and positions in one atomic batch.
 
         Call it only after Kafka has committed the epoch, and only when every table of the store is
         restored: it marks all of them as complete at ``now_ms``, also those that did not change. An
@@ -168,38 +175,38 @@ class TaskStore(TableReads):
         """
         batch = WriteBatch(raw_mode=True)
         for table, change in changes.items():
-            self._stage(batch, table, change)
+            self._stage_changes(batch, table, change)
         restored = self._metadata.as_of_ms.keys() & self._tables
         for table in restored:
-            batch.delete(as_of_row(table))
+            batch.delete(as_of_time_key(table))
         batch.put(APPLIED_ROW, encode_number(now_ms))
         self._write(batch, changes, now_ms)
         for table in restored:
             del self._metadata.as_of_ms[table]
         self._metadata.applied_ms = now_ms
-        self._budget.after_write(now_ms)
+        self._budget.flush_stores_if_needed(now_ms)
 
-    def replay(self, table: str, change: Changes, *, now_ms: int) -> None:
-        """Write a piece of ``table``'s changelog with its position, atomically.
+    def replay(self, table: str, change: TableChanges, *, now_ms: int) -> None:
+        """Write a chunk of ``table``'s changelog with its position, atomically.
 
-        It does not make the table complete, see ``caught_up``. Raises as ``apply``.
+        It does not make the table complete, see ``mark_caught_up``. Raises as ``apply``.
         """
         batch = WriteBatch(raw_mode=True)
-        self._stage(batch, table, change)
+        self._stage_changes(batch, table, change)
         self._write(batch, {table: change}, now_ms)
-        self._budget.after_write(now_ms)
+        self._budget.flush_stores_if_needed(now_ms)
 
-    def caught_up(self, table: str, *, now_ms: int) -> None:
+    def mark_caught_up(self, table: str, *, now_ms: int) -> None:
         """Record that ``table`` had all of its changelog at ``now_ms``. Raises as ``apply``."""
         batch = WriteBatch(raw_mode=True)
-        batch.put(as_of_row(table), encode_number(now_ms))
+        batch.put(as_of_time_key(table), encode_number(now_ms))
         self._write(batch, {}, now_ms)
         self._metadata.as_of_ms[table] = now_ms
 
     def clear_table(self, table: str) -> None:
         """Delete a table's rows and its position, in one batch. Raises as ``apply``."""
         batch = WriteBatch(raw_mode=True)
-        batch.delete(position_row(table))
+        batch.delete(position_key(table))
         last = self.last_key(table)
         if last is not None:
             batch.delete_range(b"", last + b"\x00", self._database.handles[table])
@@ -212,12 +219,12 @@ class TaskStore(TableReads):
             return
         batch = WriteBatch(raw_mode=True)
         batch.put(FLUSHED_ROW, encode_number(self._dirty_since_ms))
-        with self._budget.pressure():
+        with self._budget.force_flush_on_write():
             self._write(batch, {}, None)
         self._dirty_since_ms = None
 
     def flush_if_old(self, now_ms: int) -> None:
-        """``flush`` if a row has been waiting for STORE_FLUSH_MS; the budget calls it.
+        """Flush if a row has been unflushed for STORE_FLUSH_MS. `StoreMemoryBudget` calls this.
 
         If the clock was set back, it flushes as well.
         """
@@ -226,7 +233,7 @@ class TaskStore(TableReads):
             self.flush()
 
     def close(self) -> None:
-        """Flush, close and give the directory up. Idempotent; scans that still run end here.
+        """Flush and close the store, and release its directory. Idempotent. Open scans are closed.
 
         The flush is waited for, because rocksdict's own closing flushes one family after the other:
         a process killed in the middle of it left rows without their position.
@@ -246,8 +253,11 @@ class TaskStore(TableReads):
         finally:
             self._directory.release()
 
-    def begin(self, identity: StoreIdentity, tables: Sequence[str], now_ms: int) -> None:
-        """Clear untrusted tables and write the identity; the last step of ``open``."""
+    def initialize(self, identity: StoreIdentity, tables: Sequence[str], now_ms: int) -> None:
+        """Finish opening the store.
+
+        Clear the tables that must be rebuilt, and store the application, cluster and topic ids.
+        """
         for table in self.rebuild_reasons.keys() & self._families.keys():
             self.clear_table(table)
         self._tables = frozenset(tables)
@@ -258,14 +268,14 @@ class TaskStore(TableReads):
         for table in sorted(self._tables | known.positions.keys()):
             as_of_ms = known.complete_as_of_ms(table) if table in known.positions else None
             known.as_of_ms[table] = now_ms if as_of_ms is None else as_of_ms
-            batch.put(as_of_row(table), encode_number(known.as_of_ms[table]))
+            batch.put(as_of_time_key(table), encode_number(known.as_of_ms[table]))
         for table in tables:
             known.topic_ids[table] = identity.changelog_topic_ids[table]
-            batch.put(topic_row(table), known.topic_ids[table].encode())
+            batch.put(topic_id_key(table), known.topic_ids[table].encode())
         self._write(batch, {}, now_ms)
-        self._directory.note_opened()
+        self._directory.mark_opened()
 
-    def _stage(self, batch: WriteBatch, table: str, change: Changes) -> None:
+    def _stage_changes(self, batch: WriteBatch, table: str, change: TableChanges) -> None:
         """Put a table's changes and position into a batch, range deletes first."""
         handle = self._database.handles[table]
         for start, stop in change.deleted_ranges:
@@ -286,14 +296,16 @@ class TaskStore(TableReads):
                 before=before,
                 position=position,
             )
-            batch.put(position_row(table), encode_number(position))
+            batch.put(position_key(table), encode_number(position))
 
-    def _write(self, batch: WriteBatch, changes: Mapping[str, Changes], now_ms: int | None) -> None:
-        """Write a staged batch; only then do the positions count."""
+    def _write(
+        self, batch: WriteBatch, changes: Mapping[str, TableChanges], now_ms: int | None
+    ) -> None:
+        """Write a staged batch, and update the in-memory positions only if that succeeds."""
         try:
             self._database.write(batch)
         except TaskCorrupted as error:
-            self._directory.note_damage(str(error))
+            self._directory.mark_damaged(str(error))
             raise
         for table, change in changes.items():
             if change.position is not None:
@@ -302,22 +314,22 @@ class TaskStore(TableReads):
             self._dirty_since_ms = now_ms
 
 
-def _open_once(
+def _open_store_without_retry(
     path: Path,
     identity: StoreIdentity,
     tables: Sequence[str],
-    budget: MemoryBudget,
+    budget: StoreMemoryBudget,
     now_ms: int,
     trusted_for_ms: int,
 ) -> TaskStore:
     with ExitStack() as undo:
         directory = StoreDirectory(path)
         undo.callback(directory.release)
-        files = open_trusted(
+        files = open_or_rebuild_store(
             directory, identity, tables, budget, now_ms=now_ms, trusted_for_ms=trusted_for_ms
         )
         store = TaskStore(directory, files, budget)
         undo.callback(store.close)
-        store.begin(identity, tables, now_ms)
+        store.initialize(identity, tables, now_ms)
         undo.pop_all()
     return store

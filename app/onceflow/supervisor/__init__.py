@@ -1,7 +1,8 @@
-"""Several worker processes under one command.
+"""Runs several worker processes under one command.
 
-``policy`` decides, without clock or process, what happens when a worker ends; ``fleet`` starts the
-workers and performs it; ``lifeline`` ends workers whose supervisor is gone; ``worker_process`` is
-the program of one worker; ``hosting`` keeps a group of one beside the workers. The room must never
+``restart_policy`` decides, without I/O, what happens when a worker exits. ``worker_supervisor``
+starts the workers and carries out those decisions. ``parent_watchdog`` stops workers whose
+supervisor has died. ``worker_process`` is the entry point of one worker.
+``embedded_coordinator`` runs a single-node coordinator next to the workers. This package must never
 import ``onceflow.cli``.
 """

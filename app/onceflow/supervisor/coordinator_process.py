@@ -1,8 +1,8 @@
-"""The program of a hosted group of one: ``python -m onceflow.supervisor.coordinator_process``.
+"""The embedded coordinator's entry point: ``python -m onceflow.supervisor.coordinator_process``.
 
-With ``--app`` it first finds out whether the application needs a group, and where the group's data
-lies. Then it becomes, in the same process, the member that serves the group, without the modules
-that the application loaded.
+With ``--app`` it first imports the application, to find out whether it needs a coordinator and
+where the data directory is. It then re-executes itself without the application's modules, and runs
+a single coordinator node.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from onceflow.coordinator.cluster_state_machine import GroupMachine
-from onceflow.coordinator.connection_options import DEFAULT_CLUSTER, told
+from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
+from onceflow.coordinator.connection_options import DEFAULT_CLUSTER, translate_cluster_errors
 from onceflow.errors import ConfigError, InvariantViolation, OnceflowError
 from onceflow.limits import COORDINATOR_HOST_STOP_S
 from onceflow.supervisor.embedded_coordinator import ADDRESS_FILE, EXIT_NOT_NEEDED, HOST
@@ -26,7 +26,7 @@ from onceflow_consensus.server.member import Member
 from onceflow_consensus.transport.addresses import Address, MemberAddresses
 
 
-class _Arguments(argparse.Namespace):
+class _CoordinatorArguments(argparse.Namespace):
     app: str | None
     dir: Path | None
     port: int
@@ -34,55 +34,59 @@ class _Arguments(argparse.Namespace):
 
 
 def main(argv: Sequence[str]) -> int:
-    """Serve until SIGTERM; return the exit code."""
+    """Run the coordinator node until SIGTERM, and return the exit code."""
     parser = argparse.ArgumentParser(prog="onceflow.supervisor.coordinator_process")
     parser.add_argument("--app")
     parser.add_argument("--dir", type=Path)
     parser.add_argument("--port", type=int, required=True)
     parser.add_argument("--lifeline", type=int, required=True)
-    arguments = parser.parse_args(argv, _Arguments())
+    arguments = parser.parse_args(argv, _CoordinatorArguments())
     watch_lifeline(arguments.lifeline, COORDINATOR_HOST_STOP_S)
     try:
         directory = arguments.dir
         if directory is None:
-            directory = _directory_of(arguments.app or "")
+            directory = _find_coordinator_directory(arguments.app or "")
             if directory is None:
                 return EXIT_NOT_NEEDED
-            _become_member(directory, arguments)
-        with told():
-            run_process(_serve(directory, arguments.port))
+            _reexec_without_app(directory, arguments)
+        with translate_cluster_errors():
+            run_process(_run_node(directory, arguments.port))
     except (OnceflowError, InvariantViolation) as error:
         sys.stderr.write(f"onceflow coordinator: {error}\n")
         return error.exit_code
     return EXIT_NOT_NEEDED
 
 
-def _directory_of(app_path: str) -> Path | None:
-    """Return the directory of the group's data; None if the application needs no group of ours."""
-    from onceflow.engine.adapter.worker import find_app, group_directory, needs_group  # noqa: PLC0415 - slow
+def _find_coordinator_directory(app_path: str) -> Path | None:
+    """Return the coordinator's data directory, or None if the application needs no embedded one."""
+    from onceflow.engine.adapter.worker import (  # noqa: PLC0415 - slow
+        find_coordinator_directory,
+        import_app,
+        needs_coordinator,
+    )
 
     try:
-        app = find_app(app_path)
+        app = import_app(app_path)
     except ConfigError:
-        return None  # the workers cannot import it either, and say so
-    return group_directory(app) if needs_group(app) else None
+        return None  # the workers will report the import error
+    return find_coordinator_directory(app) if needs_coordinator(app) else None
 
 
-def _become_member(directory: Path, arguments: _Arguments) -> None:
-    """Run this program again without the application, which takes 100 MB."""
+def _reexec_without_app(directory: Path, arguments: _CoordinatorArguments) -> None:
+    """Re-execute this program without the application's modules, which use about 100 MB."""
     options = [f"--dir={directory}", f"--port={arguments.port}", f"--lifeline={arguments.lifeline}"]
     program = "onceflow.supervisor.coordinator_process"
     os.execv(sys.executable, [sys.executable, "-m", program, *options])  # noqa: S606 - our own
 
 
-async def _serve(directory: Path, port: int) -> None:
+async def _run_node(directory: Path, port: int) -> None:
     ended = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
     addresses = MemberAddresses(Address(HOST, 0), Address(HOST, port))
     options = ServerOptions(1, DEFAULT_CLUSTER, directory, addresses, {1: addresses})
     try:
-        member = await start_member(options, GroupMachine())
+        member = await start_member(options, ClusterStateMachine())
     except OSError as error:
         raise ConfigError(
             f"Cannot listen on {HOST}:{port} ({error}). The coordinator will retry. Meanwhile, "
@@ -91,16 +95,16 @@ async def _serve(directory: Path, port: int) -> None:
     address_file = directory / ADDRESS_FILE
     address_file.write_text(f"{HOST}:{port}\n", "utf-8")
     try:
-        await _until_ended(ended, member)
+        await _wait_for_stop_or_failure(ended, member)
     finally:
         address_file.unlink(missing_ok=True)
         await member.stop()
 
 
-async def _until_ended(ended: asyncio.Event, member: Member) -> None:
-    asked = asyncio.ensure_future(ended.wait())
-    await asyncio.wait([asked, member.failed], return_when=asyncio.FIRST_COMPLETED)
-    asked.cancel()
+async def _wait_for_stop_or_failure(ended: asyncio.Event, member: Member) -> None:
+    stop_requested = asyncio.ensure_future(ended.wait())
+    await asyncio.wait([stop_requested, member.failed], return_when=asyncio.FIRST_COMPLETED)
+    stop_requested.cancel()
     if member.failed.done():
         member.failed.result()
 

@@ -1,9 +1,9 @@
-"""What an application computes when it is imported, and each process needs for itself.
+"""Detects values that an application computes at import time and that forks must not share.
 
-Forks of one import share it: all workers would draw the same numbers, have one name and the id of
-another process, and after a restart live in the time of the first start. So while the application
-is imported, calls that return something else each time are noticed. Looking at the modules' values
-afterwards would find generators, but no names or times.
+Workers that are forked from one import would all draw the same random numbers, have the same name
+and another process's id, and after a restart see the time of the first start. So calls that return
+a different value each time are traced while the application is imported. Inspecting the modules'
+values afterwards would find random generators, but not names or times.
 """
 
 from __future__ import annotations
@@ -19,108 +19,117 @@ from datetime import date
 from types import FrameType, ModuleType
 from typing import Any, Final
 
-_DRAWS: Final = "draws random numbers"
-_TIME: Final = "reads the clock"
+_DRAWS_RANDOM: Final = "draws random numbers"
+_READS_CLOCK: Final = "reads the clock"
 
-_ASKING: Final[dict[object, str]] = {
-    os.urandom: _DRAWS,
+_PER_PROCESS_CALLS: Final[dict[object, str]] = {
+    os.urandom: _DRAWS_RANDOM,
     os.getpid: "reads the process id",
-    time.time: _TIME,
-    **dict.fromkeys([time.time_ns, time.monotonic, time.monotonic_ns], _TIME),
-    **dict.fromkeys([time.perf_counter, time.perf_counter_ns], _TIME),
-    **dict.fromkeys([time.localtime, time.gmtime, time.ctime, time.strftime], _TIME),
+    time.time: _READS_CLOCK,
+    **dict.fromkeys([time.time_ns, time.monotonic, time.monotonic_ns], _READS_CLOCK),
+    **dict.fromkeys([time.perf_counter, time.perf_counter_ns], _READS_CLOCK),
+    **dict.fromkeys([time.localtime, time.gmtime, time.ctime, time.strftime], _READS_CLOCK),
 }
 
-_HARMLESS: Final = frozenset(
+_HARMLESS_PACKAGES: Final = frozenset(
     {"onceflow", "faust", "mode", "aiohttp", "logging", "prometheus_client", "rich", "_strptime"}
 )
-"""Packages that ask for such things. What the first three keep of it is replaced by `begin_anew`,
-what the others keep may be shared."""
+"""Packages that may read the clock, the process id or random numbers when imported.
 
-_SEEDED: Final = frozenset({"numpy", *sys.stdlib_module_names})
-"""Packages whose own random numbers differ after a fork."""
+`reinitialize_after_fork` replaces the values that onceflow, faust and mode computed. Forked workers
+can safely share the values of the other packages.
+"""
 
-_READ_VARIABLE: Final = os.environ.__class__.__getitem__.__code__
+_RESEEDED_PACKAGES: Final = frozenset({"numpy", *sys.stdlib_module_names})
+"""Packages whose random generators are reseeded after a fork."""
+
+_ENVIRON_GETITEM_CODE: Final = os.environ.__class__.__getitem__.__code__
 
 
 @dataclass(slots=True)
-class OwnValues:
-    """What was noticed during an import.
+class ForkSafetyReport:
+    """The per-process values that were detected during an import.
 
     Fields:
-        package: the application's own. It may be installed as libraries are.
-        why: what a module has computed for this process only; "" for nothing.
-        variables: names of environment variables that modules of the application have read.
+        package: the application's package, which may be installed like a library.
+        why: describes a value that forks must not share; "" if there is none.
+        variables: the names of the environment variables that the application's modules have read.
     """
 
     package: str
     why: str = ""
     variables: set[str] = field(default_factory=set[str])
 
-    def look(self, frame: FrameType, event: str, called: Any) -> None:
-        """Look at a call, as `sys.setprofile` reports it."""
+    def on_profile_event(self, frame: FrameType, event: str, called: Any) -> None:
+        """Inspect a call that `sys.setprofile` reports."""
         if event == "c_call":
-            what = "" if self.why else _asked(called)
-            module = _imported(frame) if what else None
-            if module is not None and (what == _DRAWS or self._is_own(module)):
-                place = f"{module.f_code.co_filename}, line {module.f_lineno}"
-                self.why = f"the application {what} at import time: {place}"
-        elif event == "call" and frame.f_code is _READ_VARIABLE:
-            module = _imported(frame)
-            if module is not None and self._is_own(module):
+            description = "" if self.why else _describe_per_process_call(called)
+            module = _find_importing_module(frame) if description else None
+            if module is not None and (description == _DRAWS_RANDOM or self._is_app_module(module)):
+                location = f"{module.f_code.co_filename}, line {module.f_lineno}"
+                self.why = f"the application {description} at import time: {location}"
+        elif event == "call" and frame.f_code is _ENVIRON_GETITEM_CODE:
+            module = _find_importing_module(frame)
+            if module is not None and self._is_app_module(module):
                 self.variables.add(frame.f_locals["key"])
 
-    def _is_own(self, module: FrameType) -> bool:
+    def _is_app_module(self, module: FrameType) -> bool:
         file = module.f_code.co_filename
         is_installed = "site-packages" in file or "dist-packages" in file
-        return not is_installed or _package_of(module) == self.package
+        return not is_installed or _get_package_name(module) == self.package
 
 
 @contextmanager
-def noticed(app_path: str) -> Generator[OwnValues]:
-    """Notice what this thread computes within the block, in which it imports ``module:app``."""
-    found, before = OwnValues(app_path.partition(":")[0].partition(".")[0]), sys.getprofile()
-    sys.setprofile(found.look)
+def trace_import_for_fork_safety(app_path: str) -> Generator[ForkSafetyReport]:
+    """Trace this thread's calls within the block, in which the caller imports ``module:app``."""
+    report, before = (
+        ForkSafetyReport(app_path.partition(":")[0].partition(".")[0]),
+        sys.getprofile(),
+    )
+    sys.setprofile(report.on_profile_event)
     try:
-        yield found
+        yield report
     finally:
         sys.setprofile(before)
     numpy_random = sys.modules.get("numpy.random")  # its functions are not reported
-    if numpy_random is not None and _is_used(numpy_random):
-        found.why = (
-            found.why or "the application draws or seeds numpy random numbers at import time"
+    if numpy_random is not None and _was_numpy_random_used(numpy_random):
+        report.why = (
+            report.why or "the application draws or seeds numpy random numbers at import time"
         )
 
 
-def _is_used(numpy_random: Any) -> bool:
-    """Return whether numpy's global generator does not stand where a new one begins."""
+def _was_numpy_random_used(numpy_random: Any) -> bool:
+    """Return whether numbers have been drawn from numpy's global random generator."""
     _, _, new, *_ = numpy_random.RandomState().get_state()
     _, _, present, *_ = numpy_random.get_state()
     return present != new
 
 
-def _asked(called: Any) -> str:
-    """Return what a function of C is asked for if it answers otherwise each time."""
+def _describe_per_process_call(called: Any) -> str:
+    """Describe a C function that returns a different value each time; return "" for any other."""
     owner = called.__self__
     if owner.__class__ is ModuleType:
-        return _ASKING.get(called, "")
+        return _PER_PROCESS_CALLS.get(called, "")
     if isinstance(owner, Random):
-        return _DRAWS
+        return _DRAWS_RANDOM
     is_date = isinstance(owner, type) and issubclass(owner, date)
-    return _TIME if is_date and called.__name__ in {"now", "today", "utcnow"} else ""
+    return _READS_CLOCK if is_date and called.__name__ in {"now", "today", "utcnow"} else ""
 
 
-def _imported(frame: FrameType | None) -> FrameType | None:
-    """Return the module whose import makes a call; None if what it returns may be shared."""
+def _find_importing_module(frame: FrameType | None) -> FrameType | None:
+    """Return the frame of the module that was being imported when a call was made.
+
+    Return None if forked workers can safely share the result of the call.
+    """
     while frame is not None:
-        package = _package_of(frame)
-        if package in _HARMLESS:
+        package = _get_package_name(frame)
+        if package in _HARMLESS_PACKAGES:
             return None
         if frame.f_code.co_name == "<module>":
-            return None if package in _SEEDED else frame
+            return None if package in _RESEEDED_PACKAGES else frame
         frame = frame.f_back
     return None
 
 
-def _package_of(frame: FrameType) -> str:
+def _get_package_name(frame: FrameType) -> str:
     return frame.f_globals.get("__name__", "").partition(".")[0]

@@ -1,14 +1,14 @@
-"""A process that has imported the application, and forks the supervisor's workers.
+"""The fork server: a process that imports the application once, and forks the workers.
 
-So a worker starts in milliseconds, and workers share the memory of what they import. The process
-gets the arguments of each worker, and what its environment has of its own, through a socket; it
-answers with the process id. Before each fork it looks whether something would break in two: a
-second thread, a file that the application opened, or a value that each process needs for itself
-(`own_values`). Then it says so, and workers are started as programs. If a module has changed since,
-it begins again by itself.
+A forked worker starts in milliseconds, and workers share the memory of their imports. The server
+receives each worker's arguments and environment variables through a socket, and responds with the
+process id. Before each fork it checks for anything that a fork would break: a second thread, a file
+that the application opened, or a value that must differ per process (`fork_safety`). In that case
+it reports the reason, and workers are started as separate programs. If a module's file has changed,
+the server re-executes itself.
 
-A worker is forked by a process in between, which ends at once. The supervisor adopts the worker,
-and waits for it as for any child. Only Linux lets it.
+A worker is forked by an intermediate process, which exits immediately. The supervisor then adopts
+the worker as a child subreaper, and waits for it like any other child. This works only on Linux.
 """
 
 from __future__ import annotations
@@ -31,36 +31,36 @@ from msgspec import Struct
 
 from onceflow.errors import OnceflowError
 from onceflow.limits import STARTING_OBJECTS_MAX
-from onceflow.supervisor.fork_safety import OwnValues, noticed
+from onceflow.supervisor.fork_safety import ForkSafetyReport, trace_import_for_fork_safety
 
 PR_SET_CHILD_SUBREAPER = 36
-"""From Linux's <sys/prctl.h>."""
+"""The ``prctl`` option for adopting orphaned descendants, from Linux's <sys/prctl.h>."""
 
-CONTROL = "--control="
-"""Option with the descriptor of the socket."""
+CONTROL_OPTION = "--control="
+"""The command-line option that passes the control socket's descriptor to the fork server."""
 
 _MESSAGE_BYTES_MAX = 65_536
 
-_FORKS_WELL = frozenset({"jemalloc_bg_thd"})
-"""Threads of libraries that end before a fork by themselves, and begin again after it."""
+_FORK_SAFE_THREADS = frozenset({"jemalloc_bg_thd"})
+"""Names of library threads that stop before a fork, and restart automatically after it."""
 
 
-class Request(Struct):
-    """Asks for a worker: arguments of its program, and variables of its own."""
+class ForkRequest(Struct):
+    """Requests a worker with these command-line arguments and additional environment variables."""
 
     arguments: Sequence[str]
     environ: Mapping[str, str]
 
 
-class Answer(Struct):
-    """The process id of a worker; 0 if it has to be started as a program, and why."""
+class ForkResponse(Struct):
+    """The process id of the forked worker, or 0 and the reason why it could not be forked."""
 
     pid: int
     why: str = ""
 
 
-class Forked:
-    """A worker that was forked for the supervisor, as `asyncio.subprocess.Process` is one."""
+class ForkedProcess:
+    """A forked worker, with the same interface as `asyncio.subprocess.Process`."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -70,7 +70,7 @@ class Forked:
         os.kill(self.pid, number)
 
     async def wait(self) -> int:
-        """Wait for its end; return the exit code, negative for a signal. To be called once."""
+        """Wait for the worker and return its exit code (negative for a signal). Call only once."""
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
 
         def watch() -> None:  # not by a pidfd, which some builds of Python lack
@@ -83,8 +83,8 @@ class Forked:
         return os.waitstatus_to_exitcode(status)
 
 
-class Prepared:
-    """The supervisor's side: starts the process when it is first needed, or gone."""
+class ForkServerClient:
+    """The supervisor's handle to the fork server, which it starts and restarts on demand."""
 
     def __init__(self, program: Sequence[str], environ: Mapping[str, str], lifeline: int) -> None:
         self._program = program
@@ -92,34 +92,38 @@ class Prepared:
         self._lifeline = lifeline
         self._control: socket.socket | None = None
         self._process: asyncio.subprocess.Process | None = None
-        self._turn = asyncio.Lock()
-        self.why_not = _lack()
+        self._lock = asyncio.Lock()
+        self.unavailable_reason = _explain_missing_fork_support()
 
-    async def fork(self, arguments: Sequence[str], environ: Mapping[str, str]) -> Forked | None:
-        """Return a new worker; None if it has to be started as a program: see ``why_not``."""
+    async def fork(
+        self, arguments: Sequence[str], environ: Mapping[str, str]
+    ) -> ForkedProcess | None:
+        """Fork a worker, or return None and set ``unavailable_reason`` if that is impossible."""
         own = {k: value for k, value in environ.items() if self._environ.get(k) != value}
-        request = msgspec.json.encode(Request(arguments, own))
-        async with self._turn:
-            while not self.why_not:
+        request = msgspec.json.encode(ForkRequest(arguments, own))
+        async with self._lock:
+            while not self.unavailable_reason:
                 is_new = self._control is None
-                answer = await self._ask(self._control or await self._start(), request)
-                if answer is None and is_new:
-                    self.why_not = "the process that forks workers has exited"
-                elif answer is None:  # somebody killed it since
-                    await self.end()
-                elif answer.pid:
-                    return Forked(answer.pid)
+                response = await self._send_request(
+                    self._control or await self._start_server(), request
+                )
+                if response is None and is_new:
+                    self.unavailable_reason = "the process that forks workers has exited"
+                elif response is None:  # somebody killed it since
+                    await self.kill_server()
+                elif response.pid:
+                    return ForkedProcess(response.pid)
                 else:
-                    self.why_not = answer.why
-            await self.end()
+                    self.unavailable_reason = response.why
+            await self.kill_server()
         return None
 
-    async def _start(self) -> socket.socket:
+    async def _start_server(self) -> socket.socket:
         control, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with other:
             self._process = await asyncio.create_subprocess_exec(
                 *self._program,
-                f"{CONTROL}{other.fileno()}",
+                f"{CONTROL_OPTION}{other.fileno()}",
                 env=self._environ,
                 pass_fds=(other.fileno(), self._lifeline),
                 start_new_session=True,
@@ -128,28 +132,28 @@ class Prepared:
         self._control = control
         return control
 
-    async def _ask(self, control: socket.socket, request: bytes) -> Answer | None:
-        """Return the answer to a request; None if the process is gone."""
+    async def _send_request(self, control: socket.socket, request: bytes) -> ForkResponse | None:
+        """Send a request and return the response, or None if the fork server has exited."""
         loop = asyncio.get_running_loop()
-        _adopt(1)
+        _set_child_subreaper(1)
         try:
             await loop.sock_sendall(control, request)
-            answer = await loop.sock_recv(control, _MESSAGE_BYTES_MAX)
+            response = await loop.sock_recv(control, _MESSAGE_BYTES_MAX)
         except ConnectionError:
             return None
         finally:
-            _adopt(0)  # others whose parents end are not ours to wait for
-        return msgspec.json.decode(answer, type=Answer) if answer else None
+            _set_child_subreaper(0)  # do not adopt unrelated orphans
+        return msgspec.json.decode(response, type=ForkResponse) if response else None
 
     def stop(self) -> None:
-        """Fork no more; who waits for a worker gets none. Workers go on."""
-        self.why_not = self.why_not or "all workers are being stopped"
+        """Stop forking; pending requests return None. Running workers are not affected."""
+        self.unavailable_reason = self.unavailable_reason or "all workers are being stopped"
         if self._process is not None:
             with suppress(ProcessLookupError):
                 self._process.kill()
 
-    async def end(self) -> None:
-        """End the process, and forget it."""
+    async def kill_server(self) -> None:
+        """Kill the fork server, and wait for it to exit."""
         if self._process is not None and self._control is not None:
             self._control.close()
             with suppress(ProcessLookupError):
@@ -158,68 +162,81 @@ class Prepared:
         self._process = self._control = None
 
 
-def _adopt(how: int) -> int:
-    """Set whether this process gets descendants whose parent has ended; return 0 if that worked."""
-    return int(ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, how, 0, 0, 0))
+def _set_child_subreaper(enabled: int) -> int:
+    """Set whether this process adopts orphaned descendants. Return 0 on success."""
+    return int(ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, enabled, 0, 0, 0))
 
 
-def _lack() -> str:
-    """Return what this system lacks for a supervisor to have forked workers; "" for nothing."""
+def _explain_missing_fork_support() -> str:
+    """Return why this system cannot fork workers for a supervisor, or "" if it can."""
     if sys.platform != "linux":
         return "forking workers is supported on Linux only"
-    return "the prctl system call is not permitted" if _adopt(1) or _adopt(0) else ""
+    return (
+        "the prctl system call is not permitted"
+        if _set_child_subreaper(1) or _set_child_subreaper(0)
+        else ""
+    )
 
 
-def fork_workers(app_path: str, control: int) -> Sequence[str]:
+def run_fork_server(app_path: str, control: int) -> Sequence[str]:
     """Import the application, and fork a worker for each request. Linux only.
 
     Returns:
-        in each worker the arguments of its program. In the process itself it never returns.
+        In each forked worker, its command-line arguments. In the fork server it never returns.
     """
-    asking = socket.socket(fileno=control)
-    files = _open_files()
-    values = _import(app_path)
-    why = values.why
+    control_socket = socket.socket(fileno=control)
+    files = _list_open_files()
+    report = _import_app(app_path)
+    why = report.why
     if not os.fork():
-        os._exit(0)  # libraries end threads that would be in the way
+        os._exit(0)  # this trial fork makes libraries stop their threads
     os.wait()
-    stamps = _stamps(path for path in map(_file_of, [*sys.modules.values()]) if path)
-    while asking.recv(_MESSAGE_BYTES_MAX, socket.MSG_PEEK):
-        if _stamps(stamps) != stamps:
+    mtimes = _read_mtimes(path for path in map(_get_module_file, [*sys.modules.values()]) if path)
+    while control_socket.recv(_MESSAGE_BYTES_MAX, socket.MSG_PEEK):
+        if _read_mtimes(mtimes) != mtimes:
             os.execv(sys.executable, sys.orig_argv)  # noqa: S606 - this program
-        request = msgspec.json.decode(asking.recv(_MESSAGE_BYTES_MAX), type=Request)
-        why = why or _obstacle(files) or _misread(values.variables & request.environ.keys())
-        pid = 0 if why else _fork()
+        request = msgspec.json.decode(control_socket.recv(_MESSAGE_BYTES_MAX), type=ForkRequest)
+        why = (
+            why
+            or _find_fork_obstacle(files)
+            or _describe_env_conflict(report.variables & request.environ.keys())
+        )
+        pid = 0 if why else _fork_worker()
         if pid is None:
-            asking.close()
+            control_socket.close()
             os.environ.update(request.environ)
-            if "numpy" in sys.modules:  # unlike Python's own, its random numbers go on after a fork
+            if (
+                "numpy" in sys.modules
+            ):  # unlike Python's own, its generator is not reseeded by a fork
                 sys.modules["numpy"].random.seed()
             return request.arguments
         if not pid:
             why = why or "the operating system could not create another process"
-        asking.send(msgspec.json.encode(Answer(pid, why)))
-    # What the application does at the end of a worker is not for this process.
+        control_socket.send(msgspec.json.encode(ForkResponse(pid, why)))
+    # Skip the application's exit handlers, which are meant for workers.
     os._exit(0)
 
 
-def _import(app_path: str) -> OwnValues:
-    """Import the application; return which of its values forks must not share."""
+def _import_app(app_path: str) -> ForkSafetyReport:
+    """Import the application, and report any values that forks must not share."""
     gc.set_threshold(STARTING_OBJECTS_MAX)
-    from onceflow.engine.adapter.worker import find_app  # noqa: PLC0415 - slow
+    from onceflow.engine.adapter.worker import import_app  # noqa: PLC0415 - slow
 
-    with noticed(app_path) as found:
+    with trace_import_for_fork_safety(app_path) as report:
         try:
-            find_app(app_path)
+            import_app(app_path)
         except OnceflowError:
-            found.why = "the application cannot be imported"
+            report.why = "the application cannot be imported"
     gc.collect()
-    gc.freeze()  # else looking for garbage would write to memory that is shared
-    return found
+    gc.freeze()  # otherwise garbage collection would write to shared memory pages
+    return report
 
 
-def _misread(variables: set[str]) -> str:
-    """Return that the application has read variables that a worker has otherwise; "" for none."""
+def _describe_env_conflict(variables: set[str]) -> str:
+    """Explain that workers cannot be forked because the import read these variables.
+
+    ``variables`` are environment variables that differ per worker. Return "" if there are none.
+    """
     names = ", ".join(sorted(variables))
     return (
         f"the application reads per-worker environment variables at import time: {names}"
@@ -228,13 +245,13 @@ def _misread(variables: set[str]) -> str:
     )
 
 
-def _fork() -> int | None:
-    """Return the process id of a new worker, 0 if there can be none; and None in the worker."""
+def _fork_worker() -> int | None:
+    """Fork a worker. Return its process id in the server (0 on failure), and None in the worker."""
     sys.stdout.flush()
     sys.stderr.flush()
     reading, writing = os.pipe()
-    between = os.fork()
-    if not between:
+    intermediate_pid = os.fork()
+    if not intermediate_pid:
         try:
             worker = os.fork()
         except OSError:
@@ -243,28 +260,28 @@ def _fork() -> int | None:
             os.write(writing, b"%d" % worker)
             os._exit(0)
     os.close(writing)
-    told = b""
-    if between:
-        os.waitpid(between, 0)
-        told = os.read(reading, 20)
+    pid_text = b""
+    if intermediate_pid:
+        os.waitpid(intermediate_pid, 0)
+        pid_text = os.read(reading, 20)
     else:
         os.setsid()
     os.close(reading)
-    return int(told or 0) if between else None
+    return int(pid_text or 0) if intermediate_pid else None
 
 
-def _obstacle(files: set[str]) -> str:
-    """Return what would break if this process were forked; "" if nothing would."""
-    opened = sorted(_open_files() - files)
+def _find_fork_obstacle(files: set[str]) -> str:
+    """Return the reason why forking this process is unsafe, or "" if it is safe."""
+    opened = sorted(_list_open_files() - files)
     if opened:
         return f"importing the application opened {', '.join(opened)}"
     threads = [path.read_text().strip() for path in Path("/proc/self/task").glob("*/comm")]
-    others = len(threads) - 1 - sum(name in _FORKS_WELL for name in threads)
+    others = len(threads) - 1 - sum(name in _FORK_SAFE_THREADS for name in threads)
     return f"importing the application started threads: {others}" if others else ""
 
 
-def _open_files() -> set[str]:
-    """Return what this process has open, a text for each descriptor."""
+def _list_open_files() -> set[str]:
+    """Return a description of each file descriptor that this process has open."""
     found: set[str] = set()
     for descriptor in Path("/proc/self/fd").iterdir():
         with suppress(OSError):  # the one for this directory is closed again
@@ -272,13 +289,13 @@ def _open_files() -> set[str]:
     return found
 
 
-def _file_of(module: object) -> str | None:
+def _get_module_file(module: object) -> str | None:
     file = module.__dict__.get("__file__") if isinstance(module, ModuleType) else None
     return file if isinstance(file, str) else None
 
 
-def _stamps(paths: Iterable[str]) -> dict[str, int]:
-    """Return when each file was last changed, 0 for one that is gone."""
+def _read_mtimes(paths: Iterable[str]) -> dict[str, int]:
+    """Return the modification time of each file in nanoseconds, or 0 if it is missing."""
     found: dict[str, int] = {}
     for path in paths:
         try:

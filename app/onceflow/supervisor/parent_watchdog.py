@@ -1,8 +1,9 @@
-"""A worker must not outlive its supervisor, however that ended.
+"""Stops a worker when its supervisor exits, for whatever reason.
 
-The supervisor holds the writing end of a pipe, which nobody else has; each worker holds the
-reading end. Nothing is ever written: end of file says that the supervisor is gone, also after
-SIGKILL, and on every POSIX system. The worker then drains as on SIGTERM, within the drain bound.
+Only the supervisor holds the write end of a pipe (the *lifeline*), and each worker holds the read
+end. Nothing is ever written, so end of file means that the supervisor has exited. This works even
+after SIGKILL, and on every POSIX system. The worker then drains as on SIGTERM, within the drain
+timeout.
 """
 
 from __future__ import annotations
@@ -13,25 +14,27 @@ import threading
 import time
 
 
-def open_lifeline() -> tuple[int, int]:
-    """Return (reading end for the workers, writing end to keep open) of a new lifeline.
+def open_lifeline_pipe() -> tuple[int, int]:
+    """Create the pipe by which workers detect that their supervisor has exited. Return the workers'
+    read end and the supervisor's write end.
 
-    Neither is inherited unless it is passed on by name.
+    A child process inherits neither end unless it is passed explicitly.
     """
     return os.pipe()
 
 
-def watch_lifeline(descriptor: int, drain_bound_s: float) -> None:
-    """Watch a lifeline's reading end in a thread, and end this process when its writer is gone.
+def watch_lifeline(descriptor: int, drain_timeout_s: float) -> None:
+    """Start a thread that terminates this process when its supervisor exits. The thread waits for
+    the supervisor's end of the lifeline pipe to close.
 
-    Returns at once. The process gets SIGTERM, and SIGKILL after ``drain_bound_s`` more.
+    Returns immediately. The process gets SIGTERM first, and SIGKILL ``drain_timeout_s`` later.
     """
 
     def watch() -> None:
         while os.read(descriptor, 1):
             pass  # nothing is ever written; if something is, it does not mean the end
         os.kill(os.getpid(), signal.SIGTERM)
-        time.sleep(drain_bound_s)
+        time.sleep(drain_timeout_s)
         os.kill(os.getpid(), signal.SIGKILL)
 
     threading.Thread(target=watch, name="lifeline", daemon=True).start()

@@ -1,8 +1,8 @@
-"""Decides what a supervisor does when a worker ends or somebody asks it to stop.
+"""Decides what a supervisor does when a worker exits or a shutdown is requested.
 
-Sans-IO: ``Policy.handle`` takes an event and returns effects; the time comes with the events. The
-phases and what each event does in them stand in one table, ``TRANSITIONS``. Must never import
-anything that acts: no asyncio, os, signal, subprocess or time.
+Sans-IO: ``RestartPolicy.handle`` takes an event and returns effects; the time comes with the
+events. The phases and the handling of each event in them are in one table, ``TRANSITIONS``. This
+module must never import anything with side effects: no asyncio, os, signal, subprocess or time.
 
     RUNNING ──stop asked, worker exit 2 or 4, too many restarts──▶ STOPPING
     RUNNING ──all workers of a bounded run have done their part──▶ STOPPED
@@ -28,22 +28,28 @@ from onceflow.limits import (
 )
 
 RUN_RESTART_WINDOW_S = 3600.0
-"""`RESTART_WINDOW_S` for the workers of a bounded run: one that stands still fails only after five
-minutes."""
+"""The period within which the restarts of a worker are counted in a bounded run.
+
+It replaces `RESTART_WINDOW_S`, because a stalled worker of a bounded run fails only after five
+minutes.
+"""
 
 EXIT_FAILURE = 1
 EXIT_DATA_AT_RISK = 4
 ENDED_BY_SIGTERM = -15
-"""A worker that was asked to stop before it could take signals; it had not begun to work."""
+"""The exit code of a worker that got SIGTERM before it had installed its handler.
+
+Such a worker has not done any work yet.
+"""
 
 
-class Phase(Enum):
-    """Phases of a supervisor's life."""
+class SupervisorPhase(Enum):
+    """The lifecycle phases of a supervisor."""
 
     RUNNING = auto()
-    """Workers are kept alive."""
+    """Workers are running, and are restarted when they exit."""
     STOPPING = auto()
-    """Workers were asked to drain; none is started any more."""
+    """Workers are draining, and none is restarted."""
     KILLING = auto()
     """Workers that did not drain in time were killed."""
     STOPPED = auto()
@@ -51,16 +57,16 @@ class Phase(Enum):
 
 
 class ExitReaction(Enum):
-    """What the end of a worker means for all of them."""
+    """The supervisor's reaction to a worker's exit."""
 
     RESTART = auto()
-    """Start it again with back-off, up to a bound."""
+    """Restart the worker with back-off, a limited number of times."""
     RESTART_UNBOUNDED = auto()
-    """Start it again with back-off, for as long as it takes."""
+    """Restart the worker with back-off, without a limit."""
     STOP_ALL = auto()
-    """Stop every worker, with the same exit code."""
-    LET_END = auto()
-    """It has done its part. Finish once all have."""
+    """Stop all workers, and exit with this worker's exit code."""
+    MARK_DONE = auto()
+    """The worker has completed its share of a bounded run. Finish when all workers have."""
 
 
 REACTIONS: dict[int, ExitReaction] = {
@@ -68,14 +74,14 @@ REACTIONS: dict[int, ExitReaction] = {
     3: ExitReaction.RESTART_UNBOUNDED,  # Kafka may come back
     EXIT_DATA_AT_RISK: ExitReaction.STOP_ALL,  # a blind restart could make it worse
 }
-"""By exit code; any other code, and death by a signal, is a ``RESTART``."""
+"""The reaction to each worker exit code. Any other code or a signal means ``RESTART``."""
 
-BOUNDED_REACTIONS = {**REACTIONS, 0: ExitReaction.LET_END}
-"""The same for workers that end once all input is read."""
+BOUNDED_REACTIONS = {**REACTIONS, 0: ExitReaction.MARK_DONE}
+"""The reaction to each exit code in a bounded run, where 0 means that a worker is done."""
 
 
-class Step(Enum):
-    """What the policy does after an event."""
+class RestartPolicyAction(Enum):
+    """The action that the restart policy takes in response to an event."""
 
     RESTART_OR_STOP = auto()
     COUNT_DOWN = auto()
@@ -86,144 +92,154 @@ class Step(Enum):
 
 
 class WorkerExited(Struct, frozen=True):
-    """Worker ``part`` ended with ``code`` (negative: by that signal) at ``at_s``."""
+    """Worker number ``part`` exited at ``at_s`` with ``code`` (negative for a signal)."""
 
     part: int
     code: int
     at_s: float
 
 
-class BackoffOver(Struct, frozen=True):
-    """The wait of a ``Restart`` for worker ``part`` is over."""
+class BackoffElapsed(Struct, frozen=True):
+    """The restart delay of worker number ``part`` has elapsed."""
 
     part: int
 
 
 class StopRequested(Struct, frozen=True):
-    """Somebody asked for the end, by SIGTERM or SIGINT; twice means at once."""
+    """A shutdown was requested with SIGTERM or SIGINT. A second request kills the workers."""
 
 
-class DrainBoundOver(Struct, frozen=True):
-    """Workers have had the time that draining may take."""
+class ShutdownTimedOut(Struct, frozen=True):
+    """The drain timeout has expired."""
 
 
-Event = WorkerExited | BackoffOver | StopRequested | DrainBoundOver
+SupervisorEvent = WorkerExited | BackoffElapsed | StopRequested | ShutdownTimedOut
 
 
-class Start(Struct, frozen=True):
-    """Start worker ``part``."""
+class StartWorker(Struct, frozen=True):
+    """Start worker number ``part``."""
 
     part: int
 
 
-class Restart(Struct, frozen=True):
-    """Report that worker ``part`` ended with ``code``; wait, then deliver ``BackoffOver``."""
+class ScheduleRestart(Struct, frozen=True):
+    """Schedule the restart of worker number ``part``, which exited with ``code``.
+
+    The supervisor logs the exit, waits for ``delay_s``, and then delivers ``BackoffElapsed``.
+    """
 
     part: int
     code: int
     delay_s: float
 
 
-class Terminate(Struct, frozen=True):
-    """Ask the workers ``parts`` to drain; deliver ``DrainBoundOver`` after the drain bound."""
+class TerminateWorkers(Struct, frozen=True):
+    """Send SIGTERM to workers ``parts``; deliver ``ShutdownTimedOut`` after the drain timeout."""
 
     parts: frozenset[int]
     reason: str
 
 
-class Kill(Struct, frozen=True):
-    """Kill the workers ``parts``."""
+class KillWorkers(Struct, frozen=True):
+    """Send SIGKILL to the workers whose numbers are in ``parts``."""
 
     parts: frozenset[int]
 
 
-class Finish(Struct, frozen=True):
-    """No worker is left: end with ``code``."""
+class ExitSupervisor(Struct, frozen=True):
+    """Exit the supervisor with ``code``, because no worker is left."""
 
     code: int
 
 
-Effect = Start | Restart | Terminate | Kill | Finish
+SupervisorEffect = StartWorker | ScheduleRestart | TerminateWorkers | KillWorkers | ExitSupervisor
 
 
-TRANSITIONS: dict[tuple[Phase, type[Event]], Step] = {
-    (Phase.RUNNING, WorkerExited): Step.RESTART_OR_STOP,
-    (Phase.RUNNING, BackoffOver): Step.START,
-    (Phase.RUNNING, StopRequested): Step.DRAIN,
-    (Phase.RUNNING, DrainBoundOver): Step.IGNORE,
-    (Phase.STOPPING, WorkerExited): Step.COUNT_DOWN,
-    (Phase.STOPPING, BackoffOver): Step.IGNORE,
-    (Phase.STOPPING, StopRequested): Step.KILL,
-    (Phase.STOPPING, DrainBoundOver): Step.KILL,
-    (Phase.KILLING, WorkerExited): Step.COUNT_DOWN,
-    (Phase.KILLING, BackoffOver): Step.IGNORE,
-    (Phase.KILLING, StopRequested): Step.IGNORE,
-    (Phase.KILLING, DrainBoundOver): Step.IGNORE,
-    (Phase.STOPPED, WorkerExited): Step.COUNT_DOWN,  # refused there: nobody is alive
-    (Phase.STOPPED, BackoffOver): Step.IGNORE,
-    (Phase.STOPPED, StopRequested): Step.IGNORE,
-    (Phase.STOPPED, DrainBoundOver): Step.IGNORE,
+TRANSITIONS: dict[tuple[SupervisorPhase, type[SupervisorEvent]], RestartPolicyAction] = {
+    (SupervisorPhase.RUNNING, WorkerExited): RestartPolicyAction.RESTART_OR_STOP,
+    (SupervisorPhase.RUNNING, BackoffElapsed): RestartPolicyAction.START,
+    (SupervisorPhase.RUNNING, StopRequested): RestartPolicyAction.DRAIN,
+    (SupervisorPhase.RUNNING, ShutdownTimedOut): RestartPolicyAction.IGNORE,
+    (SupervisorPhase.STOPPING, WorkerExited): RestartPolicyAction.COUNT_DOWN,
+    (SupervisorPhase.STOPPING, BackoffElapsed): RestartPolicyAction.IGNORE,
+    (SupervisorPhase.STOPPING, StopRequested): RestartPolicyAction.KILL,
+    (SupervisorPhase.STOPPING, ShutdownTimedOut): RestartPolicyAction.KILL,
+    (SupervisorPhase.KILLING, WorkerExited): RestartPolicyAction.COUNT_DOWN,
+    (SupervisorPhase.KILLING, BackoffElapsed): RestartPolicyAction.IGNORE,
+    (SupervisorPhase.KILLING, StopRequested): RestartPolicyAction.IGNORE,
+    (SupervisorPhase.KILLING, ShutdownTimedOut): RestartPolicyAction.IGNORE,
+    (
+        SupervisorPhase.STOPPED,
+        WorkerExited,
+    ): RestartPolicyAction.COUNT_DOWN,  # violates an invariant: no worker is alive
+    (SupervisorPhase.STOPPED, BackoffElapsed): RestartPolicyAction.IGNORE,
+    (SupervisorPhase.STOPPED, StopRequested): RestartPolicyAction.IGNORE,
+    (SupervisorPhase.STOPPED, ShutdownTimedOut): RestartPolicyAction.IGNORE,
 }
 
 
-class Policy:
-    """The decisions of one supervisor over ``processes`` workers, numbered from 0."""
+class RestartPolicy:
+    """The state machine of a supervisor with ``processes`` workers, numbered from 0."""
 
-    phase: Phase
-    """The phase in the diagram above; only ``handle`` changes it, and never backwards."""
+    phase: SupervisorPhase
+    """The current lifecycle phase. Only ``handle`` changes it, and never backwards."""
 
     alive: set[int]
-    """Workers that run. Invariant: an end is reported once per start."""
+    """The numbers of the running workers. Invariant: one exit is reported per start."""
 
     exit_code: int
     """The supervisor's exit code; once it is 4 it stays 4."""
 
     def __init__(self, processes: int, reactions: Mapping[int, ExitReaction] = REACTIONS) -> None:
-        self.phase = Phase.RUNNING
+        self.phase = SupervisorPhase.RUNNING
         self._reactions = reactions
         self._is_bounded = 0 in reactions
-        self._left = processes
-        """Number of workers that have not done their part."""
+        self._unfinished_workers = processes
+        """Number of workers that have not completed their share of a bounded run."""
         self.alive = set(range(processes))
         self.exit_code = 0
         self._restarts: defaultdict[int, deque[float]] = defaultdict(deque)
 
-    def start(self) -> list[Effect]:
-        """Return the effects that start all workers; called once, first."""
-        return [Start(part) for part in sorted(self.alive)]
+    def start(self) -> list[SupervisorEffect]:
+        """Return the effects that start all workers. Call this once, before ``handle``."""
+        return [StartWorker(part) for part in sorted(self.alive)]
 
-    def handle(self, event: Event) -> list[Effect]:
-        """Take one event and return its effects, to be performed in order."""
+    def handle(self, event: SupervisorEvent) -> list[SupervisorEffect]:
+        """Process one event, and return the effects to perform, in order."""
         match TRANSITIONS[self.phase, type(event)], event:
-            case Step.RESTART_OR_STOP, WorkerExited():
+            case RestartPolicyAction.RESTART_OR_STOP, WorkerExited():
                 return self._restart_or_stop(event)
-            case Step.COUNT_DOWN, WorkerExited():
-                return self._count_down(event)
-            case Step.START, BackoffOver():
-                return self._start_again(event.part)
-            case Step.DRAIN, _:
-                return self._stop(EXIT_FAILURE if self._is_bounded else 0, "shutdown requested")
-            case Step.KILL, _:
-                self.phase = Phase.KILLING
-                return [Kill(frozenset(self.alive))]
+            case RestartPolicyAction.COUNT_DOWN, WorkerExited():
+                return self._on_exit_while_stopping(event)
+            case RestartPolicyAction.START, BackoffElapsed():
+                return self._restart_worker(event.part)
+            case RestartPolicyAction.DRAIN, _:
+                return self._stop_all_workers(
+                    EXIT_FAILURE if self._is_bounded else 0, "shutdown requested"
+                )
+            case RestartPolicyAction.KILL, _:
+                self.phase = SupervisorPhase.KILLING
+                return [KillWorkers(frozenset(self.alive))]
             case _:
                 return []
 
-    def _restart_or_stop(self, exited: WorkerExited) -> list[Effect]:
-        self._note_exit(exited)
+    def _restart_or_stop(self, exited: WorkerExited) -> list[SupervisorEffect]:
+        self._record_exit(exited)
         reaction = self._reactions.get(exited.code, ExitReaction.RESTART)
-        if reaction is ExitReaction.LET_END:
-            self._left -= 1
-            return [] if self._left else self._finish_if_alone()
+        if reaction is ExitReaction.MARK_DONE:
+            self._unfinished_workers -= 1
+            return [] if self._unfinished_workers else self._finish_if_no_workers()
         if reaction is ExitReaction.STOP_ALL:
-            return self._stop(exited.code, f"worker {exited.part} exited with code {exited.code}")
-        is_still = self._is_bounded and exited.code == EXIT_FAILURE
-        window_s = RUN_RESTART_WINDOW_S if is_still else RESTART_WINDOW_S
+            return self._stop_all_workers(
+                exited.code, f"worker {exited.part} exited with code {exited.code}"
+            )
+        may_be_stalled = self._is_bounded and exited.code == EXIT_FAILURE
+        window_s = RUN_RESTART_WINDOW_S if may_be_stalled else RESTART_WINDOW_S
         recent = self._restarts[exited.part]
         while recent and recent[0] <= exited.at_s - window_s:
             recent.popleft()
         if reaction is ExitReaction.RESTART and len(recent) >= RESTARTS_MAX:
-            return self._stop(
+            return self._stop_all_workers(
                 exited.code if exited.code > 0 else EXIT_FAILURE,
                 f"worker {exited.part} was restarted {len(recent)} times in "
                 f"{window_s:.0f} s and exited again with code {exited.code}",
@@ -232,27 +248,27 @@ class Policy:
         backoff_s = min(RESTART_BACKOFF_S * 2 ** len(recent), RESTART_BACKOFF_S_MAX)
         delay_s = 0.0 if is_steady else backoff_s
         recent.append(exited.at_s)
-        return [Restart(exited.part, exited.code, delay_s)]
+        return [ScheduleRestart(exited.part, exited.code, delay_s)]
 
-    def _count_down(self, exited: WorkerExited) -> list[Effect]:
-        """Finish with the last worker; the exit code for data at risk outweighs all others."""
-        self._note_exit(exited)
+    def _on_exit_while_stopping(self, exited: WorkerExited) -> list[SupervisorEffect]:
+        """Record an exit, and finish after the last worker. Exit code 4 takes precedence."""
+        self._record_exit(exited)
         if exited.code == EXIT_DATA_AT_RISK:
             self.exit_code = EXIT_DATA_AT_RISK
         elif exited.code not in {0, ENDED_BY_SIGTERM} and not self.exit_code:
             self.exit_code = EXIT_FAILURE
-        return self._finish_if_alone()
+        return self._finish_if_no_workers()
 
-    def _start_again(self, part: int) -> list[Effect]:
+    def _restart_worker(self, part: int) -> list[SupervisorEffect]:
         invariant(
             part not in self.alive,
             "INV-SUPERVISOR-1: at most one process runs per worker",
             part=part,
         )
         self.alive.add(part)
-        return [Start(part)]
+        return [StartWorker(part)]
 
-    def _note_exit(self, exited: WorkerExited) -> None:
+    def _record_exit(self, exited: WorkerExited) -> None:
         invariant(
             exited.part in self.alive,
             "INV-SUPERVISOR-1: an exit is reported once per start",
@@ -260,15 +276,15 @@ class Policy:
         )
         self.alive.discard(exited.part)
 
-    def _stop(self, code: int, reason: str) -> list[Effect]:
-        self.phase = Phase.STOPPING
+    def _stop_all_workers(self, code: int, reason: str) -> list[SupervisorEffect]:
+        self.phase = SupervisorPhase.STOPPING
         self.exit_code = code
         if self.alive:
-            return [Terminate(frozenset(self.alive), reason)]
-        return self._finish_if_alone()
+            return [TerminateWorkers(frozenset(self.alive), reason)]
+        return self._finish_if_no_workers()
 
-    def _finish_if_alone(self) -> list[Effect]:
+    def _finish_if_no_workers(self) -> list[SupervisorEffect]:
         if self.alive:
             return []
-        self.phase = Phase.STOPPED
-        return [Finish(self.exit_code)]
+        self.phase = SupervisorPhase.STOPPED
+        return [ExitSupervisor(self.exit_code)]

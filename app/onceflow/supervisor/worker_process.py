@@ -1,9 +1,9 @@
 """The program of one supervised worker: ``python -m onceflow.supervisor.worker_process``.
 
-With ``--control`` it is the one that forks all others, see `prepared`.
+With ``--control`` it runs the fork server instead; see `fork_server`.
 
-It ties itself to its supervisor first, so that no later failure can leave it behind, and then
-becomes an ordinary worker.
+The process first starts watching its supervisor, so that no later failure can orphan it, and then
+runs as an ordinary worker.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from onceflow.decisions.event_time.bounded_run import RunUntil
+from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
 from onceflow.environment import env
 from onceflow.errors import InvariantViolation, OnceflowError
 from onceflow.limits import STARTING_OBJECTS_MAX
 from onceflow.observe.redaction import redact_text
-from onceflow.state.directory import require_writable
-from onceflow.supervisor.fork_server import CONTROL, fork_workers
+from onceflow.state.directory import require_writable_directory
+from onceflow.supervisor.fork_server import CONTROL_OPTION, run_fork_server
 from onceflow.supervisor.parent_watchdog import watch_lifeline
 
 
-class _Arguments(argparse.Namespace):
+class _WorkerArguments(argparse.Namespace):
     app_path: str
     part: int
     lifeline: int
@@ -33,7 +33,7 @@ class _Arguments(argparse.Namespace):
     log_level: str
     coordinator: str | None
     broker: str | None
-    until: RunUntil
+    until: WorkerExitCondition
     restarted: bool
 
 
@@ -47,22 +47,29 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--log-level", required=True)
     parser.add_argument("--coordinator")
     parser.add_argument("--broker")
-    parser.add_argument("--until", type=RunUntil, default=RunUntil.STOPPED)
+    parser.add_argument("--until", type=WorkerExitCondition, default=WorkerExitCondition.STOPPED)
     parser.add_argument("--restarted", action="store_true")
-    arguments = parser.parse_args(argv, _Arguments())
+    arguments = parser.parse_args(argv, _WorkerArguments())
     env.was_restarted = arguments.restarted
     watch_lifeline(arguments.lifeline, arguments.drain_bound_s)
     gc.set_threshold(STARTING_OBJECTS_MAX)
     # Imported here, so that the lifeline is watched before the second that Faust's import takes.
-    from onceflow.engine.adapter.worker import begin_anew, find_app, run, settle_names  # noqa: PLC0415
+    from onceflow.engine.adapter.worker import (  # noqa: PLC0415
+        import_app,
+        reinitialize_after_fork,
+        resolve_repartition_topic_names,
+        run,
+    )
 
-    gc.freeze()  # what is imported so far stays, and need not be looked at for garbage
+    gc.freeze()  # the garbage collector need not scan the modules imported so far
     try:
-        app = find_app(arguments.app_path)
-        settle_names(app, arguments.broker, [sys.executable, "-m", parser.prog, *argv])
-        begin_anew(app)
-        datadir = separate(app, arguments.part)
-        require_writable(datadir, "APP_DATADIR")
+        app = import_app(arguments.app_path)
+        resolve_repartition_topic_names(
+            app, arguments.broker, [sys.executable, "-m", parser.prog, *argv]
+        )
+        reinitialize_after_fork(app)
+        datadir = assign_worker_port_and_datadir(app, arguments.part)
+        require_writable_directory(datadir, "APP_DATADIR")
         return run(
             arguments.app_path,
             datadir=datadir,
@@ -76,24 +83,24 @@ def main(argv: Sequence[str]) -> int:
         return error.exit_code
 
 
-def separate(app: Any, part: int) -> Path:
-    """Separate worker ``part`` from the others; return its own data directory.
+def assign_worker_port_and_datadir(app: Any, part: int) -> Path:
+    """Give worker ``part`` its own web port, and return its own data directory.
 
     Args:
-        app: the Faust app. If somebody chose its web port, ``part`` is added to it; from the
-            default port on each worker takes the next free one.
+        app: the Faust app. If its web port is set explicitly, ``part`` is added to it; otherwise
+            each worker takes the first free port from the default upward.
         part: number of the worker under its supervisor, from 0.
     """
-    from onceflow.engine.adapter.faust_settings import is_explicit  # noqa: PLC0415 - as above
-    from onceflow.engine.adapter.web import use_port  # noqa: PLC0415
+    from onceflow.engine.adapter.faust_settings import is_setting_explicit  # noqa: PLC0415 - as above
+    from onceflow.engine.adapter.web import set_web_port  # noqa: PLC0415
 
-    if is_explicit(app, "web_port"):
-        use_port(app, app.conf.web_port + part)
+    if is_setting_explicit(app, "web_port"):
+        set_web_port(app, app.conf.web_port + part)
     return Path(app.conf.datadir) / f"worker-{part}"
 
 
 if __name__ == "__main__":
     given = sys.argv[1:]
-    if given[1].startswith(CONTROL):
-        given = fork_workers(given[0], int(given[1].removeprefix(CONTROL)))
+    if given[1].startswith(CONTROL_OPTION):
+        given = run_fork_server(given[0], int(given[1].removeprefix(CONTROL_OPTION)))
     sys.exit(main(given))

@@ -1,11 +1,12 @@
-"""Performs what ``policy`` decides: starts worker processes, passes signals on, waits.
+"""Carries out the decisions of ``restart_policy``: starts workers, forwards signals and waits.
 
 The loop of ``supervise`` takes one event after the other from a queue, which signal handlers and
 waiting tasks fill; nothing else touches the policy. Workers run in sessions of their own, so that a
 Ctrl-C in the terminal reaches them once, through the supervisor.
 
 Workers of one supervisor must not share an HTTP port, a static membership or a data directory; the
-first two are set in the environment, the directory by the worker's number (``worker_process``).
+first two are set in the environment, the directory by the worker's number
+(``worker_process``).
 """
 
 from __future__ import annotations
@@ -17,26 +18,30 @@ from asyncio.subprocess import Process
 from collections.abc import Coroutine, Mapping
 from dataclasses import dataclass, replace
 
-from onceflow.decisions.event_time.bounded_run import RunUntil
+from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
 from onceflow.settings import Settings, host_port
-from onceflow.supervisor.embedded_coordinator import for_app, hosted_group, tell
-from onceflow.supervisor.fork_server import Forked, Prepared
-from onceflow.supervisor.parent_watchdog import open_lifeline
+from onceflow.supervisor.embedded_coordinator import (
+    build_coordinator_app_args,
+    log_supervisor_event,
+    run_embedded_coordinator,
+)
+from onceflow.supervisor.fork_server import ForkedProcess, ForkServerClient
+from onceflow.supervisor.parent_watchdog import open_lifeline_pipe
 from onceflow.supervisor.restart_policy import (
     BOUNDED_REACTIONS,
     EXIT_FAILURE,
     REACTIONS,
-    BackoffOver,
-    DrainBoundOver,
-    Effect,
-    Event,
-    Finish,
-    Kill,
-    Policy,
-    Restart,
-    Start,
+    BackoffElapsed,
+    ExitSupervisor,
+    KillWorkers,
+    RestartPolicy,
+    ScheduleRestart,
+    ShutdownTimedOut,
+    StartWorker,
     StopRequested,
-    Terminate,
+    SupervisorEffect,
+    SupervisorEvent,
+    TerminateWorkers,
     WorkerExited,
 )
 
@@ -44,7 +49,7 @@ WORKER_PROGRAM = (sys.executable, "-m", "onceflow.supervisor.worker_process")
 
 
 @dataclass(frozen=True, slots=True)
-class Child:
+class WorkerCommand:
     """Command and environment that start a worker."""
 
     command: tuple[str, ...]
@@ -52,48 +57,53 @@ class Child:
 
 
 @dataclass(frozen=True, slots=True)
-class Fleet:
-    """Properties that the workers of one supervisor share."""
+class WorkerPoolConfig:
+    """The configuration that all workers of one supervisor share."""
 
     app_path: str
-    """``MODULE:app``, resolved in the working directory."""
+    """The application as ``MODULE:APP``, resolved in the working directory."""
     log_level: str
     settings: Settings
     environ: Mapping[str, str]
     """The supervisor's own environment."""
     program: tuple[str, ...] = WORKER_PROGRAM
-    """The program of a worker; the arguments of ``plan_child`` follow it."""
+    """The program of a worker; the arguments of ``build_worker_command`` follow it."""
     coordinator: str | None = None
-    """Address of a group that is hosted for them; used by an application that needs a group and
-    names none."""
+    """Address of the embedded coordinator, for an application that needs a coordinator and
+    configures none.
+    """
 
     broker: str | None = None
-    """``host:port`` of the Kafka that they use; None leaves it to the application."""
+    """The workers' Kafka as ``host:port``; None uses the application's broker setting."""
 
     is_bounded: bool = False
-    """Whether the workers end once all input is read; the first one closes the windows."""
+    """Whether the workers exit once all input is read. Worker 0 then closes the windows."""
 
     @property
-    def drain_bound_s(self) -> float:
-        """Seconds that draining may take: the transaction timeout, after which Kafka aborts."""
+    def drain_timeout_s(self) -> float:
+        """The graceful shutdown timeout, which equals Kafka's transaction timeout."""
         return self.settings.transaction_timeout_ms / 1000
 
 
-def plan_child(fleet: Fleet, part: int, lifeline: int) -> Child:
-    """Return command and environment of worker ``part``, which inherits descriptor ``lifeline``."""
+def build_worker_command(config: WorkerPoolConfig, part: int, lifeline: int) -> WorkerCommand:
+    """Return the command and environment that start worker number ``part``."""
     command = (
-        *fleet.program,
-        fleet.app_path,
+        *config.program,
+        config.app_path,
         f"--part={part}",
         f"--lifeline={lifeline}",
-        f"--drain-bound-s={fleet.drain_bound_s}",
-        f"--log-level={fleet.log_level}",
-        *([] if fleet.coordinator is None else [f"--coordinator={fleet.coordinator}"]),
-        *([] if fleet.broker is None else [f"--broker={fleet.broker}"]),
-        *([f"--until={RunUntil.READ if part else RunUntil.CLOSED}"] if fleet.is_bounded else []),
+        f"--drain-bound-s={config.drain_timeout_s}",
+        f"--log-level={config.log_level}",
+        *([] if config.coordinator is None else [f"--coordinator={config.coordinator}"]),
+        *([] if config.broker is None else [f"--broker={config.broker}"]),
+        *(
+            [f"--until={WorkerExitCondition.READ if part else WorkerExitCondition.CLOSED}"]
+            if config.is_bounded
+            else []
+        ),
     )
-    settings = fleet.settings
-    environ = dict(fleet.environ)
+    settings = config.settings
+    environ = dict(config.environ)
     if settings.worker_id is not None:
         environ["ONCEFLOW_WORKER_ID"] = f"{settings.worker_id}-{part}"
     address = settings.http_address
@@ -101,48 +111,56 @@ def plan_child(fleet: Fleet, part: int, lifeline: int) -> Child:
         # A default port needs nothing: each worker takes the next one that is free.
         port = address.port and address.port + part
         environ["ONCEFLOW_HTTP"] = host_port(address.host, port)
-    return Child(command, environ)
+    return WorkerCommand(command, environ)
 
 
-def supervise(fleet: Fleet) -> int:
-    """Run ``fleet.settings.processes`` workers until a signal or their end; return the exit code.
+def supervise(config: WorkerPoolConfig) -> int:
+    """Run the workers until they finish or a signal stops them, and return the exit code.
 
-    SIGTERM and SIGINT drain all workers within the drain bound; a second one kills them.
+    SIGTERM and SIGINT drain all workers within the drain timeout; a second one kills them.
     """
-    return asyncio.run(_Supervisor(fleet).run())
+    return asyncio.run(_Supervisor(config).run())
 
 
-def supervise_hosted(fleet: Fleet) -> int:
-    """As ``supervise``, with a group of one for an application that needs one and names none.
+def supervise_with_coordinator(config: WorkerPoolConfig) -> int:
+    """Like ``supervise``, but also run an embedded coordinator if none is configured.
 
-    The group outlives the workers' drain, in which they send it their last reports.
+    The coordinator outlives the workers' drain, during which they send it their last reports.
     """
-    if fleet.settings.coordinator is not None:
-        return supervise(fleet)
-    with hosted_group(for_app(fleet.app_path)) as address:
-        return supervise(replace(fleet, coordinator=address))
+    if config.settings.coordinator is not None:
+        return supervise(config)
+    with run_embedded_coordinator(build_coordinator_app_args(config.app_path)) as address:
+        return supervise(replace(config, coordinator=address))
 
 
 _CRASH_POINT = "ONCEFLOW_CRASH_POINT"
 
 
 class _Supervisor:
-    def __init__(self, fleet: Fleet) -> None:
-        environ = dict(fleet.environ)
+    def __init__(self, config: WorkerPoolConfig) -> None:
+        environ = dict(config.environ)
         self._crash_point = environ.pop(_CRASH_POINT, None)
-        """For the first start of the first worker: no other would ever get past it."""
-        self._fleet = fleet = replace(fleet, environ=environ)
-        reactions = BOUNDED_REACTIONS if fleet.is_bounded else REACTIONS
-        self._policy = Policy(fleet.settings.processes, reactions)
-        self._events: asyncio.Queue[Event] = asyncio.Queue()
-        self._processes: dict[int, Process | Forked] = {}
-        self._waits: set[asyncio.Task[None]] = set()
-        self._asked: dict[int, signal.Signals] = {}
+        """The point at which a test makes a worker crash.
+
+        It applies only to the first start of worker 0, so that the restart succeeds.
+        """
+        self._config = config = replace(config, environ=environ)
+        reactions = BOUNDED_REACTIONS if config.is_bounded else REACTIONS
+        self._policy = RestartPolicy(config.settings.processes, reactions)
+        self._events: asyncio.Queue[SupervisorEvent] = asyncio.Queue()
+        self._processes: dict[int, Process | ForkedProcess] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._pending_signals: dict[int, signal.Signals] = {}
         """Signals for workers that have no process yet."""
         self._restarted: set[int] = set()
-        """Workers that retry a rejected login. Their exit code 2 would stop all workers."""
-        self._lifeline, self._lifeline_writer = open_lifeline()
-        self._prepared = Prepared([*WORKER_PROGRAM, fleet.app_path], fleet.environ, self._lifeline)
+        """The numbers of the workers that have been restarted.
+
+        A restarted worker retries a failed authentication, instead of exiting with code 2.
+        """
+        self._lifeline, self._lifeline_writer = open_lifeline_pipe()
+        self._fork_server = ForkServerClient(
+            [*WORKER_PROGRAM, config.app_path], config.environ, self._lifeline
+        )
 
     async def run(self) -> int:
         loop = asyncio.get_running_loop()
@@ -151,72 +169,80 @@ class _Supervisor:
         effects = self._policy.start()
         while True:
             for effect in effects:
-                if isinstance(effect, Finish):
-                    await self._prepared.end()
+                if isinstance(effect, ExitSupervisor):
+                    await self._fork_server.kill_server()
                     return effect.code
-                self._perform(effect)
+                self._perform_effect(effect)
             effects = self._policy.handle(await self._events.get())
 
-    def _perform(self, effect: Effect) -> None:
+    def _perform_effect(self, effect: SupervisorEffect) -> None:
         match effect:
-            case Start(part):
-                self._spawn(self._live(part))
-            case Restart(part, code, delay_s):
+            case StartWorker(part):
+                self._spawn_task(self._run_worker(part))
+            case ScheduleRestart(part, code, delay_s):
                 self._restarted.add(part)
                 when = f"in {delay_s:g} s" if delay_s else "immediately"
-                tell(f"worker {part} exited with code {code}; it is restarted {when}")
-                self._later(delay_s, BackoffOver(part))
-            case Terminate(parts, reason):
-                bound_s = self._fleet.drain_bound_s
-                self._prepared.stop()
-                tell(f"{reason}; stopping {_workers(len(parts))} (drain timeout: {bound_s:g} s)")
-                self._signal(parts, signal.SIGTERM)
-                self._later(bound_s, DrainBoundOver())
-            case Kill(parts):
-                tell(f"killing {_workers(len(parts))}; Kafka aborts any open transactions")
-                self._signal(parts, signal.SIGKILL)
-            case Finish():
+                log_supervisor_event(
+                    f"worker {part} exited with code {code}; it is restarted {when}"
+                )
+                self._schedule_event(delay_s, BackoffElapsed(part))
+            case TerminateWorkers(parts, reason):
+                timeout_s = self._config.drain_timeout_s
+                self._fork_server.stop()
+                log_supervisor_event(
+                    f"{reason}; stopping {_format_worker_count(len(parts))} (drain timeout: "
+                    f"{timeout_s:g} s)"
+                )
+                self._signal_workers(parts, signal.SIGTERM)
+                self._schedule_event(timeout_s, ShutdownTimedOut())
+            case KillWorkers(parts):
+                log_supervisor_event(
+                    f"killing {_format_worker_count(len(parts))}; Kafka aborts any open "
+                    "transactions"
+                )
+                self._signal_workers(parts, signal.SIGKILL)
+            case ExitSupervisor():
                 pass
 
-    async def _live(self, part: int) -> None:
-        """Start worker ``part``, and report its end."""
+    async def _run_worker(self, part: int) -> None:
+        """Start worker ``part``, wait for it, and queue its exit event."""
         code = EXIT_FAILURE
         try:
-            process = await self._start(part)
+            process = await self._start_worker_process(part)
         except OSError as error:
-            # A lack of processes or memory is as good a reason for back-off as a crash.
-            tell(f"worker {part} cannot be started: {error}")
+            # Treat a lack of processes or memory like a crash, and back off.
+            log_supervisor_event(f"worker {part} cannot be started: {error}")
         else:
             if process is not None:
                 self._processes[part] = process
-                tell(f"worker {part} started, process {process.pid}")
-                if part in self._asked:
-                    process.send_signal(self._asked[part])
+                log_supervisor_event(f"worker {part} started, process {process.pid}")
+                if part in self._pending_signals:
+                    process.send_signal(self._pending_signals[part])
                 code = await process.wait()
                 del self._processes[part]
             else:
-                code = -self._asked[part]
+                code = -self._pending_signals[part]
         self._events.put_nowait(WorkerExited(part, code, _now_s()))
 
-    async def _start(self, part: int) -> Process | Forked | None:
-        """Return the worker's process; None if it was to stop before it began."""
-        child = plan_child(self._fleet, part, self._lifeline)
+    async def _start_worker_process(self, part: int) -> Process | ForkedProcess | None:
+        """Fork or spawn a worker. Return None if a stop was requested before it could be forked."""
+        child = build_worker_command(self._config, part, self._lifeline)
         if part in self._restarted:
             child = replace(child, command=(*child.command, "--restarted"))
         if not part and self._crash_point is not None:
             child.environ[_CRASH_POINT], self._crash_point = self._crash_point, None
-        if self._fleet.program == WORKER_PROGRAM:
-            was_told = bool(self._prepared.why_not)
+        if self._config.program == WORKER_PROGRAM:
+            was_reported = bool(self._fork_server.unavailable_reason)
             arguments = child.command[len(WORKER_PROGRAM) :]
-            forked = await self._prepared.fork(arguments, child.environ)
+            forked = await self._fork_server.fork(arguments, child.environ)
             if forked is not None:
                 return forked
-            if part in self._asked:
+            if part in self._pending_signals:
                 return None
-            if not was_told:
-                tell(
+            if not was_reported:
+                log_supervisor_event(
                     "workers are not forked, so each worker imports the application itself: "
-                    f"{self._prepared.why_not}"
+                    f"{self._fork_server.unavailable_reason}"
                 )
         return await asyncio.create_subprocess_exec(
             *child.command,
@@ -225,25 +251,25 @@ class _Supervisor:
             start_new_session=True,
         )
 
-    def _later(self, delay_s: float, event: Event) -> None:
+    def _schedule_event(self, delay_s: float, event: SupervisorEvent) -> None:
         asyncio.get_running_loop().call_later(delay_s, self._events.put_nowait, event)
 
-    def _spawn(self, waiting: Coroutine[object, object, None]) -> None:
+    def _spawn_task(self, waiting: Coroutine[object, object, None]) -> None:
         task = asyncio.create_task(waiting)
-        self._waits.add(task)
-        task.add_done_callback(self._waits.discard)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
-    def _signal(self, parts: frozenset[int], number: signal.Signals) -> None:
+    def _signal_workers(self, parts: frozenset[int], number: signal.Signals) -> None:
         for part in parts:
             if part in self._processes:
                 self._processes[part].send_signal(number)
-            else:  # it has ended, and that is in the queue; or it is being started
-                self._asked[part] = number
+            else:  # the worker is starting, or its exit event is queued
+                self._pending_signals[part] = number
 
 
 def _now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _workers(count: int) -> str:
+def _format_worker_count(count: int) -> str:
     return "1 worker" if count == 1 else f"{count} workers"

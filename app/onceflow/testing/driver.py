@@ -1,15 +1,15 @@
 """Runs an app without a broker: feed topics, wait until all is processed, read the results.
 
 The app runs on the engine itself: streams, tables with their stores on disk, epochs, failures. Only
-the clients of Kafka are replaced, by a log in memory that never fails. So this tests what an app
+the Kafka clients are replaced, by an in-memory log that never fails. So this tests what an app
 *computes*. It proves nothing about exactly-once on a broker: no process is killed, no other worker
 takes partitions over, no outcome is unknown, and one worker owns everything. It measures no speed.
 
 Databases and files are not changed: a row that an app yields to a sink becomes a record of the
 topic ``sink-TABLE``, unless the test asks for the real sinks.
 
-Event time is that of the records; for tables with ``grace`` and ``app.Timers``
-`TopologyDriver.advance` moves it on. Faust's timers, ``take``'s ``within`` and bounds use the wall
+Event time comes from the records; `TopologyDriver.advance` moves it forward for tables with
+``grace`` and for ``app.Timers``. Faust's timers, ``take``'s ``within`` and timeouts use the wall
 clock, which cannot be advanced.
 """
 
@@ -22,35 +22,45 @@ from pathlib import Path
 from typing import Any, Literal, Self, TypeVar, cast
 
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.marker import parse
-from onceflow.decisions.event_time.bounded_run import RunUntil
-from onceflow.decisions.event_time.watermarks import TaskClock
-from onceflow.engine.adapter.joins import topic_as_read
+from onceflow.decisions.commit.marker import parse_marker
+from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+from onceflow.decisions.event_time.watermarks import WatermarkState
+from onceflow.engine.adapter.joins import find_declared_topic
 from onceflow.engine.adapter.topic import Topic
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.serde.sink_row_codec import ShownRows
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.serde.sink_row_codec import DisplayRowCodec
 from onceflow.errors import ConfigError, OnceflowError, ParticipantUnavailable
 from onceflow.ids import Partition
 from onceflow.kafka.poll_thread import PollThread
-from onceflow.testing.idle_partitions import note_silence
-from onceflow.testing.memory_clients import Entry, MemoryLog, MemoryPoll, Record, makers
+from onceflow.testing.idle_partitions import backdate_idle_partitions
+from onceflow.testing.memory_clients import (
+    MemoryLog,
+    MemoryPoll,
+    PendingRecord,
+    Record,
+    create_client_factories,
+)
 
 T = TypeVar("T")
 
 SETTLE_S_MAX = 30.0
-"""Default bound on `TopologyDriver.settle`: the first batch imports Arrow, which takes seconds on a
-busy machine."""
+"""The default timeout of `TopologyDriver.settle`. It allows for the import of Arrow by the first
+batch, which takes seconds on a busy machine.
+"""
 
 _STEP_S = 0.001
-_IDLE_TURNS = 20
-"""After so many steps without progress an epoch is ended although records are left: they may need
-that. Steps are counted because on a busy machine time passes without any progress."""
+_IDLE_STEPS_MAX = 20
+"""The number of polls without progress after which the driver commits anyway.
 
-_LOOK_S = 0.02
+The remaining records may be waiting for that commit. Polls are counted instead of seconds, because
+a busy machine can stall.
+"""
+
+_CHECK_INTERVAL_S = 0.02
 """How often a waiting call checks whether the worker has failed."""
 
-_INTERVAL_MS = 3_600_000
-"""Epochs end only when the test ends them, so that results per commit are always the same."""
+_COMMIT_INTERVAL_MS = 3_600_000
+"""A commit interval so long that only the driver ends epochs, which keeps tests repeatable."""
 
 
 class WorkerFailed(OnceflowError):  # noqa: N818 - named like the other errors
@@ -64,11 +74,13 @@ class WorkerFailed(OnceflowError):  # noqa: N818 - named like the other errors
     """
 
 
-class _RefusedError(WorkerFailed, ConfigError):
+class _WorkerConfigError(WorkerFailed, ConfigError):
     pass
 
 
-_RefusedError.__name__ = _RefusedError.__qualname__ = WorkerFailed.__name__  # as tests show it
+_WorkerConfigError.__name__ = _WorkerConfigError.__qualname__ = (
+    WorkerFailed.__name__
+)  # as tests show it
 
 
 class TopologyDriver:
@@ -125,18 +137,18 @@ class TopologyDriver:
         self._settle_s = settle_s
         self._sinks = sinks
         self._log = MemoryLog()
-        self._runtime = runtime_of(app)
+        self._runtime = get_runtime(app)
         self._failure: WorkerFailed | None = None
-        self._passing_ms = 0
+        self._pending_advance_ms = 0
 
-    # -- life --
+    # -- lifecycle --
 
     async def __aenter__(self) -> Self:
-        """Start the worker; returns when it waits for records.
+        """Start the worker, and wait until it is ready for records.
 
         Raises:
             ConfigError: the app was started before.
-            WorkerFailed: a worker would not start with it either.
+            WorkerFailed: a real worker would fail to start with this app.
         """
         app, runtime = self._app, self._runtime
         if runtime.inbox.is_running:
@@ -151,60 +163,62 @@ class TopologyDriver:
         app.conf.web_enabled = False
         app.conf.topic_allow_declare = True
         if self._sinks == "records":
-            _rows_become_records(app)
+            _replace_sinks_with_topics(app)
         runtime.context.settings = runtime.context.settings.model_copy(
             update={
                 "http": "off",
                 "keep_past": "off",
-                "commit_interval_ms": _INTERVAL_MS,
-                "commit_interval_max_ms": _INTERVAL_MS,
-                "commit_early_ms": _INTERVAL_MS,
+                "commit_interval_ms": _COMMIT_INTERVAL_MS,
+                "commit_interval_max_ms": _COMMIT_INTERVAL_MS,
+                "commit_early_ms": _COMMIT_INTERVAL_MS,
             }
         )
-        runtime.clients.makers = makers(self._log)
-        runtime.ledger.is_required = False
-        runtime.context.is_guest = False  # errors end the test as they would end a worker
+        runtime.clients.factories = create_client_factories(self._log)
+        runtime.coordinator_reports.is_required = False
+        runtime.context.is_embedded = False  # errors end the test as they would end a worker
         runtime.tune_process = lambda: None  # the process belongs to the test
-        runtime.context.leave = self._left
-        poll = MemoryPoll(self._log, runtime.inflow, runtime.membership)
-        runtime.inflow.poll = cast("PollThread", poll)
-        runtime.inflow.progress.is_at_end = poll.is_at_end
-        runtime.inflow.progress.has_ended_since = lambda partition, _: poll.is_at_end(partition)
-        runtime.inflow.waits.process_ms = lambda: self._log.ahead_ms
+        runtime.context.exit_with_error = self._on_worker_exit
+        poll = MemoryPoll(self._log, runtime.intake, runtime.membership)
+        runtime.intake.poll = cast("PollThread", poll)
+        runtime.intake.progress.is_at_end = poll.is_at_end
+        runtime.intake.progress.has_ended_since = lambda partition, _: poll.is_at_end(partition)
+        runtime.intake.waits.process_ms = lambda: self._log.ahead_ms
         # The test's broker uses the test's time for its timestamps and limits.
-        ahead_ms = runtime.declarations.timestamp_ahead_ms
-        runtime.declarations.timestamp_ahead_ms = lambda name: ahead_ms(name) + self._log.ahead_ms
-        clocks = runtime.tasks.clocks
-        clocks.wall_ms, clocks.passed_on_ms = self._log.now_ms, 0
-        clocks.age_ms = lambda _: 0  # `advance` says that time passes, however old the records are
-        clocks.process_ms = lambda: self._log.ahead_ms  # stands still but for `advance`
-        async with AsyncExitStack() as failing:
-            failing.push_async_callback(self._stop)
+        ahead_ms = runtime.topic_creator.timestamp_ahead_ms
+        runtime.topic_creator.timestamp_ahead_ms = lambda name: ahead_ms(name) + self._log.ahead_ms
+        watermarks = runtime.tasks.watermarks
+        watermarks.wall_ms, watermarks.propagation_interval_ms = self._log.now_ms, 0
+        watermarks.age_ms = lambda _: (
+            0
+        )  # `advance` says that time passes, however old the records are
+        watermarks.process_ms = lambda: self._log.ahead_ms  # only `advance` moves it
+        async with AsyncExitStack() as on_failure:
+            on_failure.push_async_callback(self._stop)
             app.finalize()
             try:
-                await self._started()
+                await self._start_app()
             except OnceflowError:
-                self._check()
+                self._raise_if_failed()
                 raise
             # In a test an epoch stays open while the test does other things.
-            runtime.failures.let_rest = lambda _: None
+            runtime.failures.back_off_partition = lambda _: None
             await self.settle()
-            failing.pop_all()
+            on_failure.pop_all()
         return self
 
-    async def _started(self) -> None:
-        """Start the app; fail if the worker fails meanwhile, since the app would wait for ever."""
+    async def _start_app(self) -> None:
+        """Start the app; fail if the worker fails meanwhile, since the app would wait forever."""
         starting = asyncio.ensure_future(self._app.start())
         try:
             while not starting.done():
-                await asyncio.wait({starting}, timeout=_LOOK_S)
-                self._check()
+                await asyncio.wait({starting}, timeout=_CHECK_INTERVAL_S)
+                self._raise_if_failed()
         finally:
             starting.cancel()
         await starting
 
     async def __aexit__(self, *_: object) -> None:
-        """Stop the worker as a signal would: what is drained is committed."""
+        """Stop the worker gracefully: drain the records in flight and commit them."""
         await self._stop()
 
     async def _stop(self) -> None:
@@ -212,33 +226,36 @@ class TopologyDriver:
             # A failed worker commits nothing more.
             self._runtime.inbox.stopped.set()
         await self._app.stop()
-        await asyncio.to_thread(self._end_branches)
+        await asyncio.to_thread(self._resolve_prepared_sink_txns)
 
-    def _end_branches(self) -> None:
-        """End branches that a failed worker left prepared in real sinks: they would lock tables."""
+    def _resolve_prepared_sink_txns(self) -> None:
+        """Commit or roll back the transactions that a failed worker left prepared in sinks.
+
+        This releases their locks in the real databases.
+        """
         own, log = self._runtime.context.incarnation, self._log
-        committed = [parse(log.committed(each).metadata) for each in log.all_partitions()]
+        committed = [parse_marker(log.committed(each).metadata) for each in log.all_partitions()]
         last = max((each.commit_epoch for each in committed if each), default=0)
         opened = self._runtime.participants.rows.opened
-        for sink in [seat.participant for seat in self._runtime.participants]:
-            # A sink that does not answer keeps them until another worker comes, as on Kafka.
+        for sink in [handle.participant for handle in self._runtime.participants]:
+            # An unavailable sink keeps its branches for the next worker, as in production.
             with suppress(ParticipantUnavailable):
-                # One that did not open has prepared nothing.
+                # A sink that never opened has prepared nothing.
                 branches = sink.branches() if sink.name in opened else []
                 for branch in [each for each in branches if each.incarnation == own]:
                     end = sink.commit if branch.commit_epoch <= last else sink.roll_back
                     end(branch)
             sink.close()
 
-    def _left(self, error: BaseException, exit_code: int) -> None:
-        """Keep the first error with which the worker would have left its process."""
+    def _on_worker_exit(self, error: BaseException, exit_code: int) -> None:
+        """Record the first error with which the worker would have exited."""
         if self._failure is None:
-            failed = _RefusedError if isinstance(error, ConfigError) else WorkerFailed
+            failed = _WorkerConfigError if isinstance(error, ConfigError) else WorkerFailed
             self._failure = failed(f"The worker stopped with exit code {exit_code}: {error}")
             self._failure.exit_code = exit_code
             self._failure.__cause__ = error
 
-    def _check(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self._failure is not None:
             raise self._failure
 
@@ -266,8 +283,8 @@ class TopologyDriver:
             timestamp: Seconds since the Unix epoch. None uses the current time.
             headers: A dict of header names and bytes, or a list of such pairs.
         """
-        given = (partition, timestamp, headers)
-        self._log.add([await self._entry(topic, key, value, *given)], {})
+        options = (partition, timestamp, headers)
+        self._log.add([await self._encode_input_record(topic, key, value, *options)], {})
 
     async def feed_many(self, topic: str | Topic, rows: Iterable[tuple[Any, Any]]) -> None:
         """Append several records to a topic in one step, encoded as by `feed`.
@@ -276,9 +293,11 @@ class TopologyDriver:
             topic: A topic or a topic name. A missing topic is created.
             rows: The records as `(key, value)` pairs, in order.
         """
-        self._log.add([await self._entry(topic, key, value) for key, value in rows], {})
+        self._log.add(
+            [await self._encode_input_record(topic, key, value) for key, value in rows], {}
+        )
 
-    async def _entry(
+    async def _encode_input_record(
         self,
         topic: str | Topic,
         key: Any,
@@ -286,25 +305,25 @@ class TopologyDriver:
         partition: int | None = None,
         timestamp: float | None = None,
         headers: Mapping[str, bytes | None] | Sequence[tuple[str, bytes | None]] | None = None,
-    ) -> Entry:
+    ) -> PendingRecord:
         name = str(topic)
-        await self._runtime.declarations.ensure(name)
-        described = topic_as_read(self._app, name)
+        await self._runtime.topic_creator.ensure_topic(name)
+        described = find_declared_topic(self._app, name)
         if described.is_stock:
             codecs = described.codecs
             if codecs.schemas is not None:
-                await codecs.schemas.prepared(key, value)
+                await codecs.schemas.prepare_writers(key, value)
             encoded_key = key if isinstance(key, bytes) else codecs.encode_key(key)
             encoded = value if isinstance(value, bytes) else codecs.encode_value(value)
         else:
-            encoded_key, encoded, headers = described.dumped(key, value, headers)
+            encoded_key, encoded, headers = described.serialize_record(key, value, headers)
         timestamp_ms = None if timestamp is None else round(timestamp * 1000)
         listed = (
             None
             if headers is None
             else [*(headers.items() if isinstance(headers, Mapping) else headers)]
         )
-        return Entry(
+        return PendingRecord(
             name,
             None if key is None else encoded_key,
             None if value is None else encoded,
@@ -329,13 +348,13 @@ class TopologyDriver:
         """
         try:
             async with asyncio.timeout(self._settle_s):
-                while not self._is_settled():
-                    await self._process()
+                while not self._is_all_input_committed():
+                    await self._wait_for_processing()
                     await self._end_epoch()
-                    if self._is_settled():
-                        await self._pass_clocks_on()
+                    if self._is_all_input_committed():
+                        await self._propagate_watermarks()
         except TimeoutError as error:
-            raise TimeoutError(self._left_over()) from error
+            raise TimeoutError(self._format_timeout_message()) from error
 
     async def advance(self, seconds: float) -> None:
         """Advance the driver's clock to close windows and fire timers, and then `settle`.
@@ -354,18 +373,18 @@ class TopologyDriver:
         """
         if seconds < 0:
             raise ConfigError(f"Time cannot be advanced by {seconds} s: it can only move forward.")
-        clocks, before = self._runtime.tasks.clocks, list[TaskClock]()
+        watermarks, before = self._runtime.tasks.watermarks, list[WatermarkState]()
         moves_windows = seconds * 1000 >= self._runtime.context.settings.idle_after_ms
-        await self._commit_epoch()  # from here on every partition is known to be quiet
+        await self._commit_epoch_with_retries()  # from here on every partition is known to be idle
         if moves_windows:
-            note_silence(clocks, self._runtime.graph)
-        self._passing_ms = round(seconds * 1000)
-        await self._commit_epoch()
-        while moves_windows and self._sends_to_itself and self._clocks() != before:
-            before = self._clocks()
+            backdate_idle_partitions(watermarks, self._runtime.graph)
+        self._pending_advance_ms = round(seconds * 1000)
+        await self._commit_epoch_with_retries()
+        while moves_windows and self._sends_to_itself and self._get_watermarks() != before:
+            before = self._get_watermarks()
             await self.settle()
-            note_silence(clocks, self._runtime.graph)
-            await self._commit_epoch()
+            backdate_idle_partitions(watermarks, self._runtime.graph)
+            await self._commit_epoch_with_retries()
         await self.settle()
 
     async def finish(self) -> None:
@@ -375,15 +394,15 @@ class TopologyDriver:
             WorkerFailed: A real worker would have exited.
             TimeoutError: Processing took longer than `settle_s`.
         """
-        await self._process()  # Records that were fed together belong to one epoch.
-        ending = self._runtime.ending
-        ending.until = RunUntil.CLOSED
-        job = asyncio.ensure_future(ending.reached())
+        await self._wait_for_processing()  # Records that were fed together belong to one epoch.
+        bounded_run = self._runtime.bounded_run
+        bounded_run.until = WorkerExitCondition.CLOSED
+        job = asyncio.ensure_future(bounded_run.run_to_end())
         try:
             while not job.done():
                 await self._end_epoch()
                 await asyncio.wait({job}, timeout=_STEP_S)
-                self._check()
+                self._raise_if_failed()
         finally:
             job.cancel()
         await job
@@ -404,103 +423,115 @@ class TopologyDriver:
             async with asyncio.timeout(self._settle_s):
                 while not job.done():
                     await self.settle()
-                    await asyncio.wait({job}, timeout=_LOOK_S)
+                    await asyncio.wait({job}, timeout=_CHECK_INTERVAL_S)
         finally:
             job.cancel()
         return job.result()
 
-    async def _process(self) -> None:
-        """Wait until all records are processed, or nothing has moved for a while."""
-        idle_turns, before = 0, self._places()
-        while idle_turns < _IDLE_TURNS:
+    async def _wait_for_processing(self) -> None:
+        """Wait until all records are processed, or processing has stalled."""
+        idle_steps, before = 0, self._snapshot_positions()
+        while idle_steps < _IDLE_STEPS_MAX:
             await asyncio.sleep(_STEP_S)
-            self._check()
-            if self._runtime.inbox.is_open and not self._behind(self._processed_to()):
+            self._raise_if_failed()
+            if self._runtime.inbox.is_open and not self._compute_lag(self._get_processed_offsets()):
                 return
-            places = self._places()
-            if self._runtime.inflow.calls.are_busy:
-                idle_turns = 0  # their records belong to this epoch
-            idle_turns, before = (idle_turns + 1 if places == before else 0), places
+            positions = self._snapshot_positions()
+            if self._runtime.intake.calls.is_busy:
+                idle_steps = 0  # their records belong to this epoch
+            idle_steps, before = (idle_steps + 1 if positions == before else 0), positions
 
     @property
     def _sends_to_itself(self) -> bool:
         graph = self._runtime.graph
-        return bool(graph.origins or graph.find_causes())
+        return bool(graph.origins or graph.find_internal_topic_sources())
 
-    async def _pass_clocks_on(self) -> None:
-        """End epochs until event time stands still: with each, it passes one topic of the app."""
-        before = list[TaskClock]()
-        while self._sends_to_itself and self._clocks() != before:
-            before = self._clocks()
+    async def _propagate_watermarks(self) -> None:
+        """End epochs until the watermarks stop moving.
+
+        Each epoch carries the watermarks across one internal topic.
+        """
+        before = list[WatermarkState]()
+        while self._sends_to_itself and self._get_watermarks() != before:
+            before = self._get_watermarks()
             await self._end_epoch()
 
-    def _clocks(self) -> list[TaskClock]:
-        return [task.clock for _, task in sorted(self._runtime.tasks.open.items())]
+    def _get_watermarks(self) -> list[WatermarkState]:
+        return [task.watermarks for _, task in sorted(self._runtime.tasks.open.items())]
 
-    async def _commit_epoch(self) -> None:
-        """Settle and end an epoch; repeat it if its attempt, and so its clocks, are dropped."""
+    async def _commit_epoch_with_retries(self) -> None:
+        """Process all pending records, and then commit one more epoch.
+
+        If that epoch is aborted, its watermarks are discarded, so both steps are repeated.
+        """
         machine = self._runtime.inbox.machine
         while True:
             await self.settle()
-            stamp = machine.stamp
+            attempt_id = machine.attempt_id
             await self._end_epoch()
-            if machine.stamp == stamp:
+            if machine.attempt_id == attempt_id:
                 return
 
     async def _end_epoch(self) -> None:
-        """Commit the processed records, unless partitions are being taken over or an abort runs."""
-        await self._runtime.tasks.clocks.look()
-        # After the look: it shows how long the sources of a topic had been silent before.
-        self._log.ahead_ms, self._passing_ms = self._log.ahead_ms + self._passing_ms, 0
+        """Commit the processed records, unless a takeover or an abort is in progress."""
+        await self._runtime.tasks.watermarks.poll_upstream()
+        # Only after that check, which shows how long the sources of a topic were idle before.
+        self._log.ahead_ms, self._pending_advance_ms = (
+            self._log.ahead_ms + self._pending_advance_ms,
+            0,
+        )
         inbox = self._runtime.inbox
         if inbox.is_open:
             inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
             ended = asyncio.ensure_future(inbox.settled.wait())
             try:
                 while not ended.done():
-                    await asyncio.wait({ended}, timeout=_LOOK_S)
-                    self._check()
+                    await asyncio.wait({ended}, timeout=_CHECK_INTERVAL_S)
+                    self._raise_if_failed()
             finally:
                 ended.cancel()
 
-    def _places(self) -> list[tuple[int, int, int]]:
-        """Return the positions of all readers; equal if nothing has moved."""
+    def _snapshot_positions(self) -> list[tuple[int, int, int]]:
+        """Return how far each agent has read, in order to detect whether processing advances."""
         return [(sum(c.done.values()), c.index, c.in_progress) for c in self._runtime.gate.cursors]
 
-    def _processed_to(self) -> dict[Partition, int]:
+    def _get_processed_offsets(self) -> dict[Partition, int]:
         """Return for each partition the position that all of its readers have reached."""
-        inflow = self._runtime.inflow
+        intake = self._runtime.intake
         return {
-            each: min((cursor.done.get(each, 0) for cursor in inflow.cursors(each)), default=0)
-            for each in self._owned()
+            each: min((cursor.done.get(each, 0) for cursor in intake.get_cursors(each)), default=0)
+            for each in self._get_owned_partitions()
         }
 
-    def _owned(self) -> frozenset[Partition]:
-        poll = cast("MemoryPoll | None", self._runtime.inflow.poll)
+    def _get_owned_partitions(self) -> frozenset[Partition]:
+        poll = cast("MemoryPoll | None", self._runtime.intake.poll)
         return frozenset() if poll is None else poll.owned
 
-    def _behind(self, positions: Mapping[Partition, int]) -> dict[Partition, int]:
+    def _compute_lag(self, positions: Mapping[Partition, int]) -> dict[Partition, int]:
         """Return the number of records beyond these positions, for partitions that have any."""
-        left = {each: self._log.end(each) - positions.get(each, 0) for each in self._owned()}
+        left = {
+            each: self._log.end(each) - positions.get(each, 0)
+            for each in self._get_owned_partitions()
+        }
         return {each: records for each, records in left.items() if records > 0}
 
-    def _is_settled(self) -> bool:
+    def _is_all_input_committed(self) -> bool:
         runtime = self._runtime
-        self._check()
+        self._raise_if_failed()
         inbox, sender = runtime.inbox, runtime.sender
         committed = inbox.machine.committed_offsets
         return (
             not inbox.events
-            and self._owned() <= committed.keys()
-            and (inbox.is_open or not self._owned())
-            and not self._behind(committed)
+            and self._get_owned_partitions() <= committed.keys()
+            and (inbox.is_open or not self._get_owned_partitions())
+            and not self._compute_lag(committed)
             and not sender.waiting
             and not any(task.has_due_left for task in runtime.tasks.open.values())
             and not runtime.epochs.work.has_effects()
         )
 
-    def _left_over(self) -> str:
-        behind = self._behind(self._runtime.inbox.machine.committed_offsets)
+    def _format_timeout_message(self) -> str:
+        behind = self._compute_lag(self._runtime.inbox.machine.committed_offsets)
         left = [f"{p.topic}[{p.number}]: {records}" for p, records in sorted(behind.items())]
         return (
             f"Not everything was processed and committed within {self._settle_s} s. Records left: "
@@ -544,9 +575,9 @@ class TopologyDriver:
         return dict(tables[name].items())
 
 
-def _rows_become_records(app: Any) -> None:
-    """Let agents yield into topics of the log instead of sinks."""
-    rows = ShownRows()
+def _replace_sinks_with_topics(app: Any) -> None:
+    """Make agents yield into topics of the in-memory log instead of their sinks."""
+    rows = DisplayRowCodec()
     for agent in app.agents.values():
         sinks = [*agent.participants, *agent.outbox_sinks]
         agent.participants.clear()

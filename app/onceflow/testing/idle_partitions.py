@@ -1,7 +1,8 @@
-"""Silence in tests: records that are fed at once stand for records that came one after the other.
+"""Idle partitions in tests, where records that are fed together stand for records spread over time.
 
-The driver takes them for live data, with the latest of those that belong together coming just now.
-So a partition that is behind it has been silent since its own last record.
+The driver treats them as live data, in which the latest record of a group of related topics has
+just arrived. A partition that is behind that record has therefore been idle since its own last
+record.
 """
 
 from __future__ import annotations
@@ -10,35 +11,40 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.watermarks import InputClock
-    from onceflow.engine.event_time.task_watermarks import TaskClocks
-    from onceflow.engine.topology.dataflow_graph import Graph
+    from onceflow.decisions.event_time.watermarks import InputWatermark
+    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 
-def note_silence(clocks: TaskClocks, graph: Graph) -> None:
-    """Let partitions that are quiet be so since their last record."""
+def backdate_idle_partitions(watermarks: TaskWatermarks, graph: DataflowGraph) -> None:
+    """Make each idle partition count as idle since its last record."""
     latest_ms: dict[str, int] = {}
     for feeds in {
-        clocks.feeds(table, task) for task in clocks.timed() for table, _ in clocks.parts(task)
+        watermarks.feeding_topics(table, task)
+        for task in watermarks.tasks_with_watermarks()
+        for table, _ in watermarks.event_time_tables(task)
     }:
-        together = graph.upstream(feeds)
+        together = graph.find_upstream_topics(feeds)
         known = [
-            at.clock_ms or 0
-            for task in clocks.timed()
-            for partition, at in task.clock.inputs.items()
+            at.watermark_ms or 0
+            for task in watermarks.tasks_with_watermarks()
+            for partition, at in task.watermarks.inputs.items()
             if partition.topic in together
         ]
         latest_ms |= {each: max([latest_ms.get(each, 0), *known]) for each in together}
-    now_ms = clocks.process_ms()
-    for task in clocks.timed():
+    now_ms = watermarks.process_ms()
+    for task in watermarks.tasks_with_watermarks():
         inputs = {
-            partition: _silent(at, now_ms, latest_ms.get(partition.topic, 0))
-            for partition, at in task.clock.inputs.items()
+            partition: _backdate_idle_start(at, now_ms, latest_ms.get(partition.topic, 0))
+            for partition, at in task.watermarks.inputs.items()
         }
-        task.clock = replace(task.clock, inputs=inputs)
+        task.watermarks = replace(task.watermarks, inputs=inputs)
 
 
-def _silent(at: InputClock, now_ms: int, latest_ms: int) -> InputClock:
-    if at.quiet_since_ms is None or at.rested_ms is None or at.follows:
-        return at
-    return replace(at, quiet_since_ms=min(at.quiet_since_ms, now_ms - (latest_ms - at.rested_ms)))
+def _backdate_idle_start(watermark: InputWatermark, now_ms: int, latest_ms: int) -> InputWatermark:
+    if watermark.idle_since_ms is None or watermark.base_ms is None or watermark.follows_upstream:
+        return watermark
+    return replace(
+        watermark,
+        idle_since_ms=min(watermark.idle_since_ms, now_ms - (latest_ms - watermark.base_ms)),
+    )

@@ -1,15 +1,15 @@
-"""The topology driver's log in memory, and clients that use it in place of Kafka's.
+"""The topology driver's in-memory log, and the clients that replace Kafka's.
 
-``MemoryLog`` has topics, records and committed offsets. Only committed records stand in it. They
+``MemoryLog`` has topics, records and committed offsets. It contains only committed records. They
 get consecutive offsets, because no control records are between them. It is used by the event loop
 and by the threads of the engine, so each operation takes the lock. It models no broker: nothing
 here fails, is fenced, or comes late.
 
-Each client has only the methods that the engine calls of Kafka's client. ``MemoryPoll``,
-the consumer, keeps what the engine relies on: an assigned partition delivers nothing before
-``start_at``, each start is a fetch generation, and no more is in flight than the settings allow.
-One worker owns all partitions, so there is one assignment, or one more for each topic that is
-subscribed later.
+Each client has only the methods that the engine calls on the real client. ``MemoryPoll``, the
+consumer, keeps the guarantees that the engine relies on: an assigned partition delivers nothing
+before ``start_at``, each start begins a new fetch generation, and no more is in flight than the
+settings allow. One worker owns all partitions, so there is one assignment, or one more for each
+topic that is subscribed later.
 
 Must not import confluent_kafka.
 """
@@ -23,25 +23,25 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from onceflow.engine.clients.client_factories import Makers
+from onceflow.engine.clients.client_factories import ClientFactories
 from onceflow.errors import NameRefused, TopologyError
 from onceflow.ids import Partition
-from onceflow.kafka.admin import ABSENT, Group, TopicDescription, Watermarks
-from onceflow.kafka.backpressure import Flight, Flow
+from onceflow.kafka.admin import ABSENT, ConsumerGroupInfo, LogOffsets, TopicDescription
+from onceflow.kafka.backpressure import BackpressureState, InFlightTracker
 from onceflow.kafka.changelog_reader import LOG_END, LOG_START
-from onceflow.kafka.configuration import ClientConfig, Hooks
-from onceflow.kafka.hanging_transactions import Survey
-from onceflow.kafka.idempotent_producer import Delivery
-from onceflow.kafka.membership import Assignment
-from onceflow.kafka.offsets import Committed
+from onceflow.kafka.configuration import ClientConfig, ClientHooks
+from onceflow.kafka.hanging_transactions import BlockedPartitionsReport
+from onceflow.kafka.idempotent_producer import DeliveryReport
+from onceflow.kafka.membership import PartitionAssignment
+from onceflow.kafka.offsets import OffsetAndMetadata
 from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.producer import EndOutcome, EndResult
-from onceflow.kafka.records import Headers, Run
-from onceflow.kafka.threads import deliver
+from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
+from onceflow.kafka.records import Headers, RecordRun
+from onceflow.kafka.threads import call_reporting_errors
 
 if TYPE_CHECKING:
-    from onceflow.engine.commit.membership import Membership
-    from onceflow.engine.intake.record_intake import Intake
+    from onceflow.engine.commit.membership import GroupMembership
+    from onceflow.engine.intake.record_intake import RecordIntake
 
 
 class Record(NamedTuple):
@@ -64,8 +64,8 @@ class Record(NamedTuple):
     offset: int
 
 
-class Entry(NamedTuple):
-    """A record to be added to the log; if its partition is None, the key chooses one."""
+class PendingRecord(NamedTuple):
+    """A record to append to the log; without a partition, its key selects one."""
 
     topic: str
     key: bytes | None
@@ -76,7 +76,7 @@ class Entry(NamedTuple):
 
 
 class MemoryLog:
-    """Topics and the offsets of one group.
+    """In-memory topics, and the committed offsets of one consumer group.
 
     Attributes:
         on_change: called after records were added, on whichever thread added them.
@@ -92,12 +92,12 @@ class MemoryLog:
         self._configs: dict[str, dict[str, str]] = {}
         self._records: dict[Partition, list[Record]] = {}
         self._starts: dict[Partition, int] = {}
-        """Where partitions begin that do not begin at 0."""
-        self._offsets: dict[Partition, Committed] = {}
+        """The start offsets of the partitions that do not begin at 0."""
+        self._offsets: dict[Partition, OffsetAndMetadata] = {}
         self._keyless = 0
 
     def create(self, name: str, count: int, config: Mapping[str, str]) -> TopicDescription:
-        """Make a topic; one that exists stays as it is."""
+        """Create a topic, unless it exists."""
         with self._lock:
             if name not in self._topics:
                 self._topics[name] = TopicDescription(name, f"id-{name}", count, 1)
@@ -109,8 +109,8 @@ class MemoryLog:
         """Describe a topic; None if there is none."""
         return self._topics.get(name)
 
-    def begin_at(self, starts: Mapping[Partition, int]) -> None:
-        """Let partitions that are still empty begin at these offsets."""
+    def set_start_offsets(self, starts: Mapping[Partition, int]) -> None:
+        """Set the start offsets of partitions that are still empty."""
         self._starts.update(starts)
 
     def all_partitions(self) -> frozenset[Partition]:
@@ -118,7 +118,7 @@ class MemoryLog:
         return frozenset(self._records)
 
     def config(self, name: str) -> dict[str, str]:
-        """Return the settings with which a topic was made."""
+        """Return the settings with which a topic was created."""
         return self._configs[name]
 
     def partitions(self, topic: str) -> list[Partition]:
@@ -128,16 +128,16 @@ class MemoryLog:
         return [Partition(topic, number) for number in range(count)]
 
     def add(
-        self, entries: Iterable[Entry], offsets: Mapping[Partition, Committed]
+        self, entries: Iterable[PendingRecord], offsets: Mapping[Partition, OffsetAndMetadata]
     ) -> list[tuple[int, int]]:
-        """Add records and offsets at once; returns partition number and offset of each record."""
+        """Atomically append records and commit offsets; return each (partition, offset)."""
         with self._lock:
-            places = [self._place(entry) for entry in entries]
+            locations = [self._append_entry(entry) for entry in entries]
             self._offsets.update(offsets)
         self.on_change()
-        return places
+        return locations
 
-    def _place(self, entry: Entry) -> tuple[int, int]:
+    def _append_entry(self, entry: PendingRecord) -> tuple[int, int]:
         count = self._topics[entry.topic].partition_count
         number = entry.partition
         if number is None or number < 0:  # -1 is any, as for Kafka's clients
@@ -158,7 +158,7 @@ class MemoryLog:
         return number, offset
 
     def now_ms(self) -> int:
-        """Return the time of the test, in ms since 1970; brokers would use it for timestamps."""
+        """Return the test's current time in ms since 1970, used for record timestamps."""
         return int(time.time() * 1000) + self.ahead_ms
 
     def records(self, topic: str) -> list[Record]:
@@ -166,21 +166,23 @@ class MemoryLog:
         return [record for each in self.partitions(topic) for record in self._records[each]]
 
     def arrived(self, start: int) -> list[tuple[str, Record]]:
-        """Return the records of all topics from a place on, in the order of arrival."""
+        """Return the records of all topics from an index on, in the order of arrival."""
         return self._arrived[start:]
 
     def end(self, partition: Partition) -> int:
         """Return the offset that the next record gets."""
         return self._starts.get(partition, 0) + len(self._records[partition])
 
-    def read(self, partition: Partition, offset: int, records_max: int, fetch: int) -> Run | None:
+    def read(
+        self, partition: Partition, offset: int, records_max: int, fetch: int
+    ) -> RecordRun | None:
         """Return the records from an offset on as a run, or None if there are none."""
         first = max(0, offset - self._starts.get(partition, 0))
         records = self._records[partition][first : first + records_max]
         if not records:
             return None
         headers: list[Headers | None] = [record.headers or None for record in records]
-        return Run(
+        return RecordRun(
             partition,
             [record.offset for record in records],
             [record.key for record in records],
@@ -195,22 +197,22 @@ class MemoryLog:
         """Return a reader of these partitions."""
         return MemoryReader(self, positions)
 
-    def committed(self, partition: Partition) -> Committed:
+    def committed(self, partition: Partition) -> OffsetAndMetadata:
         """Return the committed offset and marker of a partition."""
-        return self._offsets.get(partition, Committed(None, ""))
+        return self._offsets.get(partition, OffsetAndMetadata(None, ""))
 
 
 def _ignore() -> None:
-    """The first ``on_change``: nothing reads yet."""
+    """Do nothing; the default ``on_change`` until a consumer exists."""
 
 
-_COMMITTED = EndResult(EndOutcome.COMMITTED, spent=False, elapsed_s=0.0)
-_ABORTED = EndResult(EndOutcome.ABORTED, spent=False, elapsed_s=0.0)
+_COMMITTED = TxnEndResult(TxnEndOutcome.COMMITTED, is_producer_unusable=False, elapsed_s=0.0)
+_ABORTED = TxnEndResult(TxnEndOutcome.ABORTED, is_producer_unusable=False, elapsed_s=0.0)
 _READ_WAIT_S = 0.01
 
 
-def makers(log: MemoryLog) -> Makers:
-    """Return the functions that make clients of ``log``; these share no class with Kafka's."""
+def create_client_factories(log: MemoryLog) -> ClientFactories:
+    """Return factories for in-memory clients of ``log``, which share no class with real ones."""
 
     def admin(config: ClientConfig) -> Any:
         del config
@@ -221,21 +223,21 @@ def makers(log: MemoryLog) -> Makers:
         return MemoryProducer(log, asyncio.get_running_loop())
 
     def transactional(
-        config: ClientConfig, transactional_id: str, timeout_ms: int, hooks: Hooks
+        config: ClientConfig, transactional_id: str, timeout_ms: int, hooks: ClientHooks
     ) -> Any:
         del config, transactional_id, timeout_ms, hooks
-        return MemoryTransactions(log)
+        return MemoryTransactionalProducer(log)
 
     def offsets(config: ClientConfig) -> Any:
         del config
-        return MemoryOffsets(log)
+        return MemoryOffsetReader(log)
 
     def readers(config: ClientConfig, admin: object) -> Any:
         del config, admin
-        return MemoryReaders(log)
+        return MemoryReaderFactory(log)
 
     async def prefetch(admin: Any, _names: object) -> None:
-        await admin.cluster_id()
+        await admin.fetch_cluster_id()
 
     def next_timestamps(
         config: ClientConfig, positions: Mapping[Partition, int], timeout_s: float
@@ -246,14 +248,14 @@ def makers(log: MemoryLog) -> Makers:
             each: None if run is None else run.kafka_timestamps[0] for each, run in runs.items()
         }
 
-    async def describe_group(admin: Any, name: str) -> Group:
+    async def describe_group(admin: Any, name: str) -> ConsumerGroupInfo:
         del admin, name
-        return Group(ABSENT, (), None)
+        return ConsumerGroupInfo(ABSENT, (), None)
 
-    async def find_blocked(*_: object) -> Survey:
-        return Survey()
+    async def find_blocked(*_: object) -> BlockedPartitionsReport:
+        return BlockedPartitionsReport()
 
-    return Makers(
+    return ClientFactories(
         admin,
         plain,
         transactional,
@@ -266,36 +268,36 @@ def makers(log: MemoryLog) -> Makers:
     )
 
 
-def _as_bytes(given: Any) -> bytes | None:
-    """Return a key or value as the client of Kafka would write it, or raise TypeError."""
-    if given is None or given.__class__ is bytes:
-        return given
-    return given.encode() if isinstance(given, str) else bytes(memoryview(given))
+def _to_bytes(data: Any) -> bytes | None:
+    """Convert a key or value to bytes as the Kafka client does, or raise TypeError."""
+    if data is None or data.__class__ is bytes:
+        return data
+    return data.encode() if isinstance(data, str) else bytes(memoryview(data))
 
 
 class MemoryAdmin:
-    """Topics and ends of the log."""
+    """An in-memory admin client for the topics and end offsets of the log."""
 
-    bound_s = silent_s = 0.0
+    timeout_s = unresponsive_s = 0.0
     client = None
 
     def __init__(self, log: MemoryLog) -> None:
         self._log = log
 
-    async def cluster_id(self) -> str:
-        """Return the name of the only cluster there is."""
+    async def fetch_cluster_id(self) -> str:
+        """Return the fixed id of the in-memory cluster."""
         return "memory"
 
-    async def topics(self, names: Iterable[str]) -> dict[str, TopicDescription]:
-        """Describe topics; those that do not exist are left out."""
+    async def describe_topics(self, names: Iterable[str]) -> dict[str, TopicDescription]:
+        """Describe the named topics, omitting any that do not exist."""
         found = {name: self._log.topic(name) for name in names}
         return {name: topic for name, topic in found.items() if topic is not None}
 
-    async def partitions(self) -> frozenset[Partition]:
+    async def list_partitions(self) -> frozenset[Partition]:
         """Return every partition of every topic."""
         return self._log.all_partitions()
 
-    async def topic_configs(self, names: Iterable[str]) -> dict[str, dict[str, str]]:
+    async def fetch_topic_configs(self, names: Iterable[str]) -> dict[str, dict[str, str]]:
         """Return the settings of existing topics."""
         return {name: self._log.config(name) for name in names}
 
@@ -307,10 +309,10 @@ class MemoryAdmin:
         replication_factor: int = -1,
         config: Mapping[str, str] | None = None,
     ) -> TopicDescription:
-        """Make a topic.
+        """Create a topic.
 
         Raises:
-            NameRefused: Kafka would take its name for that of another topic.
+            NameRefused: the name collides with that of another topic.
             TopologyError: it exists with another number of partitions.
         """
         del replication_factor
@@ -329,35 +331,37 @@ class MemoryAdmin:
             )
         return topic
 
-    async def watermarks(self, partitions: Iterable[Partition]) -> dict[Partition, Watermarks]:
-        """Return start and end of each partition."""
-        return {each: Watermarks(0, self._log.end(each)) for each in partitions}
+    async def fetch_watermarks(
+        self, partitions: Iterable[Partition]
+    ) -> dict[Partition, LogOffsets]:
+        """Return the start and end offsets of each partition."""
+        return {each: LogOffsets(0, self._log.end(each)) for each in partitions}
 
-    async def end_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
-        """Return the end of each partition."""
+    async def fetch_end_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
+        """Return the end offset of each partition."""
         return {each: self._log.end(each) for each in partitions}
 
     async def last_stable_offsets(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
-        """Return the end of each partition: nothing in the log is undecided."""
+        """Return the end offset of each partition, since the log has no open transactions."""
         return {each: self._log.end(each) for each in partitions}
 
     async def delete_records(self, before: Mapping[Partition, int]) -> dict[Partition, int]:
-        """Keep the records: a test reads them, and they are few."""
+        """Delete nothing, so that tests can still read all records."""
         return dict.fromkeys(before, 0)
 
     def close(self) -> None:
-        """Do nothing: there are no threads to end."""
+        """Do nothing: there are no threads to stop."""
 
 
-class MemoryOffsets:
-    """Committed offsets; none is ever pending."""
+class MemoryOffsetReader:
+    """An in-memory reader of committed offsets, which are never pending."""
 
     def __init__(self, log: MemoryLog) -> None:
         self._log = log
 
-    async def committed(
+    async def fetch_committed(
         self, group: str, partitions: Iterable[Partition], *_how: object
-    ) -> dict[Partition, Committed]:
+    ) -> dict[Partition, OffsetAndMetadata]:
         """Return the committed offset and marker of each partition."""
         del group
         return {each: self._log.committed(each) for each in partitions}
@@ -365,36 +369,36 @@ class MemoryOffsets:
     def connect(self, _group: str) -> None:
         """Do nothing: there is no coordinator to find."""
 
-    async def replace_invalid_note(self, *_witness: object) -> None:
+    async def replace_invalid_probe(self, *_witness: object) -> None:
         """Do nothing: no earlier version has written to this log."""
 
     def close(self) -> None:
-        """Do nothing: there are no threads to end."""
+        """Do nothing: there are no threads to stop."""
 
 
-class _Placed(NamedTuple):
-    place: tuple[int, int]
+class _DeliveryReport(NamedTuple):
+    location: tuple[int, int]
 
     def partition(self) -> int:
-        return self.place[0]
+        return self.location[0]
 
     def offset(self) -> int:
-        return self.place[1]
+        return self.location[1]
 
 
-class MemoryTransactions:
+class MemoryTransactionalProducer:
     """A transactional producer: its records enter the log together, when it commits."""
 
     queued = 0
 
     def __init__(self, log: MemoryLog) -> None:
         self._log = log
-        self._entries: list[Entry] = []
-        self._reports: dict[int, Callable[[object, _Placed], None]] = {}
-        self._offsets: dict[Partition, Committed] = {}
+        self._entries: list[PendingRecord] = []
+        self._reports: dict[int, Callable[[object, _DeliveryReport], None]] = {}
+        self._offsets: dict[Partition, OffsetAndMetadata] = {}
 
     def begin(self) -> None:
-        """Begin with nothing."""
+        """Begin an empty transaction."""
         self._entries, self._reports, self._offsets = [], {}, {}
 
     def produce(
@@ -405,17 +409,17 @@ class MemoryTransactions:
         partition: int | None = None,
         timestamp_ms: int | None = None,
         headers: Headers | None = None,
-        on_delivery: Callable[[object, _Placed], None] | None = None,
+        on_delivery: Callable[[object, _DeliveryReport], None] | None = None,
     ) -> None:
-        """Add a record.
+        """Add a record to the open transaction.
 
         Raises:
-            TypeError: key or value is neither bytes nor text, as the client of Kafka has it.
+            TypeError: the key or value is neither bytes nor a string, as with the real client.
         """
-        key, value = _as_bytes(key), _as_bytes(value)
+        key, value = _to_bytes(key), _to_bytes(value)
         if on_delivery is not None:
             self._reports[len(self._entries)] = on_delivery
-        self._entries.append(Entry(topic, key, value, partition, timestamp_ms, headers))
+        self._entries.append(PendingRecord(topic, key, value, partition, timestamp_ms, headers))
 
     def produce_many(
         self,
@@ -425,14 +429,20 @@ class MemoryTransactions:
         values: Sequence[bytes | None],
         timestamps_ms: Sequence[int] | None = None,
     ) -> int:
-        """Add many records; returns their number, for all are taken."""
+        """Add many records; return their number, since all are accepted."""
         times_ms = [-1] * len(keys) if timestamps_ms is None else timestamps_ms
         for key, value, at_ms in zip(keys, values, times_ms, strict=True):
-            self._entries.append(Entry(topic, key, value, partition, at_ms if at_ms >= 0 else None))
+            self._entries.append(
+                PendingRecord(topic, key, value, partition, at_ms if at_ms >= 0 else None)
+            )
         return len(keys)
 
     def savepoint(self) -> Callable[[], bool]:
-        """Return a function that takes back later records without headers, partition or report."""
+        """Return a function that discards the records produced after this call.
+
+        It discards nothing, and returns False, if one of them has headers, a partition or a
+        delivery callback.
+        """
         records, reports = len(self._entries), len(self._reports)
 
         def roll_back() -> bool:
@@ -444,14 +454,14 @@ class MemoryTransactions:
         return roll_back
 
     def poll(self) -> int:
-        """Serve nothing: reports are made by the commit."""
+        """Do nothing: delivery callbacks are called by the commit."""
         return 0
 
     def init(self, timeout_s: float) -> None:
         """Do nothing: there is no producer to fence."""
 
     def flush(self, timeout_s: float) -> None:
-        """Do nothing: no record waits."""
+        """Do nothing: records are written only by the commit."""
 
     def send_offsets(
         self, offsets: Sequence[tuple[Partition, int, str]], group_metadata: object
@@ -459,30 +469,30 @@ class MemoryTransactions:
         """Put offsets into the transaction."""
         del group_metadata
         for partition, offset, metadata in offsets:
-            self._offsets[partition] = Committed(offset, metadata)
+            self._offsets[partition] = OffsetAndMetadata(offset, metadata)
 
-    def commit_transaction(self, timeout_s: float) -> EndResult:
-        """Put records and offsets into the log, then report where the records are."""
+    def commit_transaction(self, timeout_s: float) -> TxnEndResult:
+        """Write the records and offsets to the log, then call the delivery callbacks."""
         del timeout_s
-        places = self._log.add(self._entries, self._offsets)
+        locations = self._log.add(self._entries, self._offsets)
         for index, report in self._reports.items():
-            report(None, _Placed(places[index]))
+            report(None, _DeliveryReport(locations[index]))
         self.begin()
         return _COMMITTED
 
-    def abort_transaction(self, timeout_s: float) -> EndResult:
-        """Drop records and offsets."""
+    def abort_transaction(self, timeout_s: float) -> TxnEndResult:
+        """Discard the transaction's records and offsets."""
         del timeout_s
         self.begin()
         return _ABORTED
 
     def destroy(self) -> None:
-        """Drop what is open."""
+        """Discard the open transaction."""
         self.begin()
 
 
 class MemoryProducer:
-    """A producer without transactions: what it sends is in the log at once."""
+    """A non-transactional producer that appends to the log immediately."""
 
     queued = 0
 
@@ -498,22 +508,24 @@ class MemoryProducer:
         partition: int | None = None,
         timestamp_ms: int | None = None,
         headers: Headers | None = None,
-    ) -> asyncio.Future[Delivery]:
-        """Send one record; raises as `MemoryTransactions.produce`."""
-        entry = Entry(topic, _as_bytes(key), _as_bytes(value), partition, timestamp_ms, headers)
+    ) -> asyncio.Future[DeliveryReport]:
+        """Send one record; raises as `MemoryTransactionalProducer.produce`."""
+        entry = PendingRecord(
+            topic, _to_bytes(key), _to_bytes(value), partition, timestamp_ms, headers
+        )
         [(number, offset)] = self._log.add([entry], {})
-        future: asyncio.Future[Delivery] = self._loop.create_future()
-        future.set_result(Delivery(topic, number, offset, timestamp_ms or 0))
+        future: asyncio.Future[DeliveryReport] = self._loop.create_future()
+        future.set_result(DeliveryReport(topic, number, offset, timestamp_ms or 0))
         return future
 
     async def flush(self, timeout_s: float) -> None:
-        """Do nothing: no record waits."""
+        """Do nothing: records are never buffered."""
 
     async def stop(self) -> None:
-        """Do nothing: there are no threads to end."""
+        """Do nothing: there are no threads to stop."""
 
 
-class MemoryReaders:
+class MemoryReaderFactory:
     """Opens readers of the log."""
 
     def __init__(self, log: MemoryLog) -> None:
@@ -527,7 +539,7 @@ class MemoryReaders:
         return self._log.open_reader(positions)
 
     def close(self) -> None:
-        """Do nothing: there are no threads to end."""
+        """Do nothing: there are no threads to stop."""
 
 
 class MemoryReader:
@@ -542,9 +554,9 @@ class MemoryReader:
             for each, wanted in positions.items()
         }
 
-    def poll(self, max_records: int, timeout_s: float) -> list[Run]:
-        """Read some records; waits a moment if there are none."""
-        runs: list[Run] = []
+    def poll(self, max_records: int, timeout_s: float) -> list[RecordRun]:
+        """Read the next records of each partition, or wait briefly if there are none."""
+        runs: list[RecordRun] = []
         for partition, position in self._position.items():
             run = self._log.read(partition, position, max_records, 0)
             if run is not None:
@@ -558,37 +570,37 @@ class MemoryReader:
         """Return the next offset to read."""
         return self._position[partition]
 
-    def remaining(self) -> int:
-        """Return how much is left up to the high watermarks."""
+    def count_remaining(self) -> int:
+        """Return the number of unread records below the high watermarks."""
         return sum(max(0, end - self._position[p]) for p, end in self.high_watermarks.items())
 
     def close(self) -> None:
-        """Do nothing: there are no threads to end."""
+        """Do nothing: there are no threads to stop."""
 
 
 _MEMBER = "driver"
 
 
 class MemoryPoll:
-    """Replaces the poll thread; made and used on the event loop.
+    """Replaces the poll thread; created and used on the event loop.
 
     Attributes:
         owned: all partitions of the subscribed topics.
         heartbeat_age_s: always 0: there is no thread that could be stuck.
-        flight: records handed over and not finished.
-        held_back: always none: all partitions wait if too much is in flight.
+        flight: tracks the records that are delivered but not yet finished.
+        held_back: always empty, because backpressure pauses all partitions together.
     """
 
     heartbeat_age_s = 0.0
     held_back: frozenset[Partition] = frozenset()
 
-    def __init__(self, log: MemoryLog, inflow: Intake, membership: Membership) -> None:
-        settings = inflow.context.settings
+    def __init__(self, log: MemoryLog, intake: RecordIntake, membership: GroupMembership) -> None:
+        settings = intake.context.settings
         self.owned: frozenset[Partition] = frozenset()
-        self.flight = Flight(settings.in_flight_records, int(settings.in_flight_bytes))
+        self.flight = InFlightTracker(settings.in_flight_records, int(settings.in_flight_bytes))
         self._run_records_max = settings.run_records
         self._log = log
-        self._inflow = inflow
+        self._intake = intake
         self._membership = membership
         self._loop = asyncio.get_running_loop()
         # Next offset to deliver and fetch generation of each started partition.
@@ -597,72 +609,72 @@ class MemoryPoll:
         self._assignments = count(1)
         self._subscribed = frozenset[Partition]()
         self._is_due = False
-        log.on_change = self._changed
+        log.on_change = self._on_log_change
 
-    def commit_beside(self, place: object) -> None:
-        """Do nothing: the one log has no coordinators that could be old."""
+    def commit_probe(self, probe: object) -> None:
+        """Do nothing: the in-memory log has no group coordinator to probe."""
 
     async def subscribe(self, topics: Iterable[str]) -> None:
-        """Own the partitions of these topics, except those that a test has taken away."""
+        """Assign the partitions of these topics, except any that a test has revoked."""
         subscribed = frozenset(each for topic in topics for each in self._log.partitions(topic))
         added = subscribed - self._subscribed
         if not added:
             return
         self._subscribed = subscribed
         owned = self.owned = (self.owned & subscribed) | added
-        assignment = Assignment(next(self._assignments), owned, added, _MEMBER, _MEMBER)
+        assignment = PartitionAssignment(next(self._assignments), owned, added, _MEMBER, _MEMBER)
         self._loop.call_soon(self._membership.on_assigned, assignment)
 
     def start_at(self, offsets: Mapping[Partition, int]) -> Coroutine[object, object, int]:
-        """Let partitions deliver from these offsets on."""
+        """Start delivering partitions from these offsets, in a new fetch generation."""
         generation = next(self._generations)
         for partition, offset in offsets.items():
             self._started[partition] = (offset, generation)
         self._deliver_soon()
-        return _at_once(generation)
+        return _return_immediately(generation)
 
     @property
-    def flow(self) -> Flow:
-        """Whether records are delivered at this moment."""
-        return Flow.HELD if self.flight.is_full() else Flow.OPEN
+    def flow(self) -> BackpressureState:
+        """The current backpressure state."""
+        return BackpressureState.HELD if self.flight.is_full() else BackpressureState.OPEN
 
     @property
-    def started(self) -> frozenset[Partition]:
-        """Partitions that deliver."""
+    def started_partitions(self) -> frozenset[Partition]:
+        """The partitions that are started and not paused."""
         return frozenset(self._started)
 
     def is_at_end(self, partition: Partition) -> bool:
-        """Return whether everything of a partition was delivered."""
+        """Return whether all records of a partition have been delivered."""
         started = self._started.get(partition)
         return started is not None and started[0] >= self._log.end(partition)
 
     def pause(self, partitions: Iterable[Partition]) -> None:
-        """Stop partitions; what they delivered is no longer current."""
+        """Pause partitions. Records that were already delivered for them become stale."""
         for partition in partitions:
             self._started.pop(partition, None)
 
-    def is_current(self, run: Run) -> bool:
-        """Return whether a run was read after the last start of its partition."""
+    def is_current(self, run: RecordRun) -> bool:
+        """Return whether records were read since their partition was last started."""
         started = self._started.get(run.partition)
         return started is not None and started[1] == run.fetch
 
-    def account(self, partition: Partition, records: int, size_bytes: int) -> None:
-        """Record that a run is finished or dropped."""
-        self.flight.finish(partition, records, size_bytes)
+    def mark_finished(self, partition: Partition, records: int, size_bytes: int) -> None:
+        """Record that delivered records were processed or dropped."""
+        self.flight.count_finished_records(partition, records, size_bytes)
         self._deliver_soon()
 
-    async def leave(self) -> None:
-        """Do nothing: to stop is enough, as for a member without a name."""
+    async def leave_group(self) -> None:
+        """Do nothing: stopping leaves the group, as it does for a dynamic member."""
 
     async def stop(self, _bound_s: float) -> None:
-        """Give all partitions back."""
+        """Stop delivering, and revoke all partitions."""
         self._started.clear()
         if self.owned:
             await self._membership.on_revoked(self.owned)
             self.owned = frozenset()
 
-    def _changed(self) -> None:
-        """Note that the log has new records; called on any thread."""
+    def _on_log_change(self) -> None:
+        """Schedule a delivery because the log has new records; called on any thread."""
         self._loop.call_soon_threadsafe(self._deliver_soon)
 
     def _deliver_soon(self) -> None:
@@ -671,22 +683,22 @@ class MemoryPoll:
             self._loop.call_soon(self._deliver)
 
     def _deliver(self) -> None:
-        """Hand over a run of each partition that has records; repeat while there are any."""
+        """Deliver one run per partition, and schedule another round if there were any."""
         self._is_due = False
         for partition in list(self._started):
             if self.flight.is_full():
                 break
             if partition not in self._started:
-                continue  # a run before it was the reason to pause it
+                continue  # an earlier run of this round paused it
             offset, generation = self._started[partition]
             run = self._log.read(partition, offset, self._run_records_max, generation)
             if run is not None:
-                self.flight.post(partition, len(run), run.size_bytes)
+                self.flight.count_posted_records(partition, len(run), run.size_bytes)
                 self._started[partition] = (run.offsets[-1] + 1, generation)
                 self._deliver_soon()
                 # One by one, so that all records of a partition at its end have been handed over.
-                deliver(self._inflow.on_runs, [run], self._inflow.context.fail)
+                call_reporting_errors(self._intake.on_runs, [run], self._intake.context.fail)
 
 
-async def _at_once(generation: int) -> int:
+async def _return_immediately(generation: int) -> int:
     return generation

@@ -9,8 +9,8 @@
         def target(self):
             return MyTarget(...)
 
-Every test is a line of ``onceflow.sinks.outbox``. The engine may trust a sink that passes. How a
-sink maps values, and what it refuses at the start, needs tests of its own.
+Every test checks one rule of ``onceflow.sinks.outbox``. The engine may trust a sink that passes.
+How a sink maps values, and what it rejects at startup, needs tests of its own.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ E = TypeVar("E", bound=Exception)
 
 _TOPIC: Final = "topic-1"
 LATER_MESSAGE: Final = b"\x93\x7f\xa4what\xa5comes"
-"""The number of a version that does not exist, and fields that no version knows."""
+"""An outbox message from a future format version, with unknown fields."""
 
-_PATIENCE_S: Final = 30.0
-"""How long a target may take to answer again after its connections were broken."""
+_RECOVERY_TIMEOUT_S: Final = 30.0
+"""The time that a target has to respond again after its connections were broken."""
 
 _PAUSE_S: Final = 0.02
 
@@ -100,19 +100,19 @@ class OutboxContract:
         for sink in self._sinks:
             sink.close()
 
-    def _opened(self, target: TargetSystem, name: str = "sink") -> OutboxSink:
+    def _open_sink(self, target: TargetSystem, name: str = "sink") -> OutboxSink:
         sink = target.sink(name)
         self._sinks.append(sink)
         sink.open(target.scope)
         return sink
 
     def test_rows_and_progress_become_visible_with_the_commit(self, target: TargetSystem) -> None:
-        sink = self._opened(target)
-        sink.write([_run(target, sink, 0, [1, 2])])
-        _equal(target.visible(), [], "rows must not be visible before commit()")
+        sink = self._open_sink(target)
+        sink.write([_build_outbox_run(target, sink, 0, [1, 2])])
+        _assert_equal(target.visible(), [], "rows must not be visible before commit()")
         sink.commit()
-        _equal(target.visible(), [1, 2], "rows must be visible after commit()")
-        _equal(
+        _assert_equal(target.visible(), [1, 2], "rows must be visible after commit()")
+        _assert_equal(
             dict(sink.progress()),
             {0: Progress(_TOPIC, 2)},
             "progress must be committed with the rows",
@@ -121,148 +121,160 @@ class OutboxContract:
     def test_what_was_not_committed_is_rolled_back_by_the_next_write(
         self, target: TargetSystem
     ) -> None:
-        sink = self._opened(target)
-        sink.write([_run(target, sink, 0, [1])])
-        sink.write([_run(target, sink, 0, [2])])
+        sink = self._open_sink(target)
+        sink.write([_build_outbox_run(target, sink, 0, [1])])
+        sink.write([_build_outbox_run(target, sink, 0, [2])])
         sink.commit()
-        _equal(target.visible(), [2], "write() must roll back an earlier uncommitted write")
-        sink.write([_run(target, sink, 1, [3], expected=1)])
+        _assert_equal(target.visible(), [2], "write() must roll back an earlier uncommitted write")
+        sink.write([_build_outbox_run(target, sink, 1, [3], expected=1)])
         sink.close()
-        again = self._opened(target)
-        _equal(
+        again = self._open_sink(target)
+        _assert_equal(
             dict(again.progress()),
             {0: Progress(_TOPIC, 1)},
             "close() must discard an uncommitted write",
         )
 
     def test_a_run_is_applied_once(self, target: TargetSystem) -> None:
-        first, second = self._opened(target), self._opened(target)
-        run = _run(target, first, 0, [1, 2])
-        _apply(first, run)
+        first, second = self._open_sink(target), self._open_sink(target)
+        run = _build_outbox_run(target, first, 0, [1, 2])
+        _write_and_commit(first, run)
         for sink in (first, second):
-            _raises(ProgressMoved, sink.write, [run])
-        _apply(second, _run(target, second, 2, [3], expected=2))
-        _raises(ProgressMoved, first.write, [_run(target, first, 2, [3, 4], expected=2)])
-        _equal(
+            _assert_raises(ProgressMoved, sink.write, [run])
+        _write_and_commit(second, _build_outbox_run(target, second, 2, [3], expected=2))
+        _assert_raises(
+            ProgressMoved, first.write, [_build_outbox_run(target, first, 2, [3, 4], expected=2)]
+        )
+        _assert_equal(
             target.visible(), [1, 2, 3], "a run that was already applied must not be applied again"
         )
 
     def test_progress_that_another_topic_left_lets_nothing_pass(self, target: TargetSystem) -> None:
-        sink = self._opened(target)
-        _apply(sink, _run(target, sink, 0, [1]))
-        other = _run(target, sink, 1, [2], expected=1, topic_id="topic-2")
-        _raises(ProgressMoved, sink.write, [other])
-        _raises(ProgressMoved, sink.write, [_run(target, sink, 1, [2])])
-        _equal(
+        sink = self._open_sink(target)
+        _write_and_commit(sink, _build_outbox_run(target, sink, 0, [1]))
+        other = _build_outbox_run(target, sink, 1, [2], expected=1, topic_id="topic-2")
+        _assert_raises(ProgressMoved, sink.write, [other])
+        _assert_raises(ProgressMoved, sink.write, [_build_outbox_run(target, sink, 1, [2])])
+        _assert_equal(
             target.visible(),
             [1],
             "a run that does not match the stored progress must not be applied",
         )
 
     def test_runs_of_several_partitions_are_applied_all_or_none(self, target: TargetSystem) -> None:
-        sink = self._opened(target)
-        one, two = _run(target, sink, 0, [1]), _run(target, sink, 0, [2], number=1)
+        sink = self._open_sink(target)
+        one, two = (
+            _build_outbox_run(target, sink, 0, [1]),
+            _build_outbox_run(target, sink, 0, [2], number=1),
+        )
         sink.write([one, two])
         sink.commit()
-        further = _run(target, sink, 1, [3], expected=1)
-        _raises(ProgressMoved, sink.write, [further, two])
-        _equal(
+        further = _build_outbox_run(target, sink, 1, [3], expected=1)
+        _assert_raises(ProgressMoved, sink.write, [further, two])
+        _assert_equal(
             target.visible(), [1, 2], "ProgressMoved in one partition must roll back all partitions"
         )
-        _apply(sink, further)
-        _equal(target.visible(), [1, 2, 3], "the other partitions must be applied on a retry")
+        _write_and_commit(sink, further)
+        _assert_equal(
+            target.visible(), [1, 2, 3], "the other partitions must be applied on a retry"
+        )
 
     def test_sinks_of_other_names_have_a_progress_of_their_own(self, target: TargetSystem) -> None:
-        sink, other = self._opened(target), self._opened(target, "other")
-        _apply(sink, _run(target, sink, 0, [1]))
-        _equal(dict(other.progress()), {}, "a sink with another name must have its own progress")
-        _apply(other, _run(target, other, 0, [2]))
-        _equal(target.visible(), [1, 2], "both sinks must write their rows")
+        sink, other = self._open_sink(target), self._open_sink(target, "other")
+        _write_and_commit(sink, _build_outbox_run(target, sink, 0, [1]))
+        _assert_equal(
+            dict(other.progress()), {}, "a sink with another name must have its own progress"
+        )
+        _write_and_commit(other, _build_outbox_run(target, other, 0, [2]))
+        _assert_equal(target.visible(), [1, 2], "both sinks must write their rows")
 
     def test_the_target_keeps_its_identity(self, target: TargetSystem) -> None:
         sinks = [target.sink(), target.sink(), target.sink("other")]
         with ThreadPoolExecutor(len(sinks)) as pool:
-            identities = set(pool.map(_open, sinks, [target] * len(sinks)))
-        _equal(len(identities), 1, "concurrent open() calls must return the same identity")
-        _equal(
-            {_open(target.sink(), target)},
+            identities = set(pool.map(_read_target_identity, sinks, [target] * len(sinks)))
+        _assert_equal(len(identities), 1, "concurrent open() calls must return the same identity")
+        _assert_equal(
+            {_read_target_identity(target.sink(), target)},
             identities,
             "a later open() must return the same identity",
         )
 
     def test_a_refused_row_leaves_nothing_and_is_named(self, target: TargetSystem) -> None:
-        sink = self._opened(target)
+        sink = self._open_sink(target)
         rows = [target.row(1), target.refused(2), target.row(3)]
-        run = _run_of(sink, 0, rows)
-        refusal = _raises(RowsRefused, lambda: _apply(sink, run))
-        _equal(
+        run = _build_run_from_rows(sink, 0, rows)
+        refusal = _assert_raises(RowsRefused, lambda: _write_and_commit(sink, run))
+        _assert_equal(
             refusal.culprit in {1, None}, True, "culprit must be the rejected row's index, or None"
         )
-        _equal(target.visible(), [], "no rows may be written after RowsRefused")
-        _equal(len(sink.progress()), 0, "progress must not advance after RowsRefused")
-        _apply(sink, run.part(range(1)))
+        _assert_equal(target.visible(), [], "no rows may be written after RowsRefused")
+        _assert_equal(len(sink.progress()), 0, "progress must not advance after RowsRefused")
+        _write_and_commit(sink, run.part(range(1)))
         aside = run.part(range(1, 2))
-        _apply(sink, aside.kept_aside("why"))
-        _apply(sink, run.part(range(2, 3)))
-        _equal(target.visible(), [1, 3], "the rows that were not rejected must be written")
-        [told] = sink.untold({0, 1})
-        _equal(
-            (told.place, told.error),
+        _write_and_commit(sink, aside.kept_aside("why"))
+        _write_and_commit(sink, run.part(range(2, 3)))
+        _assert_equal(target.visible(), [1, 3], "the rows that were not rejected must be written")
+        [rejected] = sink.untold({0, 1})
+        _assert_equal(
+            (rejected.place, rejected.error),
             ((_TOPIC, 0, 1), "why"),
             "untold() must return the rejected row's location and error",
         )
-        _equal(told.message, run.messages[1], "untold() must return the rejected message unchanged")
-        sink.told([told])
-        _equal(sink.untold({0, 1}), [], "untold() must not return a row after told()")
+        _assert_equal(
+            rejected.message, run.messages[1], "untold() must return the rejected message unchanged"
+        )
+        sink.told([rejected])
+        _assert_equal(sink.untold({0, 1}), [], "untold() must not return a row after told()")
 
     def test_no_message_is_refused_and_a_later_one_left_to_who_can_read_it(
         self, target: TargetSystem
     ) -> None:
-        sink, other = self._opened(target), self._opened(target)
-        run = _run(target, sink, 0, [1, 2, 3])
+        sink, other = self._open_sink(target), self._open_sink(target)
+        run = _build_outbox_run(target, sink, 0, [1, 2, 3])
         first, _, last = run.messages
         nonsense, later = (
             replace(run, messages=[first, each, last]) for each in (b"nonsense", LATER_MESSAGE)
         )
-        refusal = _raises(RowsRefused, sink.write, [nonsense])
-        _equal(
+        refusal = _assert_raises(RowsRefused, sink.write, [nonsense])
+        _assert_equal(
             refusal.culprit in {1, None},
             True,
             "culprit must be the invalid message's index, or None",
         )
-        _apply(other, run.part(range(1)))
-        _equal(target.visible(), [1], "RowsRefused must not block other writers")
-        _raises(LaterVersion, sink.write, [later.part(range(1, 3))])
-        _apply(other, run.part(range(1, 2)))
-        _equal(target.visible(), [1, 2], "LaterVersion must not block other writers")
+        _write_and_commit(other, run.part(range(1)))
+        _assert_equal(target.visible(), [1], "RowsRefused must not block other writers")
+        _assert_raises(LaterVersion, sink.write, [later.part(range(1, 3))])
+        _write_and_commit(other, run.part(range(1, 2)))
+        _assert_equal(target.visible(), [1, 2], "LaterVersion must not block other writers")
 
     def test_refused_rows_of_other_partitions_do_not_stand_before_ours(
         self, target: TargetSystem
     ) -> None:
-        sink, others = self._opened(target), OUTBOX_UNTOLD_MAX
+        sink, others = self._open_sink(target), OUTBOX_UNTOLD_MAX
         rows = [
-            _run_of(sink, 0, [target.refused(1)], number=number) for number in range(others + 1)
+            _build_run_from_rows(sink, 0, [target.refused(1)], number=number)
+            for number in range(others + 1)
         ]
         sink.write([run.kept_aside("why") for run in rows])
         sink.commit()
-        _equal(
+        _assert_equal(
             [each.number for each in sink.untold({others})],
             [others],
             "untold() must return only rows of the requested partitions",
         )
-        _equal(
+        _assert_equal(
             len(sink.untold(set(range(others)))),
             others,
             "untold() must return the rows of all requested partitions",
         )
-        _equal(
+        _assert_equal(
             sink.untold(set()), [], "untold() must return nothing for an empty set of partitions"
         )
 
     def test_a_value_that_is_no_row_is_refused_at_once(self, target: TargetSystem) -> None:
-        sink = self._opened(target)
-        _raises(SerializationError, sink.encode, object())
-        _raises(SerializationError, sink.encode, {"no such column": 1})
+        sink = self._open_sink(target)
+        _assert_raises(SerializationError, sink.encode, object())
+        _assert_raises(SerializationError, sink.encode, {"no such column": 1})
 
     def test_two_appliers_at_once_apply_each_run_once(self, target: TargetSystem) -> None:
         runs = 12
@@ -270,14 +282,17 @@ class OutboxContract:
         def apply_all(_: int) -> int:
             sink, applied = target.sink(), 0
             sink.open(target.scope)
-            deadline_s = time.monotonic() + _PATIENCE_S
+            deadline_s = time.monotonic() + _RECOVERY_TIMEOUT_S
             while time.monotonic() < deadline_s:
                 try:
                     at = sink.progress().get(0)
                     first = at.offset if at else 0
                     if first >= runs:
                         break
-                    _apply(sink, _run(target, sink, first, [first + 1], expected=first or None))
+                    _write_and_commit(
+                        sink,
+                        _build_outbox_run(target, sink, first, [first + 1], expected=first or None),
+                    )
                     applied += 1
                 except ParticipantUnavailable:
                     time.sleep(_PAUSE_S)
@@ -286,33 +301,40 @@ class OutboxContract:
 
         with ThreadPoolExecutor(2) as pool:
             applied = list(pool.map(apply_all, range(2)))
-        _equal(target.visible(), list(range(1, runs + 1)), "each row must be written exactly once")
-        _equal(sum(applied), runs, "each run must be applied by exactly one writer")
+        _assert_equal(
+            target.visible(), list(range(1, runs + 1)), "each row must be written exactly once"
+        )
+        _assert_equal(sum(applied), runs, "each run must be applied by exactly one writer")
 
     def test_broken_connections_lose_and_double_nothing(self, target: TargetSystem) -> None:
-        sink = self._opened(target)
+        sink = self._open_sink(target)
         for number in range(1, 7):
             breaks = iter((target.break_connections,))
-            deadline_s = time.monotonic() + _PATIENCE_S
-            while not _is_applied(target, sink, number, next(breaks, _leave)):
-                _equal(
+            deadline_s = time.monotonic() + _RECOVERY_TIMEOUT_S
+            while not _try_apply_row_once(target, sink, number, next(breaks, _do_nothing)):
+                _assert_equal(
                     time.monotonic() < deadline_s,
                     True,
                     "the sink must reconnect after its connections break",
                 )
                 time.sleep(_PAUSE_S)
-        _equal(target.visible(), list(range(1, 7)), "each row must be written exactly once")
+        _assert_equal(target.visible(), list(range(1, 7)), "each row must be written exactly once")
 
 
-def _is_applied(
+def _try_apply_row_once(
     target: TargetSystem, sink: OutboxSink, number: int, before_commit: Callable[[], None]
 ) -> bool:
-    """Try to apply one row, unless the progress shows that it was; call something meanwhile."""
+    """Apply one row unless it is already applied; return False if the target is unavailable.
+
+    ``before_commit`` is called between the write and the commit.
+    """
     try:
         at = sink.progress().get(0)
         if at is not None and at.offset == number:
             return True
-        sink.write([_run(target, sink, number - 1, [number], expected=number - 1 or None)])
+        sink.write(
+            [_build_outbox_run(target, sink, number - 1, [number], expected=number - 1 or None)]
+        )
         before_commit()
         sink.commit()
     except ParticipantUnavailable:
@@ -320,17 +342,17 @@ def _is_applied(
     return True
 
 
-def _leave() -> None:
+def _do_nothing() -> None:
     """Do nothing."""
 
 
-def _open(sink: OutboxSink, target: TargetSystem) -> str:
+def _read_target_identity(sink: OutboxSink, target: TargetSystem) -> str:
     identity = sink.open(target.scope)
     sink.close()
     return identity
 
 
-def _run(
+def _build_outbox_run(
     target: TargetSystem,
     sink: OutboxSink,
     first: int,
@@ -340,11 +362,11 @@ def _run(
     number: int = 0,
     topic_id: str = _TOPIC,
 ) -> OutboxRun:
-    run = _run_of(sink, first, [target.row(each) for each in numbers], expected)
+    run = _build_run_from_rows(sink, first, [target.row(each) for each in numbers], expected)
     return OutboxRun(number, topic_id, expected, run.next_offset, run.offsets, run.messages)
 
 
-def _run_of(
+def _build_run_from_rows(
     sink: OutboxSink,
     first: int,
     rows: list[object],
@@ -359,17 +381,17 @@ def _run_of(
     return OutboxRun(number, _TOPIC, expected, offsets[-1] + 1, offsets, messages)
 
 
-def _apply(sink: OutboxSink, run: OutboxRun) -> None:
+def _write_and_commit(sink: OutboxSink, run: OutboxRun) -> None:
     sink.write([run])
     sink.commit()
 
 
-def _equal(found: object, wanted: object, line: str) -> None:
+def _assert_equal(found: object, wanted: object, rule: str) -> None:
     if found != wanted:
-        raise AssertionError(f"{line}: expected {wanted!r}, found {found!r}")
+        raise AssertionError(f"{rule}: expected {wanted!r}, found {found!r}")
 
 
-def _raises(kind: type[E], call: Callable[..., object], *arguments: object) -> E:
+def _assert_raises(kind: type[E], call: Callable[..., object], *arguments: object) -> E:
     try:
         call(*arguments)
     except kind as error:

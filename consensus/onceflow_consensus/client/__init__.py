@@ -1,4 +1,4 @@
-"""The client of a replicated group: finds the leader, repeats what was lost, has effect once."""
+"""The cluster client: finds the leader, retries requests, and applies each command once."""
 
 from onceflow_consensus.client.client import ClientOptions, GroupClient
 

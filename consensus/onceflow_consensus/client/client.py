@@ -1,9 +1,9 @@
-"""``GroupClient``: what a program uses to submit commands to a group and to query it.
+"""``GroupClient`` submits commands and queries to a cluster.
 
-Theory of operation: one connection at a time, to the leader as far as it is known. Whatever callers
-ask in one turn of the loop leaves together. A keeper task connects, follows hints to the leader,
-and tries the next address when a member is gone, refuses, or stays silent; everything unanswered is
-then asked again. Commands have effect once however often they are asked for (``commands``).
+The client has one connection at a time, to the leader if it is known. Requests from one iteration
+of the event loop are sent together. A background task connects, follows leader hints, and tries the
+next address when a node is down, rejects a request or does not respond. All pending requests are
+then resent. A command takes effect once, however often it is sent (see ``pending_commands``).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Self
 
-from onceflow_consensus.client.pending_commands import Commands, WaitingCommand
+from onceflow_consensus.client.pending_commands import PendingCommands, WaitingCommand
 from onceflow_consensus.errors import (
     ConsensusError,
     FrameRefused,
@@ -25,45 +25,49 @@ from onceflow_consensus.errors import (
 )
 from onceflow_consensus.limits import MAX_COMMAND_BYTES
 from onceflow_consensus.sessions import (
-    Status,
+    CommandStatus,
+    decode_session_id,
     encode_registration,
-    registered_session_id,
-    split_outcome,
+    split_status_and_response,
 )
 from onceflow_consensus.state_machine import CommandKind
-from onceflow_consensus.transport.addresses import Address, TlsFiles, client_context, parse_address
+from onceflow_consensus.transport.addresses import (
+    Address,
+    TlsFiles,
+    create_client_tls_context,
+    parse_address,
+)
 from onceflow_consensus.transport.codec import (
     PROTOCOL_VERSION,
-    Answer,
+    AdminResponse,
+    ConnectionPurpose,
     Consistency,
-    Done,
     Hello,
-    Purpose,
-    Read,
-    ReadAnswered,
+    HelloAccepted,
+    NodeResponse,
+    ReadRequest,
+    ReadResponse,
     Refusal,
-    Refused,
+    RefusalResponse,
     Request,
-    Submitted,
-    TendSession,
-    Welcome,
-    decode_answer,
-    encode,
+    SessionRequest,
+    SubmitResponse,
+    decode_node_response,
+    encode_message,
 )
-from onceflow_consensus.transport.connection import FrameLink
-from onceflow_consensus.transport.peers import open_link
+from onceflow_consensus.transport.connection import FramedConnection
+from onceflow_consensus.transport.peers import open_framed_connection
 
-_CHECK_S = 0.05
-"""How often time-outs are looked at."""
+_TIMEOUT_CHECK_S = 0.05
+"""How often timeouts are checked."""
 
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.005, 0.1
-"""Pause before the next address is tried: short, since a leader is missed, and bounded, since its
-successor may be there at any moment."""
+"""Range of the reconnect backoff. It is short because a leader may be elected at any time."""
 
-_SILENCES = 8
-"""Times ``silence_s`` that a silence may last at most, when those before it were of no use."""
+_NODE_TIMEOUT_FACTOR_MAX = 8
+"""Maximum factor by which the timeout for a node's response (``silence_s``) grows."""
 
-_FINAL = frozenset(
+_PERMANENT_REFUSALS = frozenset(
     {
         Refusal.BAD_REQUEST,
         Refusal.NOT_AUTHENTICATED,
@@ -72,20 +76,23 @@ _FINAL = frozenset(
         Refusal.NOT_TAKEN_OVER,
     }
 )
-"""Refusals that do not go away by asking again at once or elsewhere."""
+"""Rejections that neither an immediate retry nor another node can resolve."""
 
-_FINAL_NAMES = frozenset(refusal.name for refusal in _FINAL)
+_PERMANENT_REFUSAL_NAMES = frozenset(refusal.name for refusal in _PERMANENT_REFUSALS)
 
 
 @dataclass(frozen=True, slots=True)
 class ClientOptions:
-    """Options of a client.
+    """Options of a `GroupClient`.
 
-    cluster_id: the group's name. addresses: clients' addresses of members, some of them. token,
-    tls: how it shows who it is. timeout_s: how long a call waits before ``GroupUnreachable``.
-    silence_s: how long a member may stay silent while something is asked of it, before another one
-    is tried; up to eight times that while nobody answers. session_timeout_s: how long the group
-    keeps the session of a client that is silent.
+    Fields:
+        cluster_id: the name of the cluster.
+        addresses: the client addresses of some or all nodes.
+        token, tls: the client's credentials.
+        timeout_s: how long a call waits before it raises ``GroupUnreachable``.
+        silence_s: how long to wait for a node's response before trying another node. It grows up to
+            eightfold while no node responds.
+        session_timeout_s: how long the cluster keeps the session of an inactive client.
     """
 
     cluster_id: str
@@ -97,49 +104,51 @@ class ClientOptions:
     session_timeout_s: float = 600.0
 
     def __post_init__(self) -> None:
-        """Refuse what cannot work."""
+        """Validate the options."""
         if not self.addresses:
             raise InvalidOptions("a client needs the address of at least one node")
 
 
 @dataclass(slots=True)
-class _Asked:
-    """A request other than a command, and who waits for its answer."""
+class _PendingRequest:
+    """A request other than a command, with the future for its response."""
 
     make: Callable[[int], Request]
-    future: asyncio.Future[Answer]
+    future: asyncio.Future[NodeResponse]
     deadline_s: float
 
 
 class GroupClient:
-    """A client of a group, to be used as an asynchronous context manager or opened and closed.
+    """A cluster client. Use it as an async context manager, or call `open` and `close`.
 
-    seen_index: index of the newest state that an answer has reflected; reads with ``SESSION`` miss
-    nothing up to it. reasons: why each address was of no use when it was tried last.
+    Attributes:
+        seen_index: the highest log index that any response has reflected. ``SESSION`` reads reflect
+            at least this index.
+        reasons: for each address, why the last connection to it ended or failed.
     """
 
     def __init__(self, options: ClientOptions) -> None:
         self._options = options
-        self._tls = None if options.tls is None else client_context(options.tls)
+        self._tls = None if options.tls is None else create_client_tls_context(options.tls)
         self._loop = asyncio.get_running_loop()
-        self._commands = Commands()
-        self._asked: dict[int, _Asked] = {}
+        self._commands = PendingCommands()
+        self._pending_requests: dict[int, _PendingRequest] = {}
         self._unsent: list[int] = []
         self._queries: dict[tuple[Consistency, int], list[tuple[bytes, asyncio.Future[bytes]]]] = {}
         self._submits: dict[int, int] = {}
         self._request_ids = itertools.count(1)
-        self._link: FrameLink | None = None
+        self._link: FramedConnection | None = None
         self._is_flush_due = False
-        self._is_held = False
+        self._is_backing_off = False
         self._is_registering = False
-        self._heard_s = 0.0
-        self._silence_s = options.silence_s
+        self._last_response_s = 0.0
+        self._node_timeout_s = options.silence_s
         self.seen_index = 0
         self.reasons: dict[str, str] = {}
-        self._why = ""
+        self._disconnect_reason = ""
         self._next_address: Address | None = None
         self._rotation = itertools.cycle(options.addresses)
-        self._ended = asyncio.Event()
+        self._disconnected = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
@@ -150,36 +159,36 @@ class GroupClient:
         await self.close()
 
     def open(self) -> None:
-        """Begin to connect. Calls may be made at once; they wait."""
+        """Start connecting. Requests can be made immediately; they wait for the connection."""
         self._tasks = [
             asyncio.create_task(self._keep_connected(), name="group-client"),
-            asyncio.create_task(self._watch(), name="group-client-watch"),
+            asyncio.create_task(self._enforce_timeouts(), name="group-client-watch"),
         ]
 
     async def close(self) -> None:
-        """Close the connection. What is unanswered is told ``GroupUnreachable``."""
+        """Close the connection. Pending requests fail with ``GroupUnreachable``."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._link is not None:
             self._link.abort()
             self._link = None
-        self._fail_all(GroupUnreachable("the client was closed before a response arrived"))
+        self._fail_all_requests(GroupUnreachable("the client was closed before a response arrived"))
 
     async def submit(self, command: bytes) -> bytes:
-        """Carry a command out, once; return the state machine's response.
+        """Apply a command exactly once and return the state machine's response.
 
         Raises:
-            GroupUnreachable: not answered in time; it may still take effect, once at most.
-            SessionLost: see there.
-            RequestRefused: the command cannot be carried out.
+            GroupUnreachable: no response in time. The command may still take effect, at most once.
+            SessionLost: the session expired, so the outcome is unknown.
+            RequestRefused: the command was rejected.
         """
         if len(command) > MAX_COMMAND_BYTES:
             raise RequestRefused(f"a command must have at most {MAX_COMMAND_BYTES} bytes")
         future: asyncio.Future[bytes] = self._loop.create_future()
         deadline_s = self._loop.time() + self._options.timeout_s
         self._commands.add(WaitingCommand(command, future, deadline_s))
-        self._flush_soon()
+        self._schedule_flush()
         return await future
 
     async def query(
@@ -188,113 +197,116 @@ class GroupClient:
         consistency: Consistency = Consistency.LINEARIZABLE,
         max_age_ms: int = 0,
     ) -> bytes:
-        """Ask the state machine.
+        """Query the state machine and return its response.
 
         Args:
-            question: what it understands.
-            consistency: what the answer may miss; see ``Consistency``. SESSION counts all that
-                this client has submitted and read.
-            max_age_ms: with STALE, how old the answer may be; 0 sets no bound.
+            question: the encoded query.
+            consistency: how current the response must be; see ``Consistency``. SESSION reflects
+                everything that this client has submitted and read.
+            max_age_ms: with STALE, the maximum age of the state; 0 means no limit.
 
         Raises:
-            GroupUnreachable: not answered in time.
-            RequestRefused: the query cannot be answered.
+            GroupUnreachable: no response in time.
+            RequestRefused: the query was rejected.
         """
         future: asyncio.Future[bytes] = self._loop.create_future()
         self._queries.setdefault((consistency, max_age_ms), []).append((question, future))
-        self._flush_soon()
+        self._schedule_flush()
         return await future
 
-    async def ask(self, make: Callable[[int], Request]) -> Done:
-        """Send an administrative request, made from its number, until a member carried it out.
+    async def ask(self, make: Callable[[int], Request]) -> AdminResponse:
+        """Send an administrative request, and retry it until a node has executed it.
+
+        ``make`` builds the request from its request id.
 
         Raises:
-            GroupUnreachable: not answered in time.
-            RequestRefused: it cannot be carried out.
+            GroupUnreachable: no response in time.
+            RequestRefused: the request was rejected.
         """
-        answer = await self._ask(make)
-        if not isinstance(answer, Done):
+        answer = await self._enqueue_request(make)
+        if not isinstance(answer, AdminResponse):
             raise RequestRefused(f"unexpected response from a node: {answer}")
         return answer
 
-    def _ask(self, make: Callable[[int], Request]) -> asyncio.Future[Answer]:
+    def _enqueue_request(self, make: Callable[[int], Request]) -> asyncio.Future[NodeResponse]:
         request_id = next(self._request_ids)
-        future: asyncio.Future[Answer] = self._loop.create_future()
+        future: asyncio.Future[NodeResponse] = self._loop.create_future()
         deadline_s = self._loop.time() + self._options.timeout_s
-        self._asked[request_id] = _Asked(make, future, deadline_s)
+        self._pending_requests[request_id] = _PendingRequest(make, future, deadline_s)
         self._unsent.append(request_id)
-        self._flush_soon()
+        self._schedule_flush()
         return future
 
-    def _flush_soon(self) -> None:
+    def _schedule_flush(self) -> None:
         if not self._is_flush_due:
             self._is_flush_due = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Send what was asked in this turn, as far as there is somebody to send it to."""
+        """Send the queued requests and commands, if there is a connection."""
         self._is_flush_due = False
         if self._queries:
-            self._gather_queries()
+            self._batch_queries()
         if self._commands.has_unsent and not self._commands.session:
-            self._register()
+            self._register_session()
         link = self._link
         if link is None:
             return
-        if self._is_idle_before_flush:
-            self._heard_s = self._loop.time()
+        if self._has_no_request_in_flight:
+            self._last_response_s = self._loop.time()
         for request_id in self._unsent:
-            asked = self._asked.get(request_id)
-            if asked is not None:
-                link.send(encode(asked.make(request_id)))
+            pending = self._pending_requests.get(request_id)
+            if pending is not None:
+                link.send(encode_message(pending.make(request_id)))
         self._unsent = []
         commands = self._commands
-        while commands.session and not self._is_held:
-            submit = commands.take_unsent(next(self._request_ids))
+        while commands.session and not self._is_backing_off:
+            submit = commands.take_next_request(next(self._request_ids))
             if submit is None:
                 break
             self._submits[submit.request_id] = submit.first_sequence
-            link.send(encode(submit))
+            link.send(encode_message(submit))
         link.flush()
 
     @property
-    def _is_idle_before_flush(self) -> bool:
-        return not self._submits and len(self._asked) <= len(self._unsent)
+    def _has_no_request_in_flight(self) -> bool:
+        return not self._submits and len(self._pending_requests) <= len(self._unsent)
 
-    def _gather_queries(self) -> None:
+    def _batch_queries(self) -> None:
         gathered, self._queries = self._queries, {}
         for (consistency, max_age_ms), pairs in gathered.items():
-            questions = [question for question, _ in pairs]
+            queries = [query for query, _ in pairs]
             futures = [future for _, future in pairs]
 
-            def make(
+            def build_request(
                 request_id: int,
                 consistency: Consistency = consistency,
-                questions: list[bytes] = questions,
+                queries: list[bytes] = queries,
                 max_age_ms: int = max_age_ms,
-            ) -> Read:
+            ) -> ReadRequest:
                 seen = self.seen_index if consistency is Consistency.SESSION else 0
-                return Read(request_id, consistency, questions, seen, max_age_ms)
+                return ReadRequest(request_id, consistency, queries, seen, max_age_ms)
 
-            def told(
-                asked: asyncio.Future[Answer], futures: list[asyncio.Future[bytes]] = futures
+            def on_response(
+                response: asyncio.Future[NodeResponse],
+                futures: list[asyncio.Future[bytes]] = futures,
             ) -> None:
-                self._tell_queries(asked, futures)
+                self._resolve_queries(response, futures)
 
-            self._ask(make).add_done_callback(told)
+            self._enqueue_request(build_request).add_done_callback(on_response)
 
-    def _tell_queries(
-        self, asked: asyncio.Future[Answer], futures: list[asyncio.Future[bytes]]
+    def _resolve_queries(
+        self, response: asyncio.Future[NodeResponse], futures: list[asyncio.Future[bytes]]
     ) -> None:
-        error = asked.exception()
-        answer = None if error is not None else asked.result()
-        if isinstance(answer, ReadAnswered):
-            self.seen_index = max(self.seen_index, answer.index)
-            for future, result in zip(futures, answer.results, strict=True):
+        error = response.exception()
+        reply = None if error is not None else response.result()
+        if isinstance(reply, ReadResponse):
+            self.seen_index = max(self.seen_index, reply.index)
+            for future, result in zip(futures, reply.results, strict=True):
                 if not future.done():
                     future.set_result(result)
             return
-        failure = error or RequestRefused(f"unexpected response from a node: {answer}")
+        failure = error or RequestRefused(f"unexpected response from a node: {reply}")
         for future in futures:
             if not future.done():
                 future.set_exception(failure)
@@ -304,169 +316,173 @@ class GroupClient:
         while True:
             address = self._next_address or next(self._rotation)
             self._next_address = None
-            self._why = "no response"
+            self._disconnect_reason = "no response"
             try:
-                await self._serve(address)
+                await self._run_connection(address)
                 pause_s = _PAUSE_MIN_S
             except (OSError, FrameRefused) as error:
-                self._why = str(error) or self._why
+                self._disconnect_reason = str(error) or self._disconnect_reason
                 pause_s = min(2 * pause_s, _PAUSE_MAX_S)
             except RequestRefused as refused:
                 pause_s = _PAUSE_MAX_S
-                if refused.reason in _FINAL_NAMES:
-                    self._fail_all(refused)
+                if refused.reason in _PERMANENT_REFUSAL_NAMES:
+                    self._fail_all_requests(refused)
             self._link = None
-            self.reasons[str(address)] = self._why
+            self.reasons[str(address)] = self._disconnect_reason
             if self._next_address is None:
                 await asyncio.sleep(pause_s)
 
-    async def _serve(self, address: Address) -> None:
-        """Connect to a member, ask it everything unanswered, and wait until it is of no more use.
+    async def _run_connection(self, address: Address) -> None:
+        """Connect to a node, resend all pending requests, and wait until the connection is dropped.
 
         Raises:
-            OSError, FrameRefused: it cannot be reached.
-            RequestRefused: it refuses us for good.
+            OSError, FrameRefused: the node cannot be reached.
+            RequestRefused: the node rejected the connection.
         """
         options = self._options
-        self._ended = asyncio.Event()
-        ended = self._ended
+        self._disconnected = asyncio.Event()
+        disconnected = self._disconnected
 
-        def closed(_link: FrameLink, _error: Exception | None) -> None:
-            ended.set()
+        def on_closed(_link: FramedConnection, _error: Exception | None) -> None:
+            disconnected.set()
 
-        hello = Hello(PROTOCOL_VERSION, Purpose.CLIENT, options.cluster_id, token=options.token)
-        link = await open_link(address, encode(hello), self._tls, closed)
-        link.on_bodies = self._take
+        hello = Hello(
+            PROTOCOL_VERSION, ConnectionPurpose.CLIENT, options.cluster_id, token=options.token
+        )
+        link = await open_framed_connection(address, encode_message(hello), self._tls, on_closed)
+        link.on_bodies = self._on_frames
         self._link = link
-        self._heard_s = self._loop.time()
-        self._is_held = False
+        self._last_response_s = self._loop.time()
+        self._is_backing_off = False
         self._submits = {}
-        self._unsent = [*self._asked]
-        self._commands.send_again()
+        self._unsent = [*self._pending_requests]
+        self._commands.mark_all_unsent()
         try:
-            self._flush_soon()
-            await ended.wait()
+            self._schedule_flush()
+            await disconnected.wait()
         finally:
             link.abort()
 
-    def _register(self) -> None:
-        """Ask for a session, unless that is under way; whoever only reads needs none."""
+    def _register_session(self) -> None:
+        """Request a session, unless a registration is pending. Queries need no session."""
         timeout_ms = int(self._options.session_timeout_s * 1000)
         payload = encode_registration(timeout_ms)
 
-        def make(request_id: int) -> TendSession:
-            return TendSession(request_id, CommandKind.REGISTER, payload=payload)
+        def build_request(request_id: int) -> SessionRequest:
+            return SessionRequest(request_id, CommandKind.REGISTER, payload=payload)
 
-        def registered(asked: asyncio.Future[Answer]) -> None:
+        def on_registered(reply: asyncio.Future[NodeResponse]) -> None:
             self._is_registering = False
-            answer = None if asked.exception() is not None else asked.result()
-            if isinstance(answer, Submitted):
-                status, response = split_outcome(answer.outcomes[0])
-                if status is Status.OK:
-                    self._commands.session = registered_session_id(response)
-                    self._flush_soon()
+            answer = None if reply.exception() is not None else reply.result()
+            if isinstance(answer, SubmitResponse):
+                status, response = split_status_and_response(answer.outcomes[0])
+                if status is CommandStatus.OK:
+                    self._commands.session = decode_session_id(response)
+                    self._schedule_flush()
                     return
-            # Whatever waits for a session asks for one again.
-            self._loop.call_later(_PAUSE_MAX_S, self._flush_soon)
+            # The next flush retries the registration if commands are still waiting.
+            self._loop.call_later(_PAUSE_MAX_S, self._schedule_flush)
 
         if not self._is_registering:
             self._is_registering = True
-            self._ask(make).add_done_callback(registered)
+            self._enqueue_request(build_request).add_done_callback(on_registered)
 
-    def _take(self, _link: FrameLink, bodies: list[bytes]) -> None:
-        self._heard_s = self._loop.time()
+    def _on_frames(self, _link: FramedConnection, bodies: list[bytes]) -> None:
+        self._last_response_s = self._loop.time()
         for body in bodies:
-            self._take_answer(decode_answer(body))
+            self._handle_response(decode_node_response(body))
 
-    def _take_answer(self, answer: Answer) -> None:
-        if isinstance(answer, Welcome):
+    def _handle_response(self, response: NodeResponse) -> None:
+        if isinstance(response, HelloAccepted):
             return
-        if isinstance(answer, Refused):
-            self._take_refusal(answer)
+        if isinstance(response, RefusalResponse):
+            self._handle_refusal(response)
             return
-        self._silence_s = self._options.silence_s
-        first_sequence = self._submits.pop(answer.request_id, None)
-        if isinstance(answer, Submitted):
-            self.seen_index = max(self.seen_index, answer.index)
+        self._node_timeout_s = self._options.silence_s
+        first_sequence = self._submits.pop(response.request_id, None)
+        if isinstance(response, SubmitResponse):
+            self.seen_index = max(self.seen_index, response.index)
             if first_sequence is not None:
-                self._take_outcomes(first_sequence, answer.outcomes)
+                self._handle_command_outcomes(first_sequence, response.outcomes)
                 return
-        asked = self._asked.pop(answer.request_id, None)
-        if asked is not None and not asked.future.done():
-            asked.future.set_result(answer)
+        pending = self._pending_requests.pop(response.request_id, None)
+        if pending is not None and not pending.future.done():
+            pending.future.set_result(response)
 
-    def _take_outcomes(self, first_sequence: int, outcomes: list[bytes]) -> None:
+    def _handle_command_outcomes(self, first_sequence: int, outcomes: list[bytes]) -> None:
         try:
-            is_whole = self._commands.answered(first_sequence, outcomes)
+            is_complete = self._commands.resolve_outcomes(first_sequence, outcomes)
         except SessionLost:
             self._submits = {}
             return
-        if not is_whole:
-            self._send_again_later()
+        if not is_complete:
+            self._resend_after_backoff()
         if self._commands.has_unsent:
-            self._flush_soon()
+            self._schedule_flush()
 
-    def _take_refusal(self, refused: Refused) -> None:
-        if refused.refusal in _FINAL:
-            self._fail_one(refused)
+    def _handle_refusal(self, refused: RefusalResponse) -> None:
+        if refused.refusal in _PERMANENT_REFUSALS:
+            self._fail_request(refused)
             return
         self._submits.pop(refused.request_id, None)
-        if refused.request_id in self._asked:
+        if refused.request_id in self._pending_requests:
             self._unsent.append(refused.request_id)
         if refused.refusal is Refusal.OVERLOADED:
-            self._send_again_later()
+            self._resend_after_backoff()
             return
-        self._why = f"{refused.refusal.name.lower()} {refused.detail}".strip()
+        self._disconnect_reason = f"{refused.refusal.name.lower()} {refused.detail}".strip()
         if refused.leader_address:
             self._next_address = parse_address(refused.leader_address)
-        self._ended.set()
+        self._disconnected.set()
 
-    def _fail_one(self, refused: Refused) -> None:
+    def _fail_request(self, refused: RefusalResponse) -> None:
         error = RequestRefused(refused.detail, refused.refusal.name)
-        asked = self._asked.pop(refused.request_id, None)
-        if asked is not None and not asked.future.done():
-            asked.future.set_exception(error)
+        pending = self._pending_requests.pop(refused.request_id, None)
+        if pending is not None and not pending.future.done():
+            pending.future.set_exception(error)
         elif refused.request_id in self._submits:
-            # Their numbers were not taken, so that later ones could not be either.
-            self._commands.fail(error)
+            # Their sequence numbers were not consumed, so later commands would fail too.
+            self._commands.fail_all(error)
             self._submits = {}
 
-    def _send_again_later(self) -> None:
-        """Hold commands back for a moment, then send all that are unanswered in order."""
-        if self._is_held:
+    def _resend_after_backoff(self) -> None:
+        """Pause briefly, then resend all pending commands in order."""
+        if self._is_backing_off:
             return
-        self._is_held = True
+        self._is_backing_off = True
 
         def release() -> None:
-            self._is_held = False
-            self._commands.send_again()
-            self._flush_soon()
+            self._is_backing_off = False
+            self._commands.mark_all_unsent()
+            self._schedule_flush()
 
         self._loop.call_later(_PAUSE_MIN_S, release)
 
-    async def _watch(self) -> None:
-        """Give up calls whose time is over, and members that stay silent."""
+    async def _enforce_timeouts(self) -> None:
+        """Fail requests that have timed out, and disconnect from unresponsive nodes."""
         while True:
-            await asyncio.sleep(_CHECK_S)
+            await asyncio.sleep(_TIMEOUT_CHECK_S)
             now_s = self._loop.time()
-            self._commands.give_up_late(now_s)
-            for request_id, asked in [*self._asked.items()]:
-                if asked.deadline_s <= now_s and not asked.future.done():
-                    del self._asked[request_id]
-                    asked.future.set_exception(GroupUnreachable("no node responded in time"))
-            is_connected = self._link is not None and not self._ended.is_set()
-            waits = is_connected and bool(self._submits or self._asked)
-            if waits and now_s - self._heard_s > self._silence_s:
-                # Perhaps all are slow; asked anew each time, they would never come to an answer.
-                self._silence_s = min(2 * self._silence_s, _SILENCES * self._options.silence_s)
-                self._ended.set()
+            self._commands.fail_timed_out(now_s)
+            for request_id, pending in [*self._pending_requests.items()]:
+                if pending.deadline_s <= now_s and not pending.future.done():
+                    del self._pending_requests[request_id]
+                    pending.future.set_exception(GroupUnreachable("no node responded in time"))
+            is_connected = self._link is not None and not self._disconnected.is_set()
+            waits = is_connected and bool(self._submits or self._pending_requests)
+            if waits and now_s - self._last_response_s > self._node_timeout_s:
+                # All nodes may be slow. With a fixed timeout, none would ever get to respond.
+                self._node_timeout_s = min(
+                    2 * self._node_timeout_s, _NODE_TIMEOUT_FACTOR_MAX * self._options.silence_s
+                )
+                self._disconnected.set()
 
-    def _fail_all(self, error: ConsensusError) -> None:
-        self._commands.fail(error)
-        for asked in self._asked.values():
-            if not asked.future.done():
-                asked.future.set_exception(error)
-        self._asked.clear()
+    def _fail_all_requests(self, error: ConsensusError) -> None:
+        self._commands.fail_all(error)
+        for pending in self._pending_requests.values():
+            if not pending.future.done():
+                pending.future.set_exception(error)
+        self._pending_requests.clear()
         for pairs in self._queries.values():
             for _, future in pairs:
                 if not future.done():

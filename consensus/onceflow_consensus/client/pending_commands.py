@@ -1,11 +1,11 @@
-"""Commands of one session that are not answered: their numbers, their order, their repetition.
+"""The pending commands of one session: sequence numbers, ordering and retries.
 
-Theory of operation: commands get numbers in the order of ``add`` and are sent in that order. If
-anything makes it doubtful whether a member took them in order (another connection, a refusal, a
-gap), *all* unanswered ones are sent again from the first, which is safe because the group carries
-out each number once. A command whose caller gave up keeps its number and is repeated all the same,
-since later ones wait for it.
-Sans-IO: futures are set, nothing is sent here.
+Commands are numbered and sent in the order of ``add``. Whenever a node may not have received them
+in order (after a reconnect, a rejection or a gap), *all* pending commands are resent from the
+first. That is safe because the cluster applies each sequence number once. A command whose caller
+has timed out keeps its number and is still resent, because later commands wait for it.
+
+The module is sans-IO: it resolves futures but sends nothing.
 """
 
 from __future__ import annotations
@@ -16,81 +16,89 @@ from dataclasses import dataclass
 
 from onceflow_consensus.errors import GroupUnreachable, RequestRefused, SessionLost
 from onceflow_consensus.limits import MAX_UNANSWERED_COMMANDS
-from onceflow_consensus.sessions import Status
-from onceflow_consensus.transport.codec import Submit
+from onceflow_consensus.sessions import CommandStatus
+from onceflow_consensus.transport.codec import SubmitRequest
 
 _FRAME_BYTES = 128 * 1024
-"""Commands in one frame, beyond the first. A thousand at once make several frames, so that the
-group works on some while the client takes the answers to others."""
+"""Bytes of commands per frame; a single command may be larger. A burst is split into several
+frames, so that the cluster processes one while the client handles the responses to another.
+"""
 
-_OK = int(Status.OK)
-_REPEATED = frozenset({Status.SEQUENCE_GAP, Status.TOO_MANY_UNANSWERED})
-_LOST = frozenset({Status.SESSION_EXPIRED, Status.SESSION_UNKNOWN})
+_OK = int(CommandStatus.OK)
+_RETRIABLE_STATUSES = frozenset({CommandStatus.SEQUENCE_GAP, CommandStatus.TOO_MANY_UNANSWERED})
+_SESSION_LOST_STATUSES = frozenset({CommandStatus.SESSION_EXPIRED, CommandStatus.SESSION_UNKNOWN})
 _WINDOW = MAX_UNANSWERED_COMMANDS // 2
-"""Commands that have a number and no answer: half of what a session keeps, since the group learns
-of answers only with the next command."""
+"""Maximum number of commands in flight.
+
+It is half the number of outcomes that the cluster retains per session. The margin is needed because
+the cluster learns only from the next command which responses the client has received.
+"""
 
 
 @dataclass(slots=True)
 class WaitingCommand:
-    """A command and who waits for its response until when, by the loop's clock."""
+    """A command with the future for its response and its deadline on the event loop's clock."""
 
     command: bytes
     future: asyncio.Future[bytes]
     deadline_s: float
 
 
-class Commands:
-    """The commands of a client.
+class PendingCommands:
+    """The commands of a client that have no response yet.
 
-    session: its number in the group, zero while it has none.
+    Attributes:
+        session: the session id, or zero before registration.
     """
 
     def __init__(self) -> None:
         self.session = 0
         self._next_sequence = 1
         self._unsent_sequence = 1
-        self._unanswered: dict[int, WaitingCommand] = {}
-        self._beyond: deque[WaitingCommand] = deque()
+        self._in_flight: dict[int, WaitingCommand] = {}
+        self._backlog: deque[WaitingCommand] = deque()
 
     @property
     def has_unsent(self) -> bool:
-        """Whether ``take_unsent`` would return anything."""
+        """Whether any command that has a sequence number still needs to be sent."""
         return self._unsent_sequence < self._next_sequence
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing waits for an answer."""
-        return not self._unanswered
+        """Whether no command is waiting for a response."""
+        return not self._in_flight
 
     def add(self, waiting: WaitingCommand) -> None:
-        """Take a command; it gets its number as soon as the window has room."""
-        if self._beyond or len(self._unanswered) >= _WINDOW:
-            self._beyond.append(waiting)
-        else:
-            self._number(waiting)
+        """Queue a command for sending.
 
-    def _number(self, waiting: WaitingCommand) -> None:
-        self._unanswered[self._next_sequence] = waiting
+        The command gets a sequence number as soon as fewer than ``_WINDOW`` commands are in flight.
+        """
+        if self._backlog or len(self._in_flight) >= _WINDOW:
+            self._backlog.append(waiting)
+        else:
+            self._assign_sequence(waiting)
+
+    def _assign_sequence(self, waiting: WaitingCommand) -> None:
+        self._in_flight[self._next_sequence] = waiting
         self._next_sequence += 1
 
     @property
     def first_unanswered(self) -> int:
-        """Return the lowest number without an answer."""
-        return next(iter(self._unanswered), self._next_sequence)
+        """The lowest sequence number that has no response."""
+        return next(iter(self._in_flight), self._next_sequence)
 
-    def send_again(self) -> None:
-        """Let everything unanswered be sent once more, in order."""
+    def mark_all_unsent(self) -> None:
+        """Mark all pending commands as unsent, so that they are resent in order."""
         self._unsent_sequence = self.first_unanswered
 
-    def take_unsent(self, request_id: int) -> Submit | None:
-        """Return a request with commands that were not sent, None if there are none."""
+    def take_next_request(self, request_id: int) -> SubmitRequest | None:
+        """Return a request with the next unsent commands, or None if there are none."""
         first = self._unsent_sequence
         commands: list[bytes] = []
         size_bytes = 0
-        unanswered = self._unanswered
+        in_flight = self._in_flight
         while self._unsent_sequence < self._next_sequence:
-            waiting = unanswered[self._unsent_sequence]
+            waiting = in_flight[self._unsent_sequence]
             size_bytes += len(waiting.command)
             if commands and size_bytes > _FRAME_BYTES:
                 break
@@ -98,45 +106,48 @@ class Commands:
             self._unsent_sequence += 1
         if not commands:
             return None
-        return Submit(request_id, self.session, self.first_unanswered, first, commands)
+        return SubmitRequest(request_id, self.session, self.first_unanswered, first, commands)
 
-    def answered(self, first_sequence: int, outcomes: list[bytes]) -> bool:
-        """Take outcomes; return False if some have to be sent again."""
-        unanswered = self._unanswered
-        is_whole = True
+    def resolve_outcomes(self, first_sequence: int, outcomes: list[bytes]) -> bool:
+        """Complete the futures of commands with the outcomes that the cluster returned.
+
+        Return False if some of the commands must be resent.
+        """
+        in_flight = self._in_flight
+        is_complete = True
         for sequence, outcome in enumerate(outcomes, first_sequence):
             if outcome[0] != _OK:
-                is_whole = self._take_other(sequence, outcome) and is_whole
+                is_complete = self._handle_failed_outcome(sequence, outcome) and is_complete
                 continue
-            waiting = unanswered.pop(sequence, None)
+            waiting = in_flight.pop(sequence, None)
             if waiting is not None and not waiting.future.done():
                 waiting.future.set_result(outcome[1:])
         self._unsent_sequence = max(self._unsent_sequence, self.first_unanswered)
-        while self._beyond and len(unanswered) < _WINDOW:
-            self._number(self._beyond.popleft())
-        return is_whole
+        while self._backlog and len(in_flight) < _WINDOW:
+            self._assign_sequence(self._backlog.popleft())
+        return is_complete
 
-    def _take_other(self, sequence: int, outcome: bytes) -> bool:
-        status = Status(outcome[0])
-        if status in _LOST:
+    def _handle_failed_outcome(self, sequence: int, outcome: bytes) -> bool:
+        status = CommandStatus(outcome[0])
+        if status in _SESSION_LOST_STATUSES:
             lost = SessionLost(
                 "the session ended, so it is unknown which of its pending commands took effect; "
                 "check the state, then open a new session"
             )
-            self.fail(lost)
+            self.fail_all(lost)
             raise lost
-        if status in _REPEATED:
+        if status in _RETRIABLE_STATUSES:
             return False
-        waiting = self._unanswered.pop(sequence, None)
+        waiting = self._in_flight.pop(sequence, None)
         if waiting is not None and not waiting.future.done():
             waiting.future.set_exception(
                 RequestRefused(f"the cluster rejected a command: {status}")
             )
         return True
 
-    def give_up_late(self, now_s: float) -> None:
-        """Tell those whose time is over; their commands go on being repeated."""
-        for waiting in (*self._unanswered.values(), *self._beyond):
+    def fail_timed_out(self, now_s: float) -> None:
+        """Fail the futures of commands past their deadline. The commands are still resent."""
+        for waiting in (*self._in_flight.values(), *self._backlog):
             if waiting.deadline_s > now_s:
                 break
             if not waiting.future.done():
@@ -147,12 +158,12 @@ class Commands:
                     )
                 )
 
-    def fail(self, error: Exception) -> None:
-        """Tell everyone that waits, and be without a session, whose numbers begin anew."""
-        for waiting in (*self._unanswered.values(), *self._beyond):
+    def fail_all(self, error: Exception) -> None:
+        """Fail all waiting commands, discard the session and restart the sequence numbers."""
+        for waiting in (*self._in_flight.values(), *self._backlog):
             if not waiting.future.done():
                 waiting.future.set_exception(error)
-        self._unanswered.clear()
-        self._beyond.clear()
+        self._in_flight.clear()
+        self._backlog.clear()
         self.session = 0
         self._next_sequence = self._unsent_sequence = 1

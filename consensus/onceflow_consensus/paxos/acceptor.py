@@ -1,20 +1,20 @@
-"""The acceptor: what a replica answers to the owner of the ballot that it promised.
+"""The acceptor: handles messages from the owner of the promised ballot.
 
-Whether a ballot is high enough is decided in ``step`` before anything here runs. Answers are
-promises: they leave when everything they rest on is durable.
+``step`` checks that the ballot is high enough before it calls a handler here. Promises and
+acceptances are sent only after the state that they depend on is durable.
 """
 
 from __future__ import annotations
 
-from onceflow_consensus.errors import MessageRefused, RefusalReason, invariant
+from onceflow_consensus.errors import MessageRefusalReason, MessageRefused, invariant
 from onceflow_consensus.paxos.messages import PaxosKind, PaxosMessage
-from onceflow_consensus.paxos.state import PaxosState, Phase, is_above
+from onceflow_consensus.paxos.state import PaxosState, ProposerPhase, is_more_up_to_date
 from onceflow_consensus.raft.log import append_from_leader, find_conflict_by_term, is_contiguous
 from onceflow_consensus.raft.messages import Entry, EntryId, LogIndex, RaftSnapshot
 
 
-def refuse_ballot(state: PaxosState, message: PaxosMessage) -> None:
-    """Tell the owner of a ballot which one was promised instead."""
+def reject_ballot(state: PaxosState, message: PaxosMessage) -> None:
+    """Reject the sender's ballot, and report the ballot that was promised instead."""
     state.post(
         PaxosMessage(
             PaxosKind.REFUSE,
@@ -28,18 +28,22 @@ def refuse_ballot(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def handle_prepare(state: PaxosState, message: PaxosMessage) -> None:
-    """Promise, and bring what the proposer lacks if this log ends higher than its own."""
+    """Reply to a PREPARE or FETCH with a promise.
+
+    If the local log is more up to date than the proposer's log, the promise includes entries that
+    the proposer lacks.
+    """
     last = state.log.last_id
     entries: tuple[Entry, ...] = ()
-    if is_above(last, message.position):
+    if is_more_up_to_date(last, message.position):
         index = message.index
         if not state.log.matches(message.position):
-            # What is decided at the proposer is the same here, if this log goes that far.
+            # Both logs agree up to the proposer's decided index, as far as this log extends.
             index = min(message.commit_index, last.index)
         if index + 1 >= state.log.first_index:
             entries = state.log.entries_from(index + 1, state.options.max_message_bytes)
         elif message.kind is PaxosKind.FETCH:
-            _bring_state(state, message)
+            _send_snapshot_to_proposer(state, message)
     state.post(
         PaxosMessage(
             PaxosKind.PROMISE,
@@ -54,12 +58,12 @@ def handle_prepare(state: PaxosState, message: PaxosMessage) -> None:
     )
 
 
-def _bring_state(state: PaxosState, message: PaxosMessage) -> None:
-    """Send a snapshot in place of what is compacted, but not with every repetition of the wish."""
+def _send_snapshot_to_proposer(state: PaxosState, message: PaxosMessage) -> None:
+    """Send a snapshot in place of compacted entries, at most once per election timeout."""
     now, newest = state.elections.now, state.log.latest_snapshot()
-    if newest is None or now < state.state_due_at:
+    if newest is None or now < state.next_snapshot_tick:
         return
-    state.state_due_at = now + state.options.election_ticks
+    state.next_snapshot_tick = now + state.options.election_ticks
     state.post(
         PaxosMessage(
             PaxosKind.STATE, state.peer_id, message.sender, message.term, raft_snapshot=newest
@@ -67,34 +71,40 @@ def _bring_state(state: PaxosState, message: PaxosMessage) -> None:
     )
 
 
-def _accepted(state: PaxosState, message: PaxosMessage, index: LogIndex) -> None:
+def _send_accepted(state: PaxosState, message: PaxosMessage, index: LogIndex) -> None:
     state.post(
         PaxosMessage(PaxosKind.ACCEPTED, state.peer_id, message.sender, message.term, index=index)
     )
 
 
 def handle_accept(state: PaxosState, message: PaxosMessage) -> None:
-    """Accept the entries if the log holds what they follow, and learn what is decided.
+    """Accept the proposer's entries, and update the decided index.
 
-    A decision without entries is answered only if the position it names is not held.
+    The entries are rejected if the log lacks the entry that precedes them. A successful DECIDE is
+    not acknowledged, unless its position is below the decided index.
     """
     previous = message.position
     if not is_contiguous(previous, message.entries, message.term):
-        raise MessageRefused(RefusalReason.NOT_CONTIGUOUS, message.kind.value, message.sender)
-    state.followed = message.sender
+        raise MessageRefused(
+            MessageRefusalReason.NOT_CONTIGUOUS, message.kind.value, message.sender
+        )
+    state.leader_id = message.sender
     if previous.index < state.log.commit_index:
-        # Late: what is decided agrees in any case.
-        _accepted(state, message, state.log.commit_index)
+        # A delayed message: decided entries always match.
+        _send_accepted(state, message, state.log.commit_index)
         return
     proven = append_from_leader(state.log, previous, message.entries, message.commit_index)
     if proven is None:
-        _miss(state, message)
+        _reject_accept(state, message)
     elif message.kind is not PaxosKind.DECIDE:
-        _accepted(state, message, proven)
+        _send_accepted(state, message, proven)
 
 
-def _miss(state: PaxosState, message: PaxosMessage) -> None:
-    """Answer that the named position is not held, and where the logs may agree."""
+def _reject_accept(state: PaxosState, message: PaxosMessage) -> None:
+    """Reject an ACCEPT because the local log lacks the entry that precedes its entries.
+
+    The response includes the highest index at which the two logs may match.
+    """
     nearest = min(message.index, state.log.last_index)
     hint = find_conflict_by_term(state.log, nearest, message.log_term)
     state.post(
@@ -112,22 +122,22 @@ def _miss(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def handle_snapshot(state: PaxosState, message: PaxosMessage) -> None:
-    """Take a snapshot if it brings anything, and answer what is held in either case."""
-    state.followed = message.sender
+    """Install a snapshot if it is newer than the log, and acknowledge the resulting index."""
+    state.leader_id = message.sender
     received = message.raft_snapshot
     is_installed = received is not None and install_snapshot(state, received)
-    _accepted(state, message, state.log.last_index if is_installed else state.log.commit_index)
+    _send_accepted(state, message, state.log.last_index if is_installed else state.log.commit_index)
 
 
 def install_snapshot(state: PaxosState, received: RaftSnapshot) -> bool:
-    """Replace log and configuration by a snapshot; return False if the log stays as it is."""
+    """Replace the log and configuration with a snapshot; return False if it is ignored."""
     if received.index <= state.log.commit_index:
         return False
     if state.peer_id not in received.configuration.peer_ids:
-        # From before this replica joined, or after it left: it would become a stranger.
+        # The snapshot does not list this replica, so installing it would drop its membership.
         return False
     invariant(
-        state.phase is not Phase.ACCEPT,
+        state.phase is not ProposerPhase.ACCEPT,
         "INV-PAXOS-7: the owner of an open ballot replaces nothing in its log",
         index=received.index,
     )
@@ -137,5 +147,5 @@ def install_snapshot(state: PaxosState, received: RaftSnapshot) -> bool:
     state.log.restore(received)
     state.configuration_index = received.index
     state.tracker.restore(received.configuration, state.log.last_index)
-    state.elections.keep_members(received.configuration.peer_ids)
+    state.elections.set_members(received.configuration.peer_ids)
     return True

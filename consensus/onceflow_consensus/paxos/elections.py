@@ -1,15 +1,15 @@
-"""Ballot leader election: who is connected to a quorum, who is content, who may take over.
+"""Ballot leader election: tracks quorum connectivity and decides who may take a higher ballot.
 
-Theory of operation: every replica asks every other for a heartbeat and gets in reply the other's
-own ballot, whom it takes for elected, and whether it is content with that. A replica is *content*
-if the elected one reports that it is content itself; the elected one is content if a quorum that
-answers it has promised nobody higher. A replica takes a higher ballot only if it is not content,
-nobody whom it hears is, and a quorum answers it. So a leader must be connected to a quorum, one
-that lost its quorum is replaced by whoever has one, and a replica that merely lost its own link to
-a working leader disturbs nobody (Ng, Haridi and Carbone, EuroSys'23; contentment as in their
-omnipaxos 0.2). Logs do not matter here: the one who is elected fetches what it lacks.
+Every replica sends heartbeats to all others. A reply contains the peer's own ballot, the ballot
+that it considers elected, and whether it is *content* with that leader. A follower is content if
+the leader reports that it is content; the leader is content if a responsive quorum has promised no
+higher ballot. A replica takes a higher ballot only if it is connected to a quorum and neither it
+nor any responsive peer is content. So a leader that loses its quorum is replaced by a replica that
+has one, and a replica that merely lost its link to a working leader causes no disruption (Ng,
+Haridi and Carbone, EuroSys'23; contentment as in their omnipaxos 0.2). Logs play no part, because
+the elected replica fetches the entries that it lacks.
 
-A reply counts from the tick in which it was asked for, so that late or repeated ones prove nothing.
+A reply's age counts from the tick of its request, so delayed or duplicated replies prove nothing.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from onceflow_consensus.quorum.majority import JointVoters, PeerId, VoteResult
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
-    """What a peer told in its last heartbeat, and the tick in which it was asked."""
+class HeartbeatReply:
+    """A peer's last heartbeat reply, with the tick in which the request was sent."""
 
     ballot: Ballot
     elected: Ballot
@@ -32,21 +32,22 @@ class Reply:
 
 
 class BallotElection:
-    """What one replica knows of the ballots of all.
+    """One replica's view of the ballot leader election.
 
-    own: the ballot that this replica claimed last; its number is zero if it claimed none since
-        it started.
-    elected: the highest ballot seen, promised or told. Invariant: never falls.
-    is_content: whether the elected one leads, as far as this replica can tell. Until it can have
-        answered, it is trusted.
-    now: ticks since the start.
+    Attributes:
+        own: the ballot that this replica last claimed; its number is zero if it has claimed none
+            since it started.
+        elected: the highest ballot seen, promised or reported. Invariant: never decreases.
+        is_content: whether the elected ballot appears to have a working leader. A new ballot is
+            trusted until its owner has had time to reply.
+        now: ticks since the start.
     """
 
     def __init__(self, own_id: PeerId, promised: Ballot, window_ticks: int) -> None:
         self._own_id = own_id
         self._window_ticks = window_ticks
-        self._replies: dict[PeerId, Reply] = {}
-        # A ballot of before the restart is not its own: what it had written under it is unknown.
+        self._replies: dict[PeerId, HeartbeatReply] = {}
+        # A ballot from before the restart is not reused: the entries written under it are unknown.
         self.own = Ballot(0, own_id)
         self.elected = promised
         self.is_content = False
@@ -54,72 +55,89 @@ class BallotElection:
         self._elected_at = -window_ticks
 
     def observe(self, ballot: Ballot) -> None:
-        """Learn that a ballot exists; one of number zero is none."""
+        """Record a ballot as elected if it is the highest so far. Number zero is ignored."""
         if ballot.number > 0 and ballot > self.elected:
             self.elected = ballot
             self._elected_at = self.now
             self.is_content = True
 
     def claim(self, ballot: Ballot) -> None:
-        """Claim a ballot above all that are known."""
+        """Make a ballot this replica's own. It must be higher than all known ballots."""
         self.own = ballot
         self.observe(ballot)
 
-    def take_reply(self, peer_id: PeerId, reply: Reply) -> None:
-        """Keep a peer's reply unless it is older than the last one, or of before the restart."""
+    def record_reply(self, peer_id: PeerId, reply: HeartbeatReply) -> None:
+        """Record a peer's reply, unless it is older than the last one or predates the restart."""
         known = self._replies.get(peer_id)
         if reply.asked_at > self.now or (known is not None and reply.asked_at < known.asked_at):
             return
         self._replies[peer_id] = reply
         self.observe(max(reply.ballot, reply.elected))
 
-    def keep_members(self, peer_ids: frozenset[PeerId]) -> None:
-        """Forget who left, and count newcomers as heard: they could not answer yet."""
-        newcomer = Reply(NO_BALLOT, NO_BALLOT, is_content=False, asked_at=self.now)
+    def set_members(self, peer_ids: frozenset[PeerId]) -> None:
+        """Update the set of peers after a membership change.
+
+        A new peer counts as responsive until it has had time to reply.
+        """
+        newcomer = HeartbeatReply(NO_BALLOT, NO_BALLOT, is_content=False, asked_at=self.now)
         self._replies = {
             peer_id: self._replies.get(peer_id, newcomer) for peer_id in peer_ids - {self._own_id}
         }
 
-    def is_heard(self, peer_id: PeerId) -> bool:
-        """Whether a peer answered lately."""
+    def is_peer_responsive(self, peer_id: PeerId) -> bool:
+        """Return whether a peer has replied within the election timeout."""
         reply = self._replies.get(peer_id)
         return reply is not None and self.now - reply.asked_at < self._window_ticks
 
-    def heard(self) -> dict[PeerId, Reply]:
-        """Return the last replies of the peers that answered lately."""
-        return {peer: reply for peer, reply in self._replies.items() if self.is_heard(peer)}
+    def get_recent_replies(self) -> dict[PeerId, HeartbeatReply]:
+        """Return the last reply of each responsive peer."""
+        return {
+            peer: reply for peer, reply in self._replies.items() if self.is_peer_responsive(peer)
+        }
 
     def is_connected(self, voters: JointVoters) -> bool:
-        """Whether a quorum answers."""
-        return self._is_quorum(voters, self.heard())
+        """Return whether a quorum is responsive."""
+        return self._is_quorum(voters, self.get_recent_replies())
 
     def can_lead(self, voters: JointVoters) -> bool:
-        """Whether a quorum answers that takes nobody higher than the own ballot for elected."""
+        """Return whether a quorum supports this replica's ballot.
+
+        A peer counts if it is responsive and has not elected a higher ballot.
+        """
         return self._is_quorum(
-            voters, (peer for peer, reply in self.heard().items() if reply.elected <= self.own)
+            voters,
+            (
+                peer
+                for peer, reply in self.get_recent_replies().items()
+                if reply.elected <= self.own
+            ),
         )
 
-    def is_outranked(self) -> bool:
-        """Whether a peer follows a higher ballot than the own although nobody leads with one.
+    def has_leaderless_higher_ballot(self) -> bool:
+        """Return whether a peer follows a higher ballot that has no working leader.
 
-        Such a peer refuses all that this replica sends.
+        Such a peer rejects everything that this replica sends.
         """
-        higher = [reply for reply in self.heard().values() if reply.elected > self.own]
+        higher = [reply for reply in self.get_recent_replies().values() if reply.elected > self.own]
         return bool(higher) and not any(reply.is_content for reply in higher)
 
-    def judge(self, voters: JointVoters, *, is_proposing: bool) -> None:
+    def update_leader_health(self, voters: JointVoters, *, is_proposing: bool) -> None:
         if is_proposing and self.elected == self.own:
             self.is_content = self.can_lead(voters)
             return
-        reply = self.heard().get(self.elected.owner)
+        reply = self.get_recent_replies().get(self.elected.owner)
         if reply is None or reply.asked_at <= self._elected_at:
             self.is_content = self.now - self._elected_at < self._window_ticks
         else:
             self.is_content = reply.ballot == self.elected and reply.is_content
 
-    def may_take_over(self, voters: JointVoters) -> bool:
-        """Whether nobody who is heard is content, and a quorum is heard."""
-        if self.is_content or any(reply.is_content for reply in self.heard().values()):
+    def can_take_over_leadership(self, voters: JointVoters) -> bool:
+        """Return whether this replica may try to become the leader.
+
+        A quorum must be responsive. Neither this replica nor any responsive peer may know of a
+        working leader.
+        """
+        if self.is_content or any(reply.is_content for reply in self.get_recent_replies().values()):
             return False
         return self.is_connected(voters)
 

@@ -1,8 +1,8 @@
-"""The learner: applying what is decided, and putting membership changes into force.
+"""The learner: tracks applied entries and applies membership changes.
 
-A change takes effect when it is applied. No replica proposes with a decided change left to apply,
-and one change at a time is under way, so that any two configurations that may be in force at once
-share a member in all their quorums.
+A change takes effect when it is applied. No replica proposes while it has a decided change left to
+apply, and only one change is in progress at a time. The quorums of any two configurations that can
+be active at the same time therefore intersect.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from onceflow_consensus.errors import ProposalDropped
 from onceflow_consensus.paxos.messages import PaxosKind, PaxosMessage
 from onceflow_consensus.paxos.proposer import advance_preparation, handle_proposal
 from onceflow_consensus.paxos.sending import send_prepare
-from onceflow_consensus.paxos.state import Cause, PaxosState, Phase
+from onceflow_consensus.paxos.state import PaxosState, PhaseChangeCause, ProposerPhase
 from onceflow_consensus.raft.confchange import (
     Configuration,
     change_configuration,
@@ -31,16 +31,16 @@ from onceflow_consensus.raft.messages import (
 
 
 def apply_conf_change(state: PaxosState, entry: Entry) -> Configuration | None:
-    """Put the change of a decided entry into force.
+    """Apply the membership change of a decided entry.
 
     Returns:
-        The configuration, or None if a snapshot that was received has overtaken the entry: the
-        state machine is about to be replaced, and neither this entry nor those that were handed
-        out with it may be applied.
+        The new configuration, or None if a received snapshot already covers the entry. The state
+        machine is then about to be replaced, so the caller must apply neither this entry nor the
+        rest of its batch.
 
     Raises:
-        ConfChangeRefused: the change does not fit; nothing changed. With validation of proposals
-            this cannot happen to an entry that was proposed through this engine.
+        ConfChangeRefused: the change is invalid; nothing changed. If proposals are validated, this
+            cannot happen to an entry that was proposed through this engine.
     """
     if state.configuration_index >= entry.index:
         return None
@@ -48,31 +48,31 @@ def apply_conf_change(state: PaxosState, entry: Entry) -> Configuration | None:
     outcome = change_configuration(state.tracker.configuration, change)
     state.tracker.install(outcome, state.log.last_index)
     state.configuration_index = entry.index
-    state.elections.keep_members(outcome.configuration.peer_ids)
-    if state.phase is not Phase.FOLLOW:
-        _adjust_proposer(state)
+    state.elections.set_members(outcome.configuration.peer_ids)
+    if state.phase is not ProposerPhase.FOLLOW:
+        _adapt_proposer_to_membership(state)
     return outcome.configuration
 
 
-def _adjust_proposer(state: PaxosState) -> None:
+def _adapt_proposer_to_membership(state: PaxosState) -> None:
     if not state.is_voter:
-        state.give_up(Cause.REMOVED)
+        state.step_down(PhaseChangeCause.REMOVED)
         return
     for peer_id in state.other_members:
         if peer_id not in state.proposal.promises:
             send_prepare(state, peer_id)
-    # A smaller quorum decides nothing more by itself: nothing but the first entry of a ballot can
-    # stand after a change that is not applied, and it was decided together with the change.
+    # A smaller quorum cannot decide any further entry. Only a ballot's first entry can follow an
+    # unapplied change, and that entry was decided together with the change.
     if state.transferee not in state.tracker.voters:
         state.transferee = NO_PEER
 
 
-def _applied_to(state: PaxosState, index: LogIndex, entry_bytes: int) -> None:
-    """Take the report that the state machine is at ``index``; go on with what waited for it."""
+def _advance_applied_index(state: PaxosState, index: LogIndex, entry_bytes: int) -> None:
+    """Record that the state machine has reached ``index``, and resume work that waited for it."""
     state.cursor.applied_to(max(index, state.cursor.applied_index), entry_bytes)
     advance_preparation(state)
     is_due = (
-        state.phase is Phase.ACCEPT
+        state.phase is ProposerPhase.ACCEPT
         and state.tracker.configuration.auto_leave
         and state.seal_index <= state.cursor.applied_index
     )
@@ -83,22 +83,22 @@ def _applied_to(state: PaxosState, index: LogIndex, entry_bytes: int) -> None:
             handle_proposal(state, PaxosMessage(PaxosKind.PROPOSE, entries=(leave,)))
 
 
-def handle_applied(state: PaxosState, message: PaxosMessage) -> None:
-    """Take the state machine's report on the entries that it applied."""
+def handle_entries_applied(state: PaxosState, message: PaxosMessage) -> None:
+    """Handle the state machine's report of applied entries."""
     entries = message.entries
     state.uncommitted_bytes = max(0, state.uncommitted_bytes - payload_bytes(entries))
-    _applied_to(state, entries[-1].index, encoded_bytes(entries))
+    _advance_applied_index(state, entries[-1].index, encoded_bytes(entries))
 
 
 def handle_persisted(state: PaxosState, message: PaxosMessage) -> None:
-    """Take the writer's report on entries and snapshot that became durable.
+    """Handle the log writer's report that entries or a snapshot are durable.
 
-    Entries are only believed if the report is of the promised ballot: those that an older one
-    speaks of may have been replaced, and put back, since.
+    Entries count only if the report belongs to the promised ballot. The entries of an older report
+    may since have been replaced and then appended again.
     """
     if message.index and message.term == state.promised.number:
         state.log.unstable.stable_to(EntryId(message.log_term, message.index))
     received = message.raft_snapshot
     if received is not None:
-        state.log.unstable.stable_snapshot_to(received.index)
-        _applied_to(state, received.index, 0)
+        state.log.unstable.mark_snapshot_durable(received.index)
+        _advance_applied_index(state, received.index, 0)

@@ -1,9 +1,10 @@
 """Linearizable reads without a log entry.
 
-A read is answered with an index; whoever reads waits until it is applied. Three conditions make the
-answer linearizable: the proposer decided an entry of its own ballot, so that it knows all that was
-decided before; a quorum confirmed after the read arrived that it had promised no higher ballot, so
-that nobody else can have decided anything; and the index is what was decided when the read arrived.
+A read obtains an index and waits until that index is applied. Three conditions make it
+linearizable: the proposer has decided an entry of its own ballot, so it knows all earlier
+decisions; after the read arrived, a quorum confirmed that it had promised no higher ballot, so no
+other proposer can have decided anything; and the index is at least the decided index at the read's
+arrival.
 """
 
 from __future__ import annotations
@@ -12,18 +13,18 @@ from msgspec.structs import replace
 
 from onceflow_consensus.errors import DropReason, ReadDropped
 from onceflow_consensus.paxos.messages import PaxosKind, PaxosMessage
-from onceflow_consensus.paxos.state import PaxosState, Phase
+from onceflow_consensus.paxos.state import PaxosState, ProposerPhase
 from onceflow_consensus.raft.messages import NO_PEER
 from onceflow_consensus.raft.state import PendingRead, ReadState
 
 
-def handle_read(state: PaxosState, message: PaxosMessage) -> None:
-    """Let a read wait for its confirmation, or pass it on to whoever leads."""
-    if state.phase is not Phase.ACCEPT:
-        if state.followed == NO_PEER:
+def handle_read_request(state: PaxosState, message: PaxosMessage) -> None:
+    """Queue a read for confirmation, or forward it to the leader."""
+    if state.phase is not ProposerPhase.ACCEPT:
+        if state.leader_id == NO_PEER:
             raise ReadDropped(DropReason.NO_LEADER)
         reader = message.sender or state.peer_id
-        state.post(replace(message, to=state.followed, sender=reader))
+        state.post(replace(message, to=state.leader_id, sender=reader))
         return
     if len(state.early_reads) + len(state.reads) >= state.options.max_pending_reads:
         raise ReadDropped(DropReason.READ_BOUND)
@@ -32,21 +33,24 @@ def handle_read(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def release_early_reads(state: PaxosState) -> None:
-    """Ask for confirmation of the reads that came, once an entry of the own ballot is decided."""
+    """Ask a quorum to confirm the queued reads.
+
+    Do nothing until the proposer has decided an entry of its own ballot.
+    """
     index = state.log.commit_index
     if not state.early_reads or state.log.term_at(index) != state.promised.number:
         return
     for message in state.early_reads:
         state.reads.add(PendingRead(message, index))
     state.early_reads = []
-    state.reads.acknowledge(state.peer_id, state.reads.question())
-    ask_confirmation(state)
-    _answer_confirmed(state)
+    state.reads.acknowledge(state.peer_id, state.reads.build_confirm_context())
+    request_leadership_confirmation(state)
+    _release_confirmed_reads(state)
 
 
-def ask_confirmation(state: PaxosState) -> None:
+def request_leadership_confirmation(state: PaxosState) -> None:
     """Ask every other voter whether it still follows this ballot."""
-    question = state.reads.question()
+    context = state.reads.build_confirm_context()
     for peer_id in sorted(state.tracker.voters - {state.peer_id}):
         state.post(
             PaxosMessage(
@@ -54,14 +58,14 @@ def ask_confirmation(state: PaxosState) -> None:
                 state.peer_id,
                 peer_id,
                 state.promised.number,
-                context=question,
+                context=context,
             )
         )
 
 
-def handle_question(state: PaxosState, message: PaxosMessage) -> None:
-    """Confirm: this ballot is the highest that was promised here."""
-    state.followed = message.sender
+def handle_confirm_request(state: PaxosState, message: PaxosMessage) -> None:
+    """Confirm that the sender's ballot is still the highest that this replica has promised."""
+    state.leader_id = message.sender
     state.post(
         PaxosMessage(
             PaxosKind.CONFIRMED,
@@ -73,13 +77,13 @@ def handle_question(state: PaxosState, message: PaxosMessage) -> None:
     )
 
 
-def handle_confirmation(state: PaxosState, message: PaxosMessage) -> None:
-    """Count a confirmation, and answer the reads that have a quorum of them."""
+def handle_confirm_response(state: PaxosState, message: PaxosMessage) -> None:
+    """Count a confirmation, and release the reads that a quorum has confirmed."""
     state.reads.acknowledge(message.sender, message.context)
-    _answer_confirmed(state)
+    _release_confirmed_reads(state)
 
 
-def _answer_confirmed(state: PaxosState) -> None:
+def _release_confirmed_reads(state: PaxosState) -> None:
     for read in state.reads.take_confirmed(state.tracker.configuration.voters):
         reader, context = read.request.sender, read.request.context
         if reader in (NO_PEER, state.peer_id):
@@ -97,6 +101,6 @@ def _answer_confirmed(state: PaxosState) -> None:
         )
 
 
-def take_answer(state: PaxosState, message: PaxosMessage) -> None:
-    """Keep the answer for the reader."""
+def handle_read_index_response(state: PaxosState, message: PaxosMessage) -> None:
+    """Record the leader's read index for the local reader."""
     state.read_states.append(ReadState(message.index, message.context))

@@ -1,4 +1,4 @@
-"""The vocabulary of the Paxos engine: ballots and messages.
+"""Ballots and messages of the Paxos engine.
 
 The kinds are those of Sequence Paxos and of its ballot leader election. Entries, hard state and
 snapshots are shared with the Raft engine, and so are the names of a message's fields; a *term* is
@@ -16,10 +16,10 @@ from onceflow_consensus.raft.messages import NO_PEER, Entry, EntryId, LogIndex, 
 
 
 class Ballot(msgspec.Struct, frozen=True, gc=False, order=True):
-    """A claim to lead, ordered by number, then by owner.
+    """A claim to leadership, ordered by number and then by owner.
 
-    An acceptor promises one owner per number. Therefore at most one owner gets a quorum for a
-    number, and the number alone names the leader that wrote an entry: it is the entry's term.
+    An acceptor promises only one owner per number, so at most one owner gets a quorum for it. The
+    number alone thus identifies the leader that wrote an entry, and serves as the entry's term.
     """
 
     number: Term = 0
@@ -27,16 +27,16 @@ class Ballot(msgspec.Struct, frozen=True, gc=False, order=True):
 
 
 NO_BALLOT = Ballot()
-"""Below every ballot that anybody can own."""
+"""A placeholder that is lower than every real ballot."""
 
 
 class PaxosKind(Enum):
-    """Kinds of messages, and of the reports of local threads.
+    """Kinds of peer messages and of local storage messages.
 
-    Phase one: a proposer asks to PREPARE, acceptors PROMISE; it asks to FETCH what it lacks, and
-    gets STATE, a snapshot, in place of what is compacted. Phase two: ACCEPT_SYNC brings an
-    acceptor's log up to the proposer's, ACCEPT appends, acceptors answer ACCEPTED, DECIDE tells
-    learners what is chosen. REFUSE answers a ballot that is too low.
+    Phase one: a proposer sends PREPARE and acceptors reply with PROMISE. The proposer requests
+    missing entries with FETCH, and receives a snapshot (STATE) if they are compacted. Phase two:
+    ACCEPT_SYNC synchronises an acceptor's log, ACCEPT appends entries, acceptors reply with
+    ACCEPTED, and DECIDE announces the decided index. REFUSE rejects a ballot that is too low.
     """
 
     # Kinds are looked up at every step. The hash of Enum itself is computed in Python.
@@ -67,7 +67,7 @@ class PaxosKind(Enum):
     STORAGE_APPLY_RESP = "StorageApplyResp"
 
 
-OF_A_BALLOT = frozenset(
+PROPOSER_KINDS = frozenset(
     {
         PaxosKind.PREPARE,
         PaxosKind.FETCH,
@@ -79,18 +79,18 @@ OF_A_BALLOT = frozenset(
         PaxosKind.TAKE_OVER,
     }
 )
-"""What the owner of a ballot sends; its term and its sender name the ballot."""
+"""Messages from the owner of a ballot. Their term and sender identify the ballot."""
 
-ANSWERS = frozenset({PaxosKind.PROMISE, PaxosKind.ACCEPTED, PaxosKind.CONFIRMED})
-"""Answers to the owner of a ballot, whose number they carry."""
+ACCEPTOR_RESPONSE_KINDS = frozenset({PaxosKind.PROMISE, PaxosKind.ACCEPTED, PaxosKind.CONFIRMED})
+"""Responses to the owner of a ballot. They carry the ballot's number."""
 
-FROM_MEMBERS = ANSWERS | {
+MEMBER_ONLY_KINDS = ACCEPTOR_RESPONSE_KINDS | {
     PaxosKind.HEARTBEAT_REPLY,
     PaxosKind.REFUSE,
     PaxosKind.STATE,
     PaxosKind.READ_INDEX_RESP,
 }
-"""What is only believed of members: what a removed peer answers proves nothing."""
+"""Messages accepted only from members, because a removed peer's response proves nothing."""
 
 LOCAL_KINDS = frozenset(
     {
@@ -100,24 +100,27 @@ LOCAL_KINDS = frozenset(
         PaxosKind.STORAGE_APPLY_RESP,
     }
 )
-"""Between a replica and its own threads; never accepted from the network."""
+"""Messages between a replica and its own threads. They are rejected from the network."""
 
 AFTER_PERSIST_KINDS = frozenset({PaxosKind.PROMISE, PaxosKind.ACCEPTED})
-"""Promises: they leave only when everything that they rest on is durable."""
+"""Responses that are sent only after the state that they depend on is durable."""
 
 
 class PaxosMessage(msgspec.Struct, frozen=True, gc=False):
     """A message between replicas, or to or from a local thread.
 
-    ``term`` is the number of the ballot that a message belongs to; in heartbeats that of the
-    sender's own ballot, in a refusal that of the ballot promised instead, owned by ``vote``.
-    ``log_term`` and ``index`` name a position: up to which the proposer has the log (PREPARE,
-    FETCH), where the acceptor's log ends (PROMISE), which ``entries`` follow (ACCEPT_SYNC, ACCEPT,
-    DECIDE), what is accepted or was refused (ACCEPTED). In heartbeats ``index`` is the round, and
-    the replies tell in ``log_term`` and ``vote`` whom their sender takes for elected, and in
-    ``rejected`` that it is not content with it. In a refusal ``index`` is the refused number.
-    ``reject_hint`` is where the logs may agree. ``responses`` are to be delivered once a storage
-    message was performed.
+    Fields:
+        term: the number of the message's ballot. In heartbeats it is that of the sender's own
+            ballot, and in REFUSE that of the ballot promised instead, whose owner is ``vote``.
+        log_term, index: a log position. It is the end of the proposer's log in PREPARE and FETCH,
+            the end of the acceptor's log in PROMISE, the entry before ``entries`` in ACCEPT_SYNC,
+            ACCEPT and DECIDE, and the accepted or rejected entry in ACCEPTED. In REFUSE, ``index``
+            is the rejected ballot number. In heartbeats, ``index`` is the round, and a reply
+            carries the elected ballot in ``log_term`` and ``vote``.
+        rejected: in ACCEPTED, whether the entries were rejected. In a heartbeat reply, whether the
+            sender is not content.
+        reject_hint: the highest index at which the logs may match.
+        responses: the messages to deliver once a storage request is complete.
     """
 
     kind: PaxosKind
@@ -137,10 +140,10 @@ class PaxosMessage(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def ballot(self) -> Ballot:
-        """Return the ballot under which its owner sent this; the sender's own in heartbeats."""
+        """The sender's ballot, formed from ``term`` and ``sender``."""
         return Ballot(self.term, self.sender)
 
     @property
     def position(self) -> EntryId:
-        """Return the position that the message names."""
+        """The log position formed from ``log_term`` and ``index``."""
         return EntryId(self.log_term, self.index)

@@ -1,4 +1,4 @@
-"""The door of the Paxos engine: events in, ``Ready`` out.
+"""The public interface of the Paxos engine: events in, ``Ready`` out.
 
 It is driven exactly as ``raft/node.py`` says; ``onceflow_consensus.replica`` describes what both
 engines have in common.
@@ -6,23 +6,28 @@ engines have in common.
 
 from __future__ import annotations
 
-from onceflow_consensus.errors import InvalidOptions, MessageRefused, RefusalReason
+from onceflow_consensus.errors import InvalidOptions, MessageRefusalReason, MessageRefused
 from onceflow_consensus.paxos import learner
-from onceflow_consensus.paxos.log_replication import handle_unreachable
-from onceflow_consensus.paxos.messages import FROM_MEMBERS, LOCAL_KINDS, PaxosKind, PaxosMessage
-from onceflow_consensus.paxos.proposer import take_over
-from onceflow_consensus.paxos.state import PaxosState, Phase
+from onceflow_consensus.paxos.log_replication import handle_unreachable_acceptor
+from onceflow_consensus.paxos.messages import (
+    LOCAL_KINDS,
+    MEMBER_ONLY_KINDS,
+    PaxosKind,
+    PaxosMessage,
+)
+from onceflow_consensus.paxos.proposer import start_new_ballot
+from onceflow_consensus.paxos.state import PaxosState, ProposerPhase
 from onceflow_consensus.paxos.step import step, tick
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.confchange import ConfChange, Configuration, encode_conf_change
 from onceflow_consensus.raft.log import StableLog
 from onceflow_consensus.raft.messages import LOCAL_THREADS, Entry, EntryKind, LogIndex
 from onceflow_consensus.raft.options import RaftOptions, ReadMode
-from onceflow_consensus.raft.ready import EngineDoor, Report
+from onceflow_consensus.raft.ready import ConsensusEngine, SendReport
 
 
-class PaxosNode(EngineDoor[PaxosState, PaxosMessage]):
-    """One replica of a group that runs Paxos."""
+class PaxosNode(ConsensusEngine[PaxosState, PaxosMessage]):
+    """One replica of a cluster that runs Paxos."""
 
     _message = PaxosMessage
     _kinds = PaxosKind
@@ -30,15 +35,15 @@ class PaxosNode(EngineDoor[PaxosState, PaxosMessage]):
     def __init__(
         self, options: RaftOptions, stable: StableLog, *, applied_index: LogIndex = 0
     ) -> None:
-        """Start, or start again, from what ``stable`` holds.
+        """Start or restart a replica from its durable log.
 
         Args:
-            options: as for Raft. ``pre_vote``, ``check_quorum``, ``step_down_on_removal`` and
-                ``refusals_tell_commit`` are what this engine always does, and cannot be switched
-                off; leases do not exist.
+            options: the same as for Raft. This engine always behaves as if ``pre_vote``,
+                ``check_quorum``, ``step_down_on_removal`` and ``refusals_tell_commit`` were
+                enabled. It does not support lease reads.
             stable: the durable log.
-            applied_index: what the state machine holds already; entries up to it are not handed
-                out again.
+            applied_index: the last index that the state machine has applied. Entries up to it are
+                not delivered again.
         """
         if options.read_mode is ReadMode.LEASE:
             raise InvalidOptions("the Paxos engine has no lease reads; choose read_mode SAFE")
@@ -48,12 +53,15 @@ class PaxosNode(EngineDoor[PaxosState, PaxosMessage]):
         tick(self.state, fresh_timeout_ticks)
 
     def campaign(self) -> None:
-        """Take a ballot, unless this replica leads already; see ``EngineDoor``."""
-        if self.state.phase is not Phase.ACCEPT:
-            take_over(self.state)
+        """Take a higher ballot, unless this replica already leads; see ``ConsensusEngine``."""
+        if self.state.phase is not ProposerPhase.ACCEPT:
+            start_new_ballot(self.state)
 
     def propose_conf_change(self, change: ConfChange) -> None:
-        """See ``EngineDoor``; the change seals the log until it is applied."""
+        """Propose a membership change; see ``ConsensusEngine``.
+
+        Further proposals are dropped until the change is applied.
+        """
         self._propose((Entry(kind=EntryKind.CONF_CHANGE_V2, data=encode_conf_change(change)),))
 
     def _propose(self, entries: tuple[Entry, ...]) -> None:
@@ -66,21 +74,21 @@ class PaxosNode(EngineDoor[PaxosState, PaxosMessage]):
     def step(self, message: PaxosMessage) -> None:
         kind, sender = message.kind, message.sender
         if sender not in LOCAL_THREADS and kind in LOCAL_KINDS:
-            raise MessageRefused(RefusalReason.LOCAL_KIND, kind.value, sender)
-        if kind in FROM_MEMBERS and sender not in self.state.tracker.progress:
-            raise MessageRefused(RefusalReason.UNKNOWN_PEER, kind.value, sender)
+            raise MessageRefused(MessageRefusalReason.LOCAL_KIND, kind.value, sender)
+        if kind in MEMBER_ONLY_KINDS and sender not in self.state.tracker.progress:
+            raise MessageRefused(MessageRefusalReason.UNKNOWN_PEER, kind.value, sender)
         step(self.state, message)
 
     def read_index(self, request_context: bytes) -> None:
         step(self.state, PaxosMessage(PaxosKind.READ_INDEX, context=request_context))
 
-    def report(self, peer_id: PeerId, report: Report) -> None:
-        if report is Report.UNREACHABLE:
-            handle_unreachable(self.state, peer_id)
+    def report(self, peer_id: PeerId, report: SendReport) -> None:
+        if report is SendReport.UNREACHABLE:
+            handle_unreachable_acceptor(self.state, peer_id)
             return
         progress = self.state.tracker.progress.get(peer_id)
         if progress is not None:
-            progress.take_report(is_delivered=report is Report.SNAPSHOT_DELIVERED)
+            progress.handle_snapshot_report(is_delivered=report is SendReport.SNAPSHOT_DELIVERED)
 
-    def _take(self, message: PaxosMessage) -> None:
+    def _step_local_message(self, message: PaxosMessage) -> None:
         step(self.state, message)

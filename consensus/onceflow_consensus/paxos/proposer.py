@@ -1,13 +1,13 @@
-"""The proposer's first phase, and proposals: who takes them, and their bounds.
+"""The proposer's prepare phase, and the handling of proposals.
 
-In the first phase it takes a ballot, gathers promises, and adopts what may be chosen. A proposer
-whose log is behind is welcome: the missing entries come with the promises. The log that it adopts
-is that of the promise which ends highest, by the term of its last entry, then by its length. Among
-the promises of a quorum it holds everything that lower ballots chose or ever will, so that entries
-of the own log which conflict with it cannot be chosen and are replaced.
+In the prepare phase a proposer takes a ballot, collects promises, and adopts all entries that may
+have been chosen. Its own log may be behind, because the promises carry the missing entries. It
+adopts the most up-to-date promised log, compared by the term of the last entry and then by length.
+Among a quorum's promises, that log contains everything that lower ballots have chosen or ever will.
+Conflicting entries of the proposer's own log therefore cannot be chosen, and are replaced.
 
-A membership change *seals* the log: nothing is proposed after it until it is applied, so that the
-configuration that it brings decides everything above it, and the one before everything up to it.
+A membership change *seals* the log: nothing is proposed after it until it is applied. The old
+configuration thus decides all entries up to the change, and the new one all later entries.
 """
 
 from __future__ import annotations
@@ -17,15 +17,26 @@ from msgspec.structs import replace
 from onceflow_consensus.errors import (
     ConfChangeRefused,
     DropReason,
+    MessageRefusalReason,
     MessageRefused,
     ProposalDropped,
-    RefusalReason,
     invariant,
 )
 from onceflow_consensus.paxos.acceptor import install_snapshot
 from onceflow_consensus.paxos.messages import Ballot, PaxosKind, PaxosMessage
-from onceflow_consensus.paxos.sending import broadcast_entries, send_fetch, send_prepare, start_sync
-from onceflow_consensus.paxos.state import Cause, PaxosState, Phase, Promise, is_above
+from onceflow_consensus.paxos.sending import (
+    broadcast_entries,
+    send_fetch,
+    send_prepare,
+    start_acceptor_sync,
+)
+from onceflow_consensus.paxos.state import (
+    PaxosState,
+    PhaseChangeCause,
+    Promise,
+    ProposerPhase,
+    is_more_up_to_date,
+)
 from onceflow_consensus.quorum.majority import VoteResult
 from onceflow_consensus.raft.confchange import change_configuration, decode_conf_change
 from onceflow_consensus.raft.log import append_from_leader, is_contiguous
@@ -33,7 +44,7 @@ from onceflow_consensus.raft.messages import NO_PEER, Entry, EntryId, EntryKind,
 
 
 def append_entries(state: PaxosState, entries: tuple[Entry, ...]) -> None:
-    """Put entries at the end of the proposer's log; it accepts them when they are durable."""
+    """Append entries to the proposer's log. It accepts them once they are durable."""
     first_index = state.log.last_index + 1
     number = state.promised.number
     numbered = [
@@ -50,31 +61,31 @@ def append_entries(state: PaxosState, entries: tuple[Entry, ...]) -> None:
 
 
 def handle_proposal(state: PaxosState, message: PaxosMessage) -> None:
-    """Append proposed entries and send them, or pass them on to whoever leads.
+    """Append proposed entries and send them, or forward them to the leader.
 
     Raises:
-        ProposalDropped: it was neither appended nor passed on; the reason says whether repeating
-            helps.
+        ProposalDropped: the proposal was neither appended nor forwarded. The reason shows whether a
+            retry can help.
     """
     invariant(message.entries, "INV-PAXOS-8: a proposal proposes something")
-    if state.phase is not Phase.ACCEPT:
-        _forward(state, message)
+    if state.phase is not ProposerPhase.ACCEPT:
+        _forward_proposal_to_leader(state, message)
         return
-    _check_bounds(state, message.entries)
+    _check_can_propose(state, message.entries)
     *others, last = message.entries
-    # Nothing follows a seal: a change is taken only at the end of a proposal.
+    # A membership change seals the log, so it is accepted only as a proposal's last entry.
     entries = [entry if entry.kind is EntryKind.NORMAL else Entry() for entry in others]
-    append_entries(state, (*entries, last if _fits(state, last) else Entry()))
+    append_entries(state, (*entries, last if _is_valid_proposal(state, last) else Entry()))
     broadcast_entries(state)
 
 
-def _check_bounds(state: PaxosState, entries: tuple[Entry, ...]) -> None:
+def _check_can_propose(state: PaxosState, entries: tuple[Entry, ...]) -> None:
     if state.transferee != NO_PEER:
         raise ProposalDropped(DropReason.TRANSFERRING)
     if state.seal_index > state.cursor.applied_index:
         raise ProposalDropped(DropReason.RECONFIGURING)
     proposed_bytes = payload_bytes(entries)
-    # Alone, a proposal may exceed the bound: it could never pass otherwise.
+    # A single proposal may exceed the limit, because it could never be accepted otherwise.
     adds_to_others = proposed_bytes > 0 and state.uncommitted_bytes > 0
     if (
         adds_to_others
@@ -83,7 +94,7 @@ def _check_bounds(state: PaxosState, entries: tuple[Entry, ...]) -> None:
         raise ProposalDropped(DropReason.UNCOMMITTED_BOUND)
 
 
-def _fits(state: PaxosState, entry: Entry) -> bool:
+def _is_valid_proposal(state: PaxosState, entry: Entry) -> bool:
     if entry.kind is EntryKind.NORMAL or not state.options.validate_conf_changes:
         return True
     change = decode_conf_change(entry.data)
@@ -92,29 +103,29 @@ def _fits(state: PaxosState, entry: Entry) -> bool:
         change_configuration(present, change)
     except ConfChangeRefused:
         return False
-    # A change without operations is taken for leaving, whatever transition it names.
+    # A change without operations leaves the joint configuration, regardless of its transition.
     return present.is_joint != bool(change.changes)
 
 
-def _forward(state: PaxosState, message: PaxosMessage) -> None:
-    if state.followed == NO_PEER:
+def _forward_proposal_to_leader(state: PaxosState, message: PaxosMessage) -> None:
+    if state.leader_id == NO_PEER:
         raise ProposalDropped(DropReason.NO_LEADER)
     if not state.options.forward_proposals:
         raise ProposalDropped(DropReason.FORWARDING_DISABLED)
-    state.post(replace(message, to=state.followed, sender=message.sender or state.peer_id))
+    state.post(replace(message, to=state.leader_id, sender=message.sender or state.peer_id))
 
 
-def take_over(state: PaxosState) -> None:
-    """Take a ballot above all that are known, if this replica may.
+def start_new_ballot(state: PaxosState) -> None:
+    """Start the prepare phase with a ballot above all known ballots.
 
-    Not as a learner, nor with a decided membership change left to apply.
+    Do nothing if this replica is not a voter, or has a decided membership change left to apply.
     """
     if not state.is_voter or state.has_unapplied_change:
         return
     last = state.log.last_id
     number = 1 + max(state.promised.number, state.elections.elected.number, last.term)
     ballot = Ballot(number, state.peer_id)
-    state.promise(Cause.TAKE_OVER, ballot)
+    state.promise(PhaseChangeCause.TAKE_OVER, ballot)
     state.elections.claim(ballot)
     state.proposal.fetched = last
     for peer_id in state.other_members:
@@ -133,92 +144,101 @@ def take_over(state: PaxosState) -> None:
 
 
 def handle_promise(state: PaxosState, message: PaxosMessage) -> None:
-    """Count a promise; go on with the first phase, or synchronise an acceptor that is late.
+    """Record an acceptor's promise, and continue the prepare phase.
+
+    If the accept phase has already begun, start replicating to that acceptor instead.
 
     Raises:
-        MessageRefused: what it brings contradicts itself; nothing of it was taken.
+        MessageRefused: the promise's entries are not contiguous; none of them was adopted.
     """
     proposal = state.proposal
     proposal.refusals.discard(message.sender)
     is_repeated = message.sender in proposal.promises
     proposal.promises[message.sender] = Promise(message.position, message.commit_index)
-    if state.phase is Phase.ACCEPT:
+    if state.phase is ProposerPhase.ACCEPT:
         if not is_repeated:
-            start_sync(state, message.sender)
+            start_acceptor_sync(state, message.sender)
         return
     if message.sender == proposal.source:
-        _adopt(state, message)
-    elif proposal.held is None or is_above(message.position, proposal.held.position):
-        proposal.held = message
+        _adopt_promised_entries(state, message)
+    elif proposal.best_promise is None or is_more_up_to_date(
+        message.position, proposal.best_promise.position
+    ):
+        proposal.best_promise = message
     advance_preparation(state)
 
 
-def handle_refusal(state: PaxosState, message: PaxosMessage) -> None:
-    """Learn of a ballot that an acceptor promised instead; give up if too few are left."""
+def handle_ballot_refusal(state: PaxosState, message: PaxosMessage) -> None:
+    """Record that an acceptor promised another ballot, and step down if the quorum is lost."""
     other = Ballot(message.term, message.vote)
     state.elections.observe(other)
-    if state.phase is Phase.FOLLOW or message.index != state.promised.number:
+    if state.phase is ProposerPhase.FOLLOW or message.index != state.promised.number:
         return
     state.proposal.promises.pop(message.sender, None)
     state.proposal.refusals.add(message.sender)
     if other.number == state.promised.number and other < state.promised:
         # Two owners chose the same number. The lower one gives way, the higher one tries the next.
-        take_over(state)
+        start_new_ballot(state)
         return
-    standing = state.standing()
-    is_open = state.phase is Phase.ACCEPT
-    is_too_few = standing is VoteResult.LOST or (is_open and standing is VoteResult.PENDING)
-    # What was adopted of a log half-way must not be replaced by another's under the same ballot.
+    quorum_result = state.tally_promises()
+    is_open = state.phase is ProposerPhase.ACCEPT
+    is_too_few = quorum_result is VoteResult.LOST or (
+        is_open and quorum_result is VoteResult.PENDING
+    )
+    # A partly adopted log must not be replaced with another log in the same ballot.
     if is_too_few or (not is_open and message.sender == state.proposal.source):
-        state.give_up(Cause.REFUSED)
+        state.step_down(PhaseChangeCause.REFUSED)
 
 
 def advance_preparation(state: PaxosState) -> None:
-    """Open the ballot if a quorum promised and all that it may have chosen is here; else ask on."""
-    if state.phase is not Phase.PREPARE:
+    """Take the next step of the prepare phase, if a quorum has promised.
+
+    If an acceptor has a more up-to-date log, fetch that log. Otherwise start the accept phase.
+    """
+    if state.phase is not ProposerPhase.PREPARE:
         return
     if not state.is_voter:
-        # A snapshot told so.
-        state.give_up(Cause.REMOVED)
+        # A received snapshot has removed this replica from the voters.
+        state.step_down(PhaseChangeCause.REMOVED)
         return
-    if state.standing() is not VoteResult.WON or state.has_unapplied_change:
+    if state.tally_promises() is not VoteResult.WON or state.has_unapplied_change:
         return
     proposal = state.proposal
-    if is_above(proposal.promises[proposal.best()].last, state.log.last_id):
-        _fetch(state)
+    if is_more_up_to_date(proposal.promises[proposal.best_acceptor()].last, state.log.last_id):
+        _fetch_best_log(state)
         return
     state.log.commit_to(max(promise.commit_index for promise in proposal.promises.values()))
     if not state.has_unapplied_change:
-        _open(state)
+        _start_accept_phase(state)
 
 
-def _fetch(state: PaxosState) -> None:
-    """Adopt the highest log step by step."""
+def _fetch_best_log(state: PaxosState) -> None:
+    """Take the next step in adopting the most up-to-date promised log."""
     proposal = state.proposal
     if proposal.source == NO_PEER:
-        proposal.source = proposal.best()
-        if proposal.held is not None and proposal.held.sender == proposal.source:
-            _adopt(state, proposal.held)
-        proposal.held = None
+        proposal.source = proposal.best_acceptor()
+        if proposal.best_promise is not None and proposal.best_promise.sender == proposal.source:
+            _adopt_promised_entries(state, proposal.best_promise)
+        proposal.best_promise = None
         advance_preparation(state)
         return
-    if not is_above(proposal.promises[proposal.source].last, state.log.last_id):
-        # A higher log came up since. Reports of writes are told apart by their ballot only, and an
-        # entry must not be replaced twice within one.
-        take_over(state)
+    if not is_more_up_to_date(proposal.promises[proposal.source].last, state.log.last_id):
+        # A more up-to-date log has appeared. Write reports are distinguished only by their ballot,
+        # so an entry must not be replaced twice within one ballot.
+        start_new_ballot(state)
         return
-    if proposal.asked != proposal.fetched:
-        proposal.asked = proposal.fetched
+    if proposal.requested != proposal.fetched:
+        proposal.requested = proposal.fetched
         send_fetch(state)
 
 
-def handle_state(state: PaxosState, message: PaxosMessage) -> None:
-    """Take a snapshot that was asked for, also when it comes after the ballot was given up.
+def handle_fetched_snapshot(state: PaxosState, message: PaxosMessage) -> None:
+    """Install a requested snapshot, even if the ballot has been abandoned in the meantime.
 
-    It may have been long under way. What it holds is decided in any case.
+    The transfer may have taken long, and a snapshot contains only decided entries.
     """
     proposal, received = state.proposal, message.raft_snapshot
-    is_wanted = state.phase is Phase.FOLLOW or message.sender == proposal.source
+    is_wanted = state.phase is ProposerPhase.FOLLOW or message.sender == proposal.source
     if received is None or not is_wanted or not install_snapshot(state, received):
         return
     proposal.fetched = EntryId(received.term, received.index)
@@ -226,8 +246,11 @@ def handle_state(state: PaxosState, message: PaxosMessage) -> None:
     advance_preparation(state)
 
 
-def _adopt(state: PaxosState, message: PaxosMessage) -> None:
-    """Take what the source sent, if it follows what was taken before."""
+def _adopt_promised_entries(state: PaxosState, message: PaxosMessage) -> None:
+    """Append the entries in a promise from the acceptor whose log is being adopted.
+
+    The entries are ignored unless they directly follow the last decided or last adopted entry.
+    """
     proposal = state.proposal
     entries = tuple(item for item in message.entries if item.index > state.log.commit_index)
     if not entries:
@@ -237,25 +260,27 @@ def _adopt(state: PaxosState, message: PaxosMessage) -> None:
         return
     previous = EntryId(state.log.term_at(index) or 0, index)
     if not is_contiguous(previous, entries, state.promised.number - 1):
-        raise MessageRefused(RefusalReason.NOT_CONTIGUOUS, message.kind.value, message.sender)
+        raise MessageRefused(
+            MessageRefusalReason.NOT_CONTIGUOUS, message.kind.value, message.sender
+        )
     append_from_leader(state.log, previous, entries, message.commit_index)
     proposal.fetched = EntryId(entries[-1].term, entries[-1].index)
     proposal.stalled_ticks = 0
 
 
-def _open(state: PaxosState) -> None:
-    """Enter the second phase with an entry of the own ballot, and synchronise who promised."""
+def _start_accept_phase(state: PaxosState) -> None:
+    """Enter the accept phase: append an empty entry and synchronise the acceptors that promised."""
     proposal = state.proposal
     last = state.log.last_id
     invariant(
-        not any(is_above(promise.last, last) for promise in proposal.promises.values()),
+        not any(is_more_up_to_date(promise.last, last) for promise in proposal.promises.values()),
         "INV-PAXOS-6: a ballot is opened only upon all that a quorum may have chosen",
         last=last,
     )
-    state.open_ballot()
-    state.seal_index = state.last_seal(state.cursor.applied_index, last.index)
+    state.enter_accept_phase()
+    state.seal_index = state.find_last_conf_change(state.cursor.applied_index, last.index)
     state.tracker.progress[state.peer_id].become_replicate()
     append_entries(state, (Entry(),))
     for peer_id in state.other_members:
         if peer_id in proposal.promises:
-            start_sync(state, peer_id)
+            start_acceptor_sync(state, peer_id)

@@ -1,7 +1,7 @@
-"""What a proposer sends to one acceptor: prepares, entries, decisions, snapshots.
+"""Builds the proposer's messages to acceptors: prepares, entries, decisions and snapshots.
 
-Decides only what a single message holds and whether it may be sent at present; who is sent to, and
-when, is decided by the callers.
+This module determines the content of a message and whether flow control allows it. Callers decide
+when to send.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from onceflow_consensus.raft.tracker import Progress, ProgressState
 
 
 def send_prepare(state: PaxosState, to: PeerId) -> None:
-    """Ask for a promise, and for what the acceptor's log holds beyond the own one."""
-    _post(state, to, PaxosKind.PREPARE, state.log.last_id)
+    """Request a promise, along with any entries that the acceptor has beyond this log."""
+    _post_ballot_message(state, to, PaxosKind.PREPARE, state.log.last_id)
 
 
 def send_fetch(state: PaxosState) -> None:
-    """Ask whose log is being adopted for what follows in it."""
+    """Request the next entries from the acceptor whose log is being adopted."""
     proposal = state.proposal
-    _post(state, proposal.source, PaxosKind.FETCH, proposal.fetched)
+    _post_ballot_message(state, proposal.source, PaxosKind.FETCH, proposal.fetched)
 
 
-def start_sync(state: PaxosState, to: PeerId) -> None:
-    """Begin to send to an acceptor that promised, from where the logs are known to agree.
+def start_acceptor_sync(state: PaxosState, to: PeerId) -> None:
+    """Start replicating to an acceptor that has promised, from where the logs match.
 
-    They agree up to the end of its log if that is in the own log too, else at least up to what it
-    knows to be decided.
+    If the local log contains the acceptor's last entry, they match up to that entry. Otherwise they
+    match at least up to the acceptor's decided index.
     """
     promise = state.proposal.promises[to]
     agreed = promise.last.index if state.log.matches(promise.last) else promise.commit_index
@@ -39,64 +39,70 @@ def start_sync(state: PaxosState, to: PeerId) -> None:
 
 
 def send_entries(state: PaxosState, to: PeerId, kind: PaxosKind = PaxosKind.ACCEPT) -> bool:
-    """Send the next entries, or a snapshot in their place; return whether anything was sent."""
+    """Send the next entries to an acceptor, or a snapshot if the entries are compacted.
+
+    Return whether a message was sent.
+    """
     progress = state.tracker.progress[to]
     if progress.is_paused or progress.inflights.is_full or to not in state.proposal.promises:
         return False
-    previous = _previous(state, progress)
+    previous = _get_previous_entry_id(state, progress)
     if previous is None:
         return _send_snapshot(state, to, progress)
     entries = state.log.entries_from(progress.next_index, state.options.max_message_bytes)
     if not entries:
         return False
-    _post(state, to, kind, previous, entries)
+    _post_ballot_message(state, to, kind, previous, entries)
     progress.sent_commit_index = state.log.commit_index
-    progress.sent_entries(len(entries), payload_bytes(entries))
+    progress.record_sent_entries(len(entries), payload_bytes(entries))
     return True
 
 
-def ask_position(state: PaxosState, to: PeerId) -> None:
-    """Ask an acceptor whether it holds what was sent, by an ACCEPT without entries."""
+def probe_acceptor(state: PaxosState, to: PeerId) -> None:
+    """Send an empty ACCEPT to find out whether an acceptor has received the entries sent so far."""
     progress = state.tracker.progress[to]
-    previous = _previous(state, progress)
+    previous = _get_previous_entry_id(state, progress)
     if previous is None:
-        # That is compacted. If what was sent is lost, only a snapshot helps.
+        # The previous entry is compacted, so only a snapshot can replace lost entries.
         _send_snapshot(state, to, progress)
         return
-    _post(state, to, PaxosKind.ACCEPT, previous)
+    _post_ballot_message(state, to, PaxosKind.ACCEPT, previous)
 
 
-def tell_decided(state: PaxosState, to: PeerId) -> None:
-    """Tell what is decided, as far as it was sent; is answered only if it did not arrive."""
+def send_decide(state: PaxosState, to: PeerId) -> None:
+    """Send the decided index to an acceptor, if the acceptor is in the REPLICATE state.
+
+    The acceptor responds if it lacks entries.
+    """
     progress = state.tracker.progress[to]
     if to not in state.proposal.promises or progress.state is not ProgressState.REPLICATE:
         return
-    previous = _previous(state, progress)
+    previous = _get_previous_entry_id(state, progress)
     if previous is not None:
-        _post(state, to, PaxosKind.DECIDE, previous)
+        _post_ballot_message(state, to, PaxosKind.DECIDE, previous)
         progress.sent_commit_index = state.log.commit_index
 
 
 def broadcast_entries(state: PaxosState) -> None:
-    """Send what is new to every acceptor that may be sent to."""
+    """Send new entries to every acceptor for which flow control allows it."""
     for peer_id in state.other_members:
         send_entries(state, peer_id)
 
 
-def broadcast_decided(state: PaxosState) -> None:
-    """Tell everybody what was decided, together with entries where there are any to send."""
+def broadcast_decided_index(state: PaxosState) -> None:
+    """Send the decided index to all acceptors, together with pending entries if there are any."""
     for peer_id in state.other_members:
         if not send_entries(state, peer_id):
-            tell_decided(state, peer_id)
+            send_decide(state, peer_id)
 
 
-def _previous(state: PaxosState, progress: Progress) -> EntryId | None:
+def _get_previous_entry_id(state: PaxosState, progress: Progress) -> EntryId | None:
     index = progress.next_index - 1
     term = state.log.term_at(index)
     return None if term is None else EntryId(term, index)
 
 
-def _post(
+def _post_ballot_message(
     state: PaxosState,
     to: PeerId,
     kind: PaxosKind,
@@ -119,8 +125,8 @@ def _post(
 
 def _send_snapshot(state: PaxosState, to: PeerId, progress: Progress) -> bool:
     newest = state.log.latest_snapshot()
-    # A snapshot is large: it is not sent to a replica that may be gone.
-    if newest is None or not state.elections.is_heard(to):
+    # Snapshots are large, so they are sent only to responsive replicas.
+    if newest is None or not state.elections.is_peer_responsive(to):
         return False
     progress.become_snapshot(newest.index)
     state.post(

@@ -1,18 +1,19 @@
-"""The whole state of one replica, and the only ways in which its phase and its promise change.
+"""The state of one Paxos replica, and the transitions of its phase and promise.
 
-The modules beside this one decide *when* something happens: ``proposer``, ``acceptor``,
-``learner``, and what they need. A message leaves the replica through ``post``, which alone decides
-whether it must wait until everything it rests on is durable.
+The sibling modules (``proposer``, ``acceptor``, ``learner`` and their helpers) decide *when* a
+transition happens. All messages leave through ``post``, which alone decides whether a message must
+wait until the state is durable.
 
-Every replica accepts and learns in every phase; the phase says what it does as a proposer. Every
-legal change of phase stands in ``TRANSITIONS``, with its cause; a change that is not listed is a
-bug and stops the replica. The diagram in the package's README is drawn from this table.
+Every replica accepts and learns in every phase; the phase describes its activity as a proposer.
+``TRANSITIONS`` lists every legal phase change with its cause. Any other change is a bug and stops
+the replica. The diagram in the package's README is generated from this table.
 
-Durable are the promised ballot (term and vote of the hard state), the log, and how far it is
-decided. The accepted ballot, which Sequence Paxos stores as well, is the term of the log's last
-entry: a proposer opens its ballot with an entry of its own. So a replica that accepted anything in
-a ballot either holds an entry of it, or only a part of the older entries, which counts as the older
-ballot. Must never import anything that does I/O, nor any module that decides.
+The durable state is the promised ballot (term and vote of the hard state), the log and the decided
+index. The accepted ballot, which Sequence Paxos also stores, is the term of the last log entry,
+because a proposer opens its ballot with an entry of its own. A replica that accepted anything in a
+ballot thus has either an entry of that ballot, or only some of the older entries, which counts as
+the older ballot. This module must not import anything that does I/O, nor its sibling modules that
+make decisions.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from enum import Enum
 from onceflow_consensus.errors import invariant
 from onceflow_consensus.paxos.elections import BallotElection
 from onceflow_consensus.paxos.messages import (
+    ACCEPTOR_RESPONSE_KINDS,
     AFTER_PERSIST_KINDS,
-    ANSWERS,
-    OF_A_BALLOT,
+    PROPOSER_KINDS,
     Ballot,
     PaxosMessage,
 )
@@ -34,11 +35,11 @@ from onceflow_consensus.raft.log import ApplyCursor, RaftLog, StableLog
 from onceflow_consensus.raft.messages import NO_PEER, EntryId, EntryKind, HardState, LogIndex, Term
 from onceflow_consensus.raft.options import RaftOptions
 from onceflow_consensus.raft.state import ReadQueue, ReadState, Role
-from onceflow_consensus.raft.tracker import Tracker
+from onceflow_consensus.raft.tracker import ProgressTracker
 
 
-class Phase(Enum):
-    """What a replica does as a proposer."""
+class ProposerPhase(Enum):
+    """A replica's activity as a proposer."""
 
     __hash__ = object.__hash__  # see PaxosKind
 
@@ -47,8 +48,8 @@ class Phase(Enum):
     ACCEPT = "Accept"
 
 
-class Cause(Enum):
-    """Why a phase changes."""
+class PhaseChangeCause(Enum):
+    """The cause of a proposer's phase change."""
 
     TAKE_OVER = "it takes a higher ballot"
     PREPARED = "a quorum promised, and it holds all that they may have chosen"
@@ -59,22 +60,22 @@ class Cause(Enum):
     REMOVED = "it is no longer a voter"
 
 
-_PROPOSING = (Phase.PREPARE, Phase.ACCEPT)
+_PROPOSING = (ProposerPhase.PREPARE, ProposerPhase.ACCEPT)
 
-TRANSITIONS: dict[tuple[Phase, Cause], Phase] = {
-    **{(phase, Cause.TAKE_OVER): Phase.PREPARE for phase in Phase},
-    (Phase.PREPARE, Cause.PREPARED): Phase.ACCEPT,
-    **{(phase, Cause.HIGHER_BALLOT): Phase.FOLLOW for phase in Phase},
-    **{(phase, Cause.REFUSED): Phase.FOLLOW for phase in _PROPOSING},
-    **{(phase, Cause.QUORUM_LOST): Phase.FOLLOW for phase in _PROPOSING},
-    (Phase.PREPARE, Cause.STALLED): Phase.FOLLOW,
-    **{(phase, Cause.REMOVED): Phase.FOLLOW for phase in _PROPOSING},
+TRANSITIONS: dict[tuple[ProposerPhase, PhaseChangeCause], ProposerPhase] = {
+    **{(phase, PhaseChangeCause.TAKE_OVER): ProposerPhase.PREPARE for phase in ProposerPhase},
+    (ProposerPhase.PREPARE, PhaseChangeCause.PREPARED): ProposerPhase.ACCEPT,
+    **{(phase, PhaseChangeCause.HIGHER_BALLOT): ProposerPhase.FOLLOW for phase in ProposerPhase},
+    **{(phase, PhaseChangeCause.REFUSED): ProposerPhase.FOLLOW for phase in _PROPOSING},
+    **{(phase, PhaseChangeCause.QUORUM_LOST): ProposerPhase.FOLLOW for phase in _PROPOSING},
+    (ProposerPhase.PREPARE, PhaseChangeCause.STALLED): ProposerPhase.FOLLOW,
+    **{(phase, PhaseChangeCause.REMOVED): ProposerPhase.FOLLOW for phase in _PROPOSING},
 }
-"""Every legal change of phase: (phase, cause) to the next phase."""
+"""All legal phase changes, as a mapping from (phase, cause) to the next phase."""
 
 
-def next_phase(phase: Phase, cause: Cause) -> Phase:
-    """Return the phase that follows."""
+def next_phase(phase: ProposerPhase, cause: PhaseChangeCause) -> ProposerPhase:
+    """Look up the next phase in ``TRANSITIONS``."""
     invariant(
         (phase, cause) in TRANSITIONS,
         "INV-PAXOS-1: a phase changes only as the table allows",
@@ -86,77 +87,81 @@ def next_phase(phase: Phase, cause: Cause) -> Phase:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """An acceptor's promise: where its log ends, and how far it knows that it is decided."""
+    """An acceptor's promise: the id of its last entry, and its decided index."""
 
     last: EntryId
     commit_index: LogIndex
 
 
-class Proposal:
-    """What a proposer knows of its present ballot; empty unless it proposes.
+class BallotProgress:
+    """A proposer's progress in its current ballot; empty on a follower.
 
-    promises: who promised, this replica once its own promise is durable.
-    refusals: who promised a higher ballot instead.
-    held: the promise with the highest log so far; what it brought is taken when a quorum is there.
-    source, fetched: whose log is being adopted, and up to where that has come.
-    asked: up to where it was when more was last asked for.
-    stalled_ticks: how long nothing came of it.
+    Attributes:
+        promises: the promises by acceptor. This replica's own is included once it is durable.
+        refusals: the acceptors that promised another ballot instead.
+        best_promise: the promise with the most up-to-date log so far. Its entries are adopted once
+            a quorum has promised.
+        source, fetched: the acceptor whose log is being adopted, and the last entry adopted.
+        requested: the value of ``fetched`` when more entries were last requested.
+        stalled_ticks: ticks since fetching last made progress.
     """
 
     def __init__(self) -> None:
         self.promises: dict[PeerId, Promise] = {}
         self.refusals: set[PeerId] = set()
-        self.held: PaxosMessage | None = None
+        self.best_promise: PaxosMessage | None = None
         self.source: PeerId = NO_PEER
         self.fetched = EntryId()
-        self.asked: EntryId | None = None
+        self.requested: EntryId | None = None
         self.stalled_ticks = 0
 
-    def best(self) -> PeerId:
-        """Return who promised with the highest log."""
-        return max(self.promises, key=lambda peer: _rank(self.promises[peer].last))
+    def best_acceptor(self) -> PeerId:
+        """Return the acceptor that promised with the most up-to-date log."""
+        return max(self.promises, key=lambda peer: _get_log_rank(self.promises[peer].last))
 
 
-def _rank(last: EntryId) -> tuple[int, int]:
+def _get_log_rank(last: EntryId) -> tuple[int, int]:
     return last.term, last.index
 
 
-def is_above(one: EntryId, other: EntryId) -> bool:
-    """Whether a log that ends at ``one`` may hold chosen entries that one up to ``other`` lacks."""
-    return _rank(one) > _rank(other)
+def is_more_up_to_date(one: EntryId, other: EntryId) -> bool:
+    """Return whether a log ending at ``one`` is more up to date than one ending at ``other``."""
+    return _get_log_rank(one) > _get_log_rank(other)
 
 
 class PaxosState:
-    """One replica.
+    """The complete state of one Paxos replica.
 
-    promised: the highest ballot promised. Invariant: never falls, one owner per number; durable
-        before anything is answered in it.
-    phase, followed: what it does as a proposer; whose ballot it follows, if that was heard lately.
-    elections: what is known of everybody's ballots.
-    log, cursor: its log, and how far the state machine is.
-    tracker: the configuration in force; what the proposer knows of each acceptor's log.
-    configuration_index: the entry or snapshot that brought the configuration in force.
-    proposal: see ``Proposal``.
-    seal_index: the last membership change in the proposer's log. Nothing is proposed after it
-        until it is applied: entries up to it belong to the old configuration, later ones to the
-        next.
-    transferee, transfer_ticks: whom the ballot is to be handed to, and since when.
-    uncommitted_bytes: data of proposals not yet applied; kept by the proposer.
-    reads, early_reads: reads that wait for confirmation; for the first decision of the ballot.
-    state_due_at: the tick before which no further snapshot is sent to a proposer that fetches.
-    silence_ticks: since the owner of the promised ballot was heard.
-    contested_ticks: for how long this replica might have taken over.
-    election_timeout_ticks: the timeout of the present period; None until a tick brings one.
+    Attributes:
+        promised: the highest ballot promised. Invariant: never decreases, has one owner per number,
+            and is durable before any promise or acceptance in it is sent.
+        phase: the replica's activity as a proposer.
+        leader_id: the owner of the promised ballot, if it was recently heard from as leader.
+        elections: the state of the ballot leader election.
+        log, cursor: the log, and the state machine's position in it.
+        tracker: the active configuration, and the proposer's view of each acceptor's log.
+        configuration_index: the index of the entry or snapshot that set the active configuration.
+        proposal: see ``BallotProgress``.
+        seal_index: the last membership change in the proposer's log. Nothing is proposed after it
+            until it is applied: entries up to it belong to the old configuration, later ones to the
+            new.
+        transferee, transfer_ticks: the target of a leadership transfer, and its age.
+        uncommitted_bytes: payload bytes that this proposer has proposed but not yet applied.
+        reads, early_reads: reads that wait for confirmation, or for the ballot's first decision.
+        next_snapshot_tick: the earliest tick for sending another snapshot to a fetching proposer.
+        silence_ticks: ticks since the last message from the owner of the promised ballot.
+        contested_ticks: for how many ticks this replica has had reason to take a higher ballot.
+        election_timeout_ticks: the current election timeout; None until a tick supplies one.
     """
 
     def __init__(self, options: RaftOptions, stable: StableLog, applied_index: LogIndex) -> None:
         self.options = options
         self.peer_id = options.peer_id
-        self.phase = Phase.FOLLOW
-        self.followed: PeerId = NO_PEER
+        self.phase = ProposerPhase.FOLLOW
+        self.leader_id: PeerId = NO_PEER
         self.log = RaftLog(stable)
         self.cursor = ApplyCursor(self.log, options.max_applying_bytes)
-        self.tracker = Tracker(options.max_inflight_messages, options.max_inflight_bytes)
+        self.tracker = ProgressTracker(options.max_inflight_messages, options.max_inflight_bytes)
         self.messages: list[PaxosMessage] = []
         self.messages_after_persist: list[PaxosMessage] = []
         self.read_states: list[ReadState] = []
@@ -164,7 +169,7 @@ class PaxosState:
         self.tracker.restore(configuration, self.log.last_index)
         self.configuration_index: LogIndex = max(applied_index, self.log.commit_index)
         self.promised = Ballot(stored.term, stored.vote)
-        # What a state machine applied was decided, even if the index was not written any more.
+        # Applied entries are decided, even if the decided index was not persisted before a crash.
         decided_index = max(stored.commit_index, applied_index, self.log.commit_index)
         invariant(
             decided_index <= self.log.last_index,
@@ -176,62 +181,62 @@ class PaxosState:
         self.cursor.applied_to(max(applied_index, self.cursor.applied_index), 0)
         self.elections = BallotElection(self.peer_id, self.promised, options.election_ticks)
         self.silence_ticks = 0
-        self.state_due_at = 0
-        self._begin_period()
+        self.next_snapshot_tick = 0
+        self._reset_ballot_state()
 
     @property
     def hard_state(self) -> HardState:
-        """Return what must be durable at this moment."""
+        """The state that must be persisted: the promised ballot and the decided index."""
         return HardState(self.promised.number, self.promised.owner, self.log.commit_index)
 
     @property
     def term(self) -> Term:
-        """Return the number of the promised ballot."""
+        """The number of the promised ballot."""
         return self.promised.number
 
     @property
     def vote(self) -> PeerId:
-        """Return who owns the promised ballot."""
+        """The owner of the promised ballot."""
         return self.promised.owner
 
     @property
     def role(self) -> Role:
-        """Return what is shown to users: who leads takes proposals."""
-        return Role.LEADER if self.phase is Phase.ACCEPT else Role.FOLLOWER
+        """The role reported to users: leader in the accept phase, otherwise follower."""
+        return Role.LEADER if self.phase is ProposerPhase.ACCEPT else Role.FOLLOWER
 
     @property
     def raft_leader(self) -> PeerId:
-        """Return whose ballot it follows."""
-        return self.followed
+        """The current leader, or ``NO_PEER`` if none is known."""
+        return self.leader_id
 
     @property
     def is_voter(self) -> bool:
-        """Whether this replica's promises count, as far as it knows."""
+        """Whether this replica is a voter in its current configuration."""
         return self.peer_id in self.tracker.voters
 
     @property
     def other_members(self) -> list[PeerId]:
-        """Return every other member, learners included."""
+        """The ids of all other members, including learners."""
         return [peer_id for peer_id in self.tracker.progress if peer_id != self.peer_id]
 
-    def standing(self) -> VoteResult:
-        """Return whether a quorum promised the own ballot, or cannot any more."""
+    def tally_promises(self) -> VoteResult:
+        """Return whether this ballot has won a quorum of promises, has lost, or is pending."""
         proposal = self.proposal
         votes = dict.fromkeys(proposal.refusals, False) | dict.fromkeys(proposal.promises, True)
         result = self.tracker.configuration.voters.vote_result(votes)
-        # The own promise has to be among them: one that is not durable could be made again after
-        # a restart, for the same number, with another log.
+        # The quorum must include this replica's durable promise. Otherwise it could reuse the
+        # ballot number after a restart, with a different log.
         if result is VoteResult.WON and self.peer_id not in proposal.promises:
             return VoteResult.PENDING
         return result
 
     def post(self, message: PaxosMessage) -> None:
-        """Queue a message; promises wait until all that this replica holds now is durable."""
+        """Queue a message. Promises and acceptances wait until the current state is durable."""
         kind = message.kind
         is_right = (
             (message.term, message.sender) == (self.promised.number, self.promised.owner)
-            if kind in OF_A_BALLOT
-            else kind not in ANSWERS or message.term == self.promised.number
+            if kind in PROPOSER_KINDS
+            else kind not in ACCEPTOR_RESPONSE_KINDS or message.term == self.promised.number
         )
         invariant(
             is_right,
@@ -250,8 +255,8 @@ class PaxosState:
         )
         self.messages.append(message)
 
-    def promise(self, cause: Cause, ballot: Ballot) -> None:
-        """Promise to accept nothing below ``ballot``, and enter the phase that follows."""
+    def promise(self, cause: PhaseChangeCause, ballot: Ballot) -> None:
+        """Promise to accept nothing below ``ballot``, and change phase accordingly."""
         invariant(
             ballot.number > self.promised.number,
             "INV-PAXOS-5: a promise is never taken back, and given to one owner per number",
@@ -261,26 +266,26 @@ class PaxosState:
         self.phase = next_phase(self.phase, cause)
         self.promised = ballot
         self.elections.observe(ballot)
-        self.followed = NO_PEER
+        self.leader_id = NO_PEER
         self.silence_ticks = 0
-        self._begin_period()
+        self._reset_ballot_state()
 
-    def give_up(self, cause: Cause) -> None:
-        """Stop proposing; what was promised and accepted stays."""
+    def step_down(self, cause: PhaseChangeCause) -> None:
+        """Stop proposing. The promise and the accepted entries are kept."""
         self.phase = next_phase(self.phase, cause)
-        self.followed = NO_PEER
+        self.leader_id = NO_PEER
         self.elections.is_content = False
-        self._begin_period()
+        self._reset_ballot_state()
 
-    def open_ballot(self) -> None:
-        """Enter the second phase."""
-        self.phase = next_phase(self.phase, Cause.PREPARED)
-        self.followed = self.peer_id
+    def enter_accept_phase(self) -> None:
+        """Enter the accept phase and become the leader."""
+        self.phase = next_phase(self.phase, PhaseChangeCause.PREPARED)
+        self.leader_id = self.peer_id
 
-    def _begin_period(self) -> None:
-        self.proposal = Proposal()
-        # Nothing counts as accepted before it is said to be, by this replica as well: its own log
-        # may be cut and grow again before the ballot is opened.
+    def _reset_ballot_state(self) -> None:
+        self.proposal = BallotProgress()
+        # No entry counts as accepted until it is acknowledged, not even by this replica: its log
+        # may be truncated and extended before the ballot is opened.
         self.tracker.reset(self.peer_id, 0)
         self.election_timeout_ticks: int | None = None
         self.contested_ticks = 0
@@ -291,8 +296,8 @@ class PaxosState:
         self.reads = ReadQueue[PaxosMessage]()
         self.early_reads: list[PaxosMessage] = []
 
-    def last_seal(self, low: LogIndex, high: LogIndex) -> LogIndex:
-        """Return the last membership change in ``(low, high]`` of the log, 0 if there is none."""
+    def find_last_conf_change(self, low: LogIndex, high: LogIndex) -> LogIndex:
+        """Return the index of the last membership change in ``(low, high]``, or 0."""
         found = 0
         low = max(low, self.log.first_index - 1)
         while low < high:
@@ -305,8 +310,9 @@ class PaxosState:
 
     @property
     def has_unapplied_change(self) -> bool:
-        """Whether a decided membership change is left to apply.
+        """Whether a membership change is decided but not yet applied.
 
-        It may have removed this replica, or may ask for another quorum: nobody proposes before.
+        The change may remove this replica or alter the quorum, so it must be applied before
+        proposing.
         """
-        return bool(self.last_seal(self.cursor.applied_index, self.log.commit_index))
+        return bool(self.find_last_conf_change(self.cursor.applied_index, self.log.commit_index))

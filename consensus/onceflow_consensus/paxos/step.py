@@ -1,7 +1,7 @@
-"""Which handler takes which message, what its ballot does first, and what a tick does.
+"""Dispatches Paxos messages to their handlers, and processes ticks.
 
-Rules of this file: what the ballot of a message means is decided here alone, before its kind is
-looked at. A higher one is promised, a lower one refused, an answer to another one dropped.
+A message's ballot is checked only here, before dispatch: a higher ballot is promised, a lower one
+is rejected, and a response to another ballot is dropped.
 """
 
 from __future__ import annotations
@@ -15,21 +15,27 @@ from onceflow_consensus.paxos import (
     log_replication,
     proposer,
 )
-from onceflow_consensus.paxos.elections import Reply
-from onceflow_consensus.paxos.log_replication import beat, handle_accepted
-from onceflow_consensus.paxos.messages import ANSWERS, OF_A_BALLOT, Ballot, PaxosKind, PaxosMessage
-from onceflow_consensus.paxos.state import Cause, PaxosState, Phase
+from onceflow_consensus.paxos.elections import HeartbeatReply
+from onceflow_consensus.paxos.log_replication import handle_accepted, retransmit_pending_messages
+from onceflow_consensus.paxos.messages import (
+    ACCEPTOR_RESPONSE_KINDS,
+    PROPOSER_KINDS,
+    Ballot,
+    PaxosKind,
+    PaxosMessage,
+)
+from onceflow_consensus.paxos.state import PaxosState, PhaseChangeCause, ProposerPhase
 from onceflow_consensus.raft.messages import NO_PEER
 
 Handler = Callable[[PaxosState, PaxosMessage], None]
-"""Takes one message. May raise what ``step`` documents."""
+"""Handles one message. May raise the errors that ``step`` documents."""
 
 
 def _handle_heartbeat(state: PaxosState, message: PaxosMessage) -> None:
     elections, is_member = state.elections, message.sender in state.tracker.progress
     if not is_member and message.commit_index < state.log.commit_index:
-        # One that was removed and does not know it must not believe that it has a quorum. One
-        # that knows more than this replica, on the other hand, may have been added since.
+        # A peer that is unaware of its removal must not believe that it has a quorum. A non-member
+        # that is not behind this replica, however, may have been added since.
         return
     state.post(
         PaxosMessage(
@@ -47,8 +53,8 @@ def _handle_heartbeat(state: PaxosState, message: PaxosMessage) -> None:
 
 def _handle_heartbeat_reply(state: PaxosState, message: PaxosMessage) -> None:
     elected = Ballot(message.log_term, message.vote)
-    reply = Reply(message.ballot, elected, not message.rejected, message.index)
-    state.elections.take_reply(message.sender, reply)
+    reply = HeartbeatReply(message.ballot, elected, not message.rejected, message.index)
+    state.elections.record_reply(message.sender, reply)
 
 
 HANDLERS: dict[PaxosKind, Handler] = {
@@ -57,54 +63,54 @@ HANDLERS: dict[PaxosKind, Handler] = {
     PaxosKind.PREPARE: acceptor.handle_prepare,
     PaxosKind.PROMISE: proposer.handle_promise,
     PaxosKind.FETCH: acceptor.handle_prepare,
-    PaxosKind.STATE: proposer.handle_state,
-    PaxosKind.REFUSE: proposer.handle_refusal,
+    PaxosKind.STATE: proposer.handle_fetched_snapshot,
+    PaxosKind.REFUSE: proposer.handle_ballot_refusal,
     PaxosKind.ACCEPT_SYNC: acceptor.handle_accept,
     PaxosKind.ACCEPT: acceptor.handle_accept,
     PaxosKind.DECIDE: acceptor.handle_accept,
     PaxosKind.SNAP: acceptor.handle_snapshot,
     PaxosKind.ACCEPTED: handle_accepted,
     PaxosKind.PROPOSE: proposer.handle_proposal,
-    PaxosKind.READ_INDEX: linearizable_reads.handle_read,
-    PaxosKind.READ_INDEX_RESP: linearizable_reads.take_answer,
-    PaxosKind.CONFIRM: linearizable_reads.handle_question,
-    PaxosKind.CONFIRMED: linearizable_reads.handle_confirmation,
-    PaxosKind.TRANSFER_LEADER: log_replication.handle_transfer,
-    PaxosKind.TAKE_OVER: log_replication.handle_take_over,
+    PaxosKind.READ_INDEX: linearizable_reads.handle_read_request,
+    PaxosKind.READ_INDEX_RESP: linearizable_reads.handle_read_index_response,
+    PaxosKind.CONFIRM: linearizable_reads.handle_confirm_request,
+    PaxosKind.CONFIRMED: linearizable_reads.handle_confirm_response,
+    PaxosKind.TRANSFER_LEADER: log_replication.handle_leadership_transfer,
+    PaxosKind.TAKE_OVER: log_replication.handle_take_over_request,
     PaxosKind.STORAGE_APPEND_RESP: learner.handle_persisted,
-    PaxosKind.STORAGE_APPLY_RESP: learner.handle_applied,
+    PaxosKind.STORAGE_APPLY_RESP: learner.handle_entries_applied,
 }
-"""What takes each kind of message; work for local threads is not stepped, but performed."""
+"""The handler of each message kind. The driver executes requests to local threads."""
 
 
 def step(state: PaxosState, message: PaxosMessage) -> None:
-    """Take one message, or the report of a local thread.
+    """Process one message from a peer or a local thread.
 
     Raises:
-        ProposalDropped, ReadDropped: the request was not taken; the reason says why.
-        MessageRefused: the message contradicts itself; drop it.
+        ProposalDropped, ReadDropped: the request was dropped; see the error's ``reason``.
+        MessageRefused: the message is inconsistent; drop it.
     """
     kind = message.kind
-    if kind in OF_A_BALLOT and not _admit(state, message):
+    if kind in PROPOSER_KINDS and not _admit_ballot(state, message):
         return
-    is_expected = state.phase is not Phase.FOLLOW and message.term == state.promised.number
-    if kind in ANSWERS and not is_expected:
+    is_expected = state.phase is not ProposerPhase.FOLLOW and message.term == state.promised.number
+    if kind in ACCEPTOR_RESPONSE_KINDS and not is_expected:
         return
     HANDLERS[kind](state, message)
 
 
-def _admit(state: PaxosState, message: PaxosMessage) -> bool:
+def _admit_ballot(state: PaxosState, message: PaxosMessage) -> bool:
     if message.term > state.promised.number:
-        state.promise(Cause.HIGHER_BALLOT, message.ballot)
+        state.promise(PhaseChangeCause.HIGHER_BALLOT, message.ballot)
     elif message.ballot != state.promised:
-        acceptor.refuse_ballot(state, message)
+        acceptor.reject_ballot(state, message)
         return False
     state.silence_ticks = 0
     return True
 
 
 def tick(state: PaxosState, fresh_timeout_ticks: int) -> None:
-    """Let one tick pass.
+    """Advance the replica's logical clock by one tick.
 
     Args:
         state: the replica.
@@ -116,49 +122,51 @@ def tick(state: PaxosState, fresh_timeout_ticks: int) -> None:
         state.election_timeout_ticks = fresh_timeout_ticks
     state.elections.now += 1
     state.silence_ticks += 1
-    if state.phase is Phase.FOLLOW and state.silence_ticks >= state.options.election_ticks:
-        state.followed = NO_PEER
+    if state.phase is ProposerPhase.FOLLOW and state.silence_ticks >= state.options.election_ticks:
+        state.leader_id = NO_PEER
     if state.is_voter:
         _tick_election(state, state.election_timeout_ticks)
     else:
         state.elections.is_content = False
-    if state.phase is not Phase.FOLLOW:
+    if state.phase is not ProposerPhase.FOLLOW:
         _tick_proposer(state)
     if state.elections.now % state.options.heartbeat_ticks == 0:
         if state.is_voter:
             _broadcast_heartbeat(state)
-        if state.phase is not Phase.FOLLOW:
-            beat(state)
+        if state.phase is not ProposerPhase.FOLLOW:
+            retransmit_pending_messages(state)
 
 
 def _tick_election(state: PaxosState, timeout_ticks: int) -> None:
     elections, voters = state.elections, state.tracker.configuration.voters
-    is_proposing = state.phase is not Phase.FOLLOW
+    is_proposing = state.phase is not ProposerPhase.FOLLOW
     if is_proposing and not elections.can_lead(voters):
-        state.give_up(Cause.QUORUM_LOST)
+        state.step_down(PhaseChangeCause.QUORUM_LOST)
         return
-    elections.judge(voters, is_proposing=is_proposing)
+    elections.update_leader_health(voters, is_proposing=is_proposing)
     if is_proposing:
-        # Nobody needs to be replaced, but a peer that follows a dead ballot is left behind.
-        is_contested = state.phase is Phase.ACCEPT and elections.is_outranked()
+        # This leader works, but only a higher ballot wins back a peer that follows a dead one.
+        is_contested = (
+            state.phase is ProposerPhase.ACCEPT and elections.has_leaderless_higher_ballot()
+        )
         wait_ticks = timeout_ticks
     else:
-        is_contested = elections.may_take_over(voters)
-        # Who is not heard was not heard for an election timeout already.
+        is_contested = elections.can_take_over_leadership(voters)
+        # Detecting an unresponsive leader has already taken one election timeout.
         wait_ticks = timeout_ticks - state.options.election_ticks
     state.contested_ticks = state.contested_ticks + 1 if is_contested else 0
     if state.contested_ticks > wait_ticks:
         state.contested_ticks = 0
-        proposer.take_over(state)
+        proposer.start_new_ballot(state)
 
 
 def _tick_proposer(state: PaxosState) -> None:
     limit = state.options.election_ticks
     proposal = state.proposal
-    if state.phase is Phase.PREPARE and proposal.source != NO_PEER:
+    if state.phase is ProposerPhase.PREPARE and proposal.source != NO_PEER:
         proposal.stalled_ticks += 1
         if proposal.stalled_ticks >= limit:
-            state.give_up(Cause.STALLED)
+            state.step_down(PhaseChangeCause.STALLED)
         return
     if state.transferee != NO_PEER:
         state.transfer_ticks += 1

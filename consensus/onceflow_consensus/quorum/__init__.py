@@ -1,1 +1,1 @@
-"""Which sets of peers decide: shared by the engines, free of any state and of any I/O."""
+"""Quorum calculations that both engines share, without state or I/O."""

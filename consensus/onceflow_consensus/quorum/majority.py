@@ -1,11 +1,11 @@
 """Decisions of a majority, and of a joint quorum, in which two majorities must agree.
 
-Pure functions over a set of voters. An empty set decides nothing and hinders nothing: every vote is
+Pure functions over a set of voters. An empty set imposes no constraint: every vote is
 won and every index is committed, which makes it the neutral half of a joint quorum.
 
-A joint quorum decides while the membership changes (Raft thesis, section 4.3). Its halves are asked
-separately. Counting a majority of their union instead would let two disjoint majorities decide
-differently. Must never import anything that does I/O, nor any engine.
+A joint quorum decides while the membership changes (Raft thesis, section 4.3). Its halves are
+counted separately. Counting a majority of their union instead would let two disjoint majorities
+decide differently. Must never import anything that does I/O, nor any engine.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from dataclasses import dataclass
 from enum import Enum
 
 PeerId = int
-"""Identity of a participant: a positive number below 2**64 - 2, never given to another one."""
+"""The id of a node: a positive number below 2**64 - 2 that is never reused."""
 
 EVERY_INDEX = 2**64 - 1
 """The committed index of an empty quorum: larger than any index, hence neutral under ``min``."""
 
 
 class VoteResult(Enum):
-    """Outcome of a poll."""
+    """Outcome of a vote."""
 
     PENDING = "VotePending"
     LOST = "VoteLost"
@@ -31,7 +31,7 @@ class VoteResult(Enum):
 
 
 def majority_size(voter_count: int) -> int:
-    """Return the smallest number of voters any two groups of which share a member."""
+    """Return the number of voters that form a majority."""
     return voter_count // 2 + 1
 
 
@@ -64,8 +64,8 @@ def vote_result(voters: AbstractSet[PeerId], votes: Mapping[PeerId, bool]) -> Vo
 class JointVoters:
     """The voters of a configuration: one majority, or two while the membership changes.
 
-    ``incoming`` are the voters of the configuration that is in force or being entered.
-    ``outgoing`` are the voters of the one being left; empty unless the configuration is joint.
+    ``incoming`` are the voters of the current or new configuration.
+    ``outgoing`` are the voters of the old configuration; empty unless the configuration is joint.
     """
 
     incoming: frozenset[PeerId] = frozenset()
@@ -77,11 +77,11 @@ class JointVoters:
 
     @property
     def peer_ids(self) -> frozenset[PeerId]:
-        """Return every voter of either half."""
+        """The voters of both halves."""
         return self.incoming | self.outgoing
 
     def committed_index(self, acked: Mapping[PeerId, int]) -> int:
-        """Return the largest index that each half has acknowledged by a majority."""
+        """Return the largest index that a majority of each half has acknowledged."""
         index = committed_index(self.incoming, acked)
         return min(index, committed_index(self.outgoing, acked)) if self.outgoing else index
 

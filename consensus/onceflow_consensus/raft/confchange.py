@@ -1,13 +1,13 @@
-"""Who belongs to the group, and how a membership becomes another.
+"""Cluster configurations and membership changes.
 
-A ``Configuration`` has the voters, the learners, and the half-way state of a joint configuration.
-When it takes effect is decided in ``proposing``.
+A ``Configuration`` holds the voters, the learners and the state of a joint configuration. The
+module ``proposals`` decides when it takes effect.
 
-Its changes are pure functions (Raft thesis, chapter 4; etcd-raft's confchange): a configuration and
-a change in, the next configuration out, or a refusal. At most one voter may change directly,
-because then any old and any new majority share a member. More go through a joint configuration, in
-which both majorities decide. A change that repeats what holds already is no error, since retries
-propose it again.
+Changes are pure functions (Raft thesis, chapter 4; etcd-raft's confchange) that return the next
+configuration or raise an error. At most one voter may change directly, because then any old and any
+new majority share a member. Larger changes go through a joint configuration, in which both
+majorities decide. A change that is already in effect is not an error, because a retry may propose
+it again.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import struct
 from dataclasses import dataclass, replace
 from enum import Enum
 
-from onceflow_consensus.errors import ConfChangeRefusal, ConfChangeRefused, invariant
+from onceflow_consensus.errors import ConfChangeRefusalReason, ConfChangeRefused, invariant
 from onceflow_consensus.quorum.majority import JointVoters, PeerId
 
 _NOBODY: frozenset[PeerId] = frozenset()
@@ -25,7 +25,7 @@ _NO_VOTERS = JointVoters()
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """The membership in force on a replica.
+    """The cluster membership that is active on a replica.
 
     voters: the majorities that decide; two while the configuration is joint.
     learners: receive the log and do not vote.
@@ -41,15 +41,15 @@ class Configuration:
 
     @property
     def peer_ids(self) -> frozenset[PeerId]:
-        """Return every member, voting or not."""
+        """The ids of all voters and learners."""
         return self.voters.peer_ids | self.learners
 
     @property
     def is_joint(self) -> bool:
-        """Whether the configuration is half-way between two memberships."""
+        """Whether this is a joint configuration of old and new voters."""
         return self.voters.is_joint
 
-    def checked(self) -> Configuration:
+    def validate(self) -> Configuration:
         invariant(
             not self.learners & self.voters.peer_ids,
             "INV-RAFT-7: nobody is a voter and a learner at once",
@@ -70,13 +70,13 @@ class Configuration:
 
 
 EMPTY_CONFIGURATION = Configuration()
-"""The configuration of a replica that was told nothing: it cannot elect itself."""
+"""The configuration of a replica that knows no members yet. It cannot elect itself."""
 
 
-def configuration_of(
+def create_configuration(
     voters: frozenset[PeerId], learners: frozenset[PeerId] = _NOBODY
 ) -> Configuration:
-    return Configuration(JointVoters(voters), learners).checked()
+    return Configuration(JointVoters(voters), learners).validate()
 
 
 _HEADER = struct.Struct("<BBH")
@@ -85,7 +85,7 @@ _FORMAT = 1
 
 
 class ChangeOp(Enum):
-    """What happens to one peer. The letters are those of the text cases."""
+    """An operation on one peer. The values are the letters of etcd-raft's test cases."""
 
     ADD_VOTER = "v"
     ADD_LEARNER = "l"
@@ -93,11 +93,12 @@ class ChangeOp(Enum):
     UPDATE = "u"
 
 
-class Transition(Enum):
-    """Whether a change goes through a joint configuration, and who ends it.
+class ConfChangeTransition(Enum):
+    """Whether a change uses a joint configuration, and how that configuration is left.
 
-    AUTO: directly if one change allows it, else as IMPLICIT. IMPLICIT: joint, left by the leader.
-    EXPLICIT: joint, left when an empty change is proposed.
+    AUTO applies a single operation directly, and otherwise behaves like IMPLICIT. IMPLICIT enters a
+    joint configuration that the leader leaves automatically. EXPLICIT enters one that is left when
+    an empty change is proposed.
     """
 
     AUTO = 0
@@ -106,8 +107,8 @@ class Transition(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class SingleChange:
-    """One operation on one peer; peer 0 marks an operation that was taken back."""
+class SinglePeerChange:
+    """A membership operation on one peer. Peer id 0 marks a cancelled operation."""
 
     op: ChangeOp
     peer_id: PeerId
@@ -115,20 +116,20 @@ class SingleChange:
 
 @dataclass(frozen=True, slots=True)
 class ConfChange:
-    """A proposed change of the membership; without any operation it leaves a joint one."""
+    """A proposed membership change. An empty change leaves a joint configuration."""
 
-    changes: tuple[SingleChange, ...] = ()
-    transition: Transition = Transition.AUTO
+    changes: tuple[SinglePeerChange, ...] = ()
+    transition: ConfChangeTransition = ConfChangeTransition.AUTO
     context: bytes = b""
 
     @property
     def leaves_joint(self) -> bool:
-        return self.transition is Transition.AUTO and not self.changes
+        return self.transition is ConfChangeTransition.AUTO and not self.changes
 
     @property
     def enters_joint(self) -> bool:
         """Whether the change must go through a joint configuration."""
-        return self.transition is not Transition.AUTO or len(self.changes) > 1
+        return self.transition is not ConfChangeTransition.AUTO or len(self.changes) > 1
 
 
 LEAVE_JOINT = ConfChange()
@@ -138,7 +139,7 @@ _OPS = tuple(ChangeOp)
 
 
 def encode_conf_change(change: ConfChange) -> bytes:
-    """Return the data of an entry that carries ``change``; leaving a joint one has no data."""
+    """Encode a change as entry data. ``LEAVE_JOINT`` is encoded as empty data."""
     if change == LEAVE_JOINT:
         return b""
     parts = [_HEADER.pack(_FORMAT, change.transition.value, len(change.changes))]
@@ -147,14 +148,14 @@ def encode_conf_change(change: ConfChange) -> bytes:
 
 
 def decode_conf_change(data: bytes) -> ConfChange:
-    """Return the change an entry's data carries."""
+    """Decode the membership change in an entry's data."""
     if not data:
         return LEAVE_JOINT
     invariant(len(data) >= _HEADER.size, "INV-RAFT-17: a configuration entry is whole", data=data)
     version, transition, count = _HEADER.unpack_from(data)
     end = _HEADER.size + count * _CHANGE.size
     invariant(
-        version == _FORMAT and transition < len(Transition) and len(data) >= end,
+        version == _FORMAT and transition < len(ConfChangeTransition) and len(data) >= end,
         "INV-RAFT-17: a configuration entry is of a known format",
         data=data,
     )
@@ -164,23 +165,24 @@ def decode_conf_change(data: bytes) -> ConfChange:
         "INV-RAFT-17: a configuration entry holds known operations",
         data=data,
     )
-    changes = tuple(SingleChange(_OPS[op], peer_id) for op, peer_id in packed)
-    return ConfChange(changes, Transition(transition), data[end:])
+    changes = tuple(SinglePeerChange(_OPS[op], peer_id) for op, peer_id in packed)
+    return ConfChange(changes, ConfChangeTransition(transition), data[end:])
 
 
 @dataclass(frozen=True, slots=True)
-class ConfOutcome:
-    """The next configuration, and the members whose progress must start anew.
+class ConfChangeResult:
+    """The configuration that results from a membership change.
 
-    A peer that leaves and comes back within one change is fresh too: it may have lost its log.
+    ``fresh`` lists the added members, whose replication progress must be reset. It includes a peer
+    that one change removes and adds again, because that peer may have lost its log.
     """
 
     configuration: Configuration
     fresh: frozenset[PeerId] = frozenset()
 
 
-class _Draft:
-    """A configuration that is being changed. ``members`` are those that have a progress."""
+class _ConfigurationBuilder:
+    """A mutable configuration during a change. ``members`` are peers whose progress is tracked."""
 
     def __init__(self, before: Configuration) -> None:
         self.incoming = set(before.voters.incoming)
@@ -191,7 +193,7 @@ class _Draft:
         self.fresh: set[PeerId] = set()
 
     def make_voter(self, peer_id: PeerId) -> None:
-        self._track(peer_id)
+        self._track_member(peer_id)
         self.learners.discard(peer_id)
         self.learners_next.discard(peer_id)
         self.incoming.add(peer_id)
@@ -199,10 +201,10 @@ class _Draft:
     def make_learner(self, peer_id: PeerId) -> None:
         if peer_id in self.learners:
             return
-        self._track(peer_id)
+        self._track_member(peer_id)
         self.incoming.discard(peer_id)
-        # An outgoing voter stays one until the joint configuration is left: a peer must not be
-        # voter and learner at once.
+        # An outgoing voter remains a voter until the joint configuration is left: a peer must not
+        # be voter and learner at once.
         target = self.learners_next if peer_id in self.outgoing else self.learners
         target.add(peer_id)
 
@@ -213,70 +215,78 @@ class _Draft:
         if peer_id not in self.outgoing:
             self.members.discard(peer_id)
 
-    def outcome(self, *, auto_leave: bool = False) -> ConfOutcome:
+    def build_result(self, *, auto_leave: bool = False) -> ConfChangeResult:
         configuration = Configuration(
             JointVoters(frozenset(self.incoming), self.outgoing),
             frozenset(self.learners),
             frozenset(self.learners_next),
             auto_leave,
         )
-        return ConfOutcome(configuration.checked(), frozenset(self.fresh & self.members))
+        return ConfChangeResult(configuration.validate(), frozenset(self.fresh & self.members))
 
-    def _track(self, peer_id: PeerId) -> None:
+    def _track_member(self, peer_id: PeerId) -> None:
         if peer_id not in self.members:
             self.members.add(peer_id)
             self.fresh.add(peer_id)
 
 
-def change_configuration(before: Configuration, change: ConfChange) -> ConfOutcome:
-    """Return what ``change`` makes of ``before``.
+def change_configuration(before: Configuration, change: ConfChange) -> ConfChangeResult:
+    """Return the configuration that results from applying ``change`` to ``before``.
 
     Raises:
-        ConfChangeRefused: the change does not fit; the configuration stays as it is.
+        ConfChangeRefused: the change is invalid for ``before``.
     """
     if change.leaves_joint:
         return leave_joint(before)
     if change.enters_joint:
-        auto_leave = change.transition is not Transition.EXPLICIT
+        auto_leave = change.transition is not ConfChangeTransition.EXPLICIT
         return enter_joint(before, change.changes, auto_leave=auto_leave)
-    return simple(before, change.changes)
+    return apply_simple_change(before, change.changes)
 
 
-def simple(before: Configuration, changes: tuple[SingleChange, ...]) -> ConfOutcome:
-    """Apply a change of at most one voter directly."""
+def apply_simple_change(
+    before: Configuration, changes: tuple[SinglePeerChange, ...]
+) -> ConfChangeResult:
+    """Apply a change that affects at most one voter, without a joint configuration."""
     if before.is_joint:
-        raise ConfChangeRefused(ConfChangeRefusal.SIMPLE_WHILE_JOINT)
-    draft = _drafted(before, changes)
+        raise ConfChangeRefused(ConfChangeRefusalReason.SIMPLE_WHILE_JOINT)
+    draft = _apply_changes(before, changes)
     if len(draft.incoming ^ before.voters.incoming) > 1:
-        raise ConfChangeRefused(ConfChangeRefusal.TOO_MANY_VOTERS)
-    return draft.outcome()
+        raise ConfChangeRefused(ConfChangeRefusalReason.TOO_MANY_VOTERS)
+    return draft.build_result()
 
 
 def enter_joint(
-    before: Configuration, changes: tuple[SingleChange, ...], *, auto_leave: bool
-) -> ConfOutcome:
-    """Make the present voters the outgoing half and apply the changes to the incoming one."""
+    before: Configuration, changes: tuple[SinglePeerChange, ...], *, auto_leave: bool
+) -> ConfChangeResult:
+    """Enter a joint configuration.
+
+    The current voters become the outgoing voters. The incoming voters are the current voters with
+    the changes applied.
+    """
     if before.is_joint:
-        raise ConfChangeRefused(ConfChangeRefusal.ALREADY_JOINT)
+        raise ConfChangeRefused(ConfChangeRefusalReason.ALREADY_JOINT)
     if not before.voters.incoming:
-        raise ConfChangeRefused(ConfChangeRefusal.ZERO_VOTERS)
+        raise ConfChangeRefused(ConfChangeRefusalReason.ZERO_VOTERS)
     joint = JointVoters(before.voters.incoming, before.voters.incoming)
-    draft = _drafted(replace(before, voters=joint), changes)
-    return draft.outcome(auto_leave=auto_leave)
+    draft = _apply_changes(replace(before, voters=joint), changes)
+    return draft.build_result(auto_leave=auto_leave)
 
 
-def leave_joint(before: Configuration) -> ConfOutcome:
-    """Drop the outgoing half; voters that wait to become learners become them."""
+def leave_joint(before: Configuration) -> ConfChangeResult:
+    """Drop the outgoing voters, and turn ``learners_next`` into learners."""
     if not before.is_joint:
-        raise ConfChangeRefused(ConfChangeRefusal.NOT_JOINT)
+        raise ConfChangeRefused(ConfChangeRefusalReason.NOT_JOINT)
     after = Configuration(
         JointVoters(before.voters.incoming), before.learners | before.learners_next
     )
-    return ConfOutcome(after.checked())
+    return ConfChangeResult(after.validate())
 
 
-def _drafted(before: Configuration, changes: tuple[SingleChange, ...]) -> _Draft:
-    draft = _Draft(before)
+def _apply_changes(
+    before: Configuration, changes: tuple[SinglePeerChange, ...]
+) -> _ConfigurationBuilder:
+    draft = _ConfigurationBuilder(before)
     for change in changes:
         if change.peer_id == 0:
             continue
@@ -287,5 +297,5 @@ def _drafted(before: Configuration, changes: tuple[SingleChange, ...]) -> _Draft
         elif change.op is ChangeOp.REMOVE:
             draft.remove(change.peer_id)
     if not draft.incoming:
-        raise ConfChangeRefused(ConfChangeRefusal.NO_VOTERS_LEFT)
+        raise ConfChangeRefused(ConfChangeRefusalReason.NO_VOTERS_LEFT)
     return draft

@@ -1,7 +1,7 @@
-"""Elections: who campaigns, who votes for whom, when a leader gives up.
+"""Raft leader election: campaigning, voting, and stepping down without a quorum.
 
-Raft paper 5.2 and 5.4.1; PreVote and the check of the quorum from the thesis, sections 9.6 and
-6.2. Time is counted in ticks of the driver, who also brings the random part of the timeout.
+Raft paper 5.2 and 5.4.1; PreVote and CheckQuorum are from the thesis, sections 9.6 and 6.2. Time is
+counted in ticks. The driver supplies the ticks and the randomized election timeout.
 """
 
 from __future__ import annotations
@@ -21,38 +21,42 @@ from onceflow_consensus.raft.messages import (
 )
 from onceflow_consensus.raft.proposals import append_entries
 from onceflow_consensus.raft.sending import broadcast_append
-from onceflow_consensus.raft.state import Cause, RaftState, Role
+from onceflow_consensus.raft.state import RaftState, Role, RoleChangeCause
 
 
-class Campaign(Enum):
-    """What a campaign is for. TRANSFER asks for votes although a leader lives."""
+class CampaignType(Enum):
+    """The type of a campaign. TRANSFER requests votes even though a leader is active."""
 
     PRE_ELECTION = "pre-election"
     ELECTION = "election"
     TRANSFER = "transfer"
 
 
-ANSWER_KINDS = {
+VOTE_RESPONSE_KINDS = {
     MessageKind.VOTE: MessageKind.VOTE_RESP,
     MessageKind.PRE_VOTE: MessageKind.PRE_VOTE_RESP,
 }
-"""The answer to each request for a vote."""
+"""The response kind for each kind of vote request."""
 
 
-def handle_hup(state: RaftState, _message: Message) -> None:
-    """Campaign because no leader was heard for an election timeout, or because asked to."""
-    hup(state, Campaign.PRE_ELECTION if state.options.pre_vote else Campaign.ELECTION)
+def handle_campaign_trigger(state: RaftState, _message: Message) -> None:
+    """Start a campaign after an election timeout, or on request."""
+    maybe_campaign(
+        state, CampaignType.PRE_ELECTION if state.options.pre_vote else CampaignType.ELECTION
+    )
 
 
 def handle_timeout_now(state: RaftState, _message: Message) -> None:
-    """Campaign at once: the leader hands over to this replica."""
-    hup(state, Campaign.TRANSFER)
+    """Campaign immediately, because the leader is transferring leadership to this replica."""
+    maybe_campaign(state, CampaignType.TRANSFER)
 
 
-def hup(state: RaftState, campaign: Campaign) -> None:
-    """Campaign if this replica may: not as leader, nor with a membership change left to apply.
+def maybe_campaign(state: RaftState, campaign: CampaignType) -> None:
+    """Start a campaign if this replica is allowed to.
 
-    Such a change may have removed this replica, or may need another quorum for its election.
+    A replica does not campaign if it is the leader or is not promotable. It also waits until
+    committed membership changes are applied, because a change may remove the replica or alter the
+    quorum.
     """
     if state.role is Role.LEADER or not state.is_promotable or _has_unapplied_change(state):
         return
@@ -69,8 +73,8 @@ def _has_unapplied_change(state: RaftState) -> bool:
     return False
 
 
-def _campaign(state: RaftState, campaign: Campaign) -> None:
-    if campaign is Campaign.PRE_ELECTION:
+def _campaign(state: RaftState, campaign: CampaignType) -> None:
+    if campaign is CampaignType.PRE_ELECTION:
         state.become_pre_candidate()
         kind, term = MessageKind.PRE_VOTE, state.term + 1
     else:
@@ -79,8 +83,8 @@ def _campaign(state: RaftState, campaign: Campaign) -> None:
     last = state.log.last_id
     for peer_id in sorted(state.tracker.voters):
         if peer_id == state.peer_id:
-            # The own vote counts when it is durable, as everybody's.
-            state.post(Message(ANSWER_KINDS[kind], peer_id, peer_id, term))
+            # Like any other vote, the replica's own counts only once it is durable.
+            state.post(Message(VOTE_RESPONSE_KINDS[kind], peer_id, peer_id, term))
             continue
         state.post(
             Message(
@@ -90,17 +94,17 @@ def _campaign(state: RaftState, campaign: Campaign) -> None:
                 term,
                 log_term=last.term,
                 index=last.index,
-                context=TRANSFER_CONTEXT if campaign is Campaign.TRANSFER else b"",
+                context=TRANSFER_CONTEXT if campaign is CampaignType.TRANSFER else b"",
             )
         )
 
 
 def handle_vote_request(state: RaftState, message: Message) -> None:
-    """Vote for a candidate whose log holds all that may be committed, once per term.
+    """Grant one vote per term, to a candidate whose log is at least as up to date.
 
-    A learner votes too: the candidate may know that it was promoted before it knows itself. A
-    refusal tells what is committed here: a candidate may lack nothing but the knowledge that the
-    change is committed by which the refusing voter left, and could then never be elected.
+    A learner votes too, because the candidate may know of its promotion before it does. A rejection
+    carries the local commit index. Without it, a candidate that does not know that this voter's
+    removal is committed could never be elected.
     """
     can_vote = (
         state.vote == message.sender
@@ -108,76 +112,84 @@ def handle_vote_request(state: RaftState, message: Message) -> None:
         or (message.kind is MessageKind.PRE_VOTE and message.term > state.term)
     )
     granted = can_vote and is_up_to_date(state.log, EntryId(message.log_term, message.index))
-    # A grant answers in the term it was asked for; a refusal tells the own term, so that a
-    # candidate that is behind learns it.
+    # A grant uses the request's term. A rejection uses the local term, so that a stale candidate
+    # learns of it.
     if not granted:
-        refuse_vote(state, message)
+        reject_vote(state, message)
         return
-    state.post(Message(ANSWER_KINDS[message.kind], message.sender, state.peer_id, message.term))
+    state.post(
+        Message(VOTE_RESPONSE_KINDS[message.kind], message.sender, state.peer_id, message.term)
+    )
     if message.kind is MessageKind.VOTE:
         state.election_elapsed_ticks = 0
         state.vote = message.sender
 
 
-def refuse_vote(state: RaftState, message: Message) -> None:
-    """Answer a request for a vote with a refusal, in the own term."""
-    told = EntryId()
+def reject_vote(state: RaftState, message: Message) -> None:
+    """Reject a vote request, in this replica's term."""
+    committed = EntryId()
     if state.options.refusals_tell_commit:
         commit_index = state.log.commit_index
-        told = EntryId(state.log.term_at(commit_index) or 0, commit_index)
+        committed = EntryId(state.log.term_at(commit_index) or 0, commit_index)
     state.post(
         Message(
-            ANSWER_KINDS[message.kind],
+            VOTE_RESPONSE_KINDS[message.kind],
             message.sender,
             state.peer_id,
             state.term,
-            log_term=told.term,
-            index=told.index,
+            log_term=committed.term,
+            index=committed.index,
             rejected=True,
         )
     )
 
 
-def handle_vote_answer(state: RaftState, message: Message) -> None:
-    """Count a vote; act when the poll is decided."""
-    if message.rejected and _learns_of_change(state, EntryId(message.log_term, message.index)):
-        # It may no longer be a voter, or need other votes: the change is applied first.
-        state.become_follower(Cause.CHANGE_LEARNED, state.term, NO_PEER)
+def handle_vote_response(state: RaftState, message: Message) -> None:
+    """Record a vote, and change role if the election is decided."""
+    if message.rejected and _adopt_commit_index_from_rejection(
+        state, EntryId(message.log_term, message.index)
+    ):
+        # Apply the change first: it may remove this replica or alter the quorum.
+        state.become_follower(RoleChangeCause.CHANGE_LEARNED, state.term, NO_PEER)
         return
     result = state.tracker.record_vote(message.sender, is_granted=not message.rejected)
     if result is VoteResult.LOST:
-        state.become_follower(Cause.OUTVOTED, state.term, NO_PEER)
+        state.become_follower(RoleChangeCause.OUTVOTED, state.term, NO_PEER)
     elif result is VoteResult.WON and state.role is Role.PRE_CANDIDATE:
-        _campaign(state, Campaign.ELECTION)
+        _campaign(state, CampaignType.ELECTION)
     elif result is VoteResult.WON and state.peer_id in state.tracker.votes:
-        # The own vote is among them, so that the term is durable: a candidate that led before, and
-        # lost the term in a crash, could be elected in it again and write other entries in it.
+        # This replica's own vote proves that the term is durable. Otherwise a leader could forget
+        # the term in a crash, win it again, and write different entries in it.
         state.become_leader()
-        # An entry of the own term: only with it can anything before it be committed.
+        # Earlier entries can be committed only together with an entry of this term.
         append_entries(state, (Entry(),))
         broadcast_append(state)
 
 
-def _learns_of_change(state: RaftState, told: EntryId) -> bool:
-    """Raise the commit index to a told one; return whether a membership change lies below it.
+def _adopt_commit_index_from_rejection(state: RaftState, committed: EntryId) -> bool:
+    """Adopt the commit index that a peer sent with its vote rejection.
 
-    Safe from anybody: an entry that is committed is committed for all, and the log holds it.
+    Return True if the commit index advanced and a committed membership change is left to apply. Any
+    sender can be trusted: the index is adopted only if the local log contains the same entry.
     """
-    if told.index <= state.log.commit_index or not state.log.matches(told):
+    if committed.index <= state.log.commit_index or not state.log.matches(committed):
         return False
-    state.log.commit_to(told.index)
+    state.log.commit_to(committed.index)
     return _has_unapplied_change(state)
 
 
 def handle_check_quorum(state: RaftState, _message: Message) -> None:
-    """Step down if no quorum was heard since the last check."""
+    """Step down if no quorum has been active since the last check."""
     if not state.tracker.is_quorum_active():
-        state.become_follower(Cause.QUORUM_LOST, state.term, NO_PEER)
+        state.become_follower(RoleChangeCause.QUORUM_LOST, state.term, NO_PEER)
     state.tracker.clear_activity(state.peer_id)
 
 
-def is_lease_held(state: RaftState) -> bool:
-    """Whether this replica believes in a living leader, and so refuses votes (thesis, 6.2)."""
+def is_leader_lease_active(state: RaftState) -> bool:
+    """Return whether a leader was active recently.
+
+    While that is so, this replica ignores vote requests (Raft thesis, 6.2).
+    """
     return (
         state.options.check_quorum
         and state.raft_leader != NO_PEER

@@ -1,12 +1,12 @@
-"""What a replica does with the messages of the term's leader: append, heartbeat, snapshot.
+"""Handles the leader's messages on a follower: appends, heartbeats and snapshots.
 
-Acknowledgements are posted here and leave only when what they promise is durable; see
-``RaftState.post``. An acknowledgement names the index that the message itself proved.
+An acknowledgement is sent only once the acknowledged entries are durable; see ``RaftState.post``.
+It covers only the entries that the message itself proved to match.
 """
 
 from __future__ import annotations
 
-from onceflow_consensus.errors import MessageRefused, RefusalReason, invariant
+from onceflow_consensus.errors import MessageRefusalReason, MessageRefused, invariant
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.log import append_from_leader, find_conflict_by_term, is_contiguous
 from onceflow_consensus.raft.messages import (
@@ -18,15 +18,15 @@ from onceflow_consensus.raft.messages import (
     RaftSnapshot,
 )
 from onceflow_consensus.raft.options import ReadMode
-from onceflow_consensus.raft.state import Cause, RaftState, Role
+from onceflow_consensus.raft.state import RaftState, Role, RoleChangeCause
 
 
-def _follow(state: RaftState, raft_leader: PeerId) -> None:
+def _follow_leader(state: RaftState, raft_leader: PeerId) -> None:
     if state.role is Role.FOLLOWER:
         state.election_elapsed_ticks = 0
         state.raft_leader = raft_leader
     else:
-        state.become_follower(Cause.LEADER_HEARD, state.term, raft_leader)
+        state.become_follower(RoleChangeCause.LEADER_HEARD, state.term, raft_leader)
 
 
 def _acknowledge(state: RaftState, to: PeerId, index: LogIndex) -> None:
@@ -34,13 +34,15 @@ def _acknowledge(state: RaftState, to: PeerId, index: LogIndex) -> None:
 
 
 def handle_append(state: RaftState, message: Message) -> None:
-    """Take an append of the leader, or say where the logs may agree."""
+    """Append the leader's entries, or reject them with a hint where the logs may match."""
     previous = EntryId(message.log_term, message.index)
     if not is_contiguous(previous, message.entries, message.term):
-        raise MessageRefused(RefusalReason.NOT_CONTIGUOUS, message.kind.value, message.sender)
-    _follow(state, message.sender)
+        raise MessageRefused(
+            MessageRefusalReason.NOT_CONTIGUOUS, message.kind.value, message.sender
+        )
+    _follow_leader(state, message.sender)
     if previous.index < state.log.commit_index:
-        # A delayed append: what is committed agrees in any case.
+        # A delayed append: committed entries always match.
         _acknowledge(state, message.sender, state.log.commit_index)
         return
     proven = append_from_leader(state.log, previous, message.entries, message.commit_index)
@@ -65,8 +67,8 @@ def handle_append(state: RaftState, message: Message) -> None:
 
 
 def handle_heartbeat(state: RaftState, message: Message) -> None:
-    """Take a heartbeat: learn the commit index, and answer with the context it carried."""
-    _follow(state, message.sender)
+    """Update the commit index from a heartbeat, and echo its context in the response."""
+    _follow_leader(state, message.sender)
     state.log.commit_to(message.commit_index)
     state.post(
         Message(
@@ -80,17 +82,17 @@ def handle_heartbeat(state: RaftState, message: Message) -> None:
 
 
 def handle_snapshot(state: RaftState, message: Message) -> None:
-    """Take a snapshot if it brings anything, and acknowledge what is held in either case."""
-    _follow(state, message.sender)
+    """Install a snapshot if it is newer than the log, and acknowledge the resulting index."""
+    _follow_leader(state, message.sender)
     received = message.raft_snapshot
-    if received is not None and _restore(state, received):
+    if received is not None and _restore_snapshot(state, received):
         _acknowledge(state, message.sender, state.log.last_index)
     else:
         _acknowledge(state, message.sender, state.log.commit_index)
 
 
-def _restore(state: RaftState, received: RaftSnapshot) -> bool:
-    """Replace log and configuration by a snapshot; return False if it is not needed."""
+def _restore_snapshot(state: RaftState, received: RaftSnapshot) -> bool:
+    """Replace the log and configuration with a snapshot; return False if it is ignored."""
     if received.index <= state.log.commit_index:
         return False
     invariant(
@@ -99,11 +101,11 @@ def _restore(state: RaftState, received: RaftSnapshot) -> bool:
         role=state.role.value,
     )
     if state.peer_id not in received.configuration.peer_ids:
-        # A snapshot from before this replica joined, or after it left: it would make it a
-        # stranger to its own group. The leader sends a later one.
+        # A snapshot from before this replica joined, or after it left: installing it would drop
+        # this replica from its own configuration. The leader sends a later one.
         return False
     if state.log.matches(EntryId(received.term, received.index)):
-        # The log holds it all: what follows the snapshot's index must not be thrown away.
+        # The log already covers the snapshot, and its later entries must be kept.
         state.log.commit_to(received.index)
         return False
     state.log.restore(received)
@@ -113,9 +115,10 @@ def _restore(state: RaftState, received: RaftSnapshot) -> bool:
 
 
 def forget_leader(state: RaftState, _message: Message) -> None:
-    """Forget who leads, so that a vote can be given before the election timeout.
+    """Forget the current leader, so that this replica can vote before the election timeout.
 
-    Not with lease reads: the leader counts on not being replaced within its lease.
+    With lease reads this does nothing, because the leader relies on not being replaced during its
+    lease.
     """
     if state.options.read_mode is not ReadMode.LEASE:
         state.raft_leader = NO_PEER

@@ -1,21 +1,21 @@
 """The replica's log: the stable part and the unstable tail as one sequence.
 
-The commit index lives here, because its rule is the log's: it never goes back and never exceeds
-what is stored. Which entries a leader may count as committed is decided in ``replication``.
+The log owns the commit index, which never decreases and never exceeds the last index. Which entries
+a leader may count as committed is decided in ``replication``.
 
-``StableLog`` is what the engine asks of the durable log, and nothing more. The engine only reads;
+``StableLog`` is the engine's whole interface to the durable log. The engine only reads;
 it writes by handing entries, hard state and snapshots to its driver. Reads happen inside a step and
 must therefore not block for long: recent entries belong in memory. One implementation is in memory,
 for tests and simulation, and one in segments on disk.
 
 ``UnstableLog`` is the tail that is not yet known to be durable. Entries at and above ``offset``
-live there until the writer reports them durable. ``in_progress_offset`` divides those that were
-handed to the writer from those that were not. A snapshot received from the leader waits there
-likewise; it stands for everything below ``offset``. Truncation moves both offsets back, so that a
-report for entries that were meanwhile replaced must name their term to be believed.
+live there until the writer reports them durable. ``in_progress_offset`` separates the entries
+already passed to the writer from the rest. A snapshot received from the leader also waits there,
+and replaces everything below ``offset``. Truncation moves both offsets back, so that a report for
+entries that were meanwhile replaced is recognised by its term and ignored.
 
-Two logs are compared by free functions, the checks of AppendEntries and of votes (Raft paper, 5.3
-and 5.4.1). An append is taken only after the entry it follows matches; only entries that conflict
+Module-level functions implement the log checks of AppendEntries and RequestVote (Raft paper, 5.3
+and 5.4.1). An append is accepted only if its previous entry matches; only entries that conflict
 are replaced, because a delayed append must not cut off newer ones; a position is compared
 lexicographically by (term, index).
 
@@ -38,52 +38,53 @@ from onceflow_consensus.raft.messages import (
     RaftSnapshot,
     Term,
     encoded_bytes,
-    limit_bytes,
+    truncate_entries_to_size,
 )
 
 
 class StableLog(Protocol):
     """The durable part of a replica's log, contiguous from ``first_index`` to ``last_index``.
 
-    Entries below ``first_index`` are covered by a snapshot. Their application was reported to the
-    engine before they were dropped: it may read any entry above ``Status.applied_index``. An
-    empty log has ``last_index == first_index - 1``.
+    Entries below ``first_index`` are covered by a snapshot. They may be dropped only after they
+    were reported as applied, because the engine may read any entry above ``Status.applied_index``.
+    An empty log has ``last_index == first_index - 1``.
     """
 
     @property
     def first_index(self) -> LogIndex:
-        """Return the lowest index whose entry is kept."""
+        """The index of the first entry that is not compacted."""
         ...
 
     @property
     def last_index(self) -> LogIndex:
-        """Return the highest index that is stored."""
+        """The index of the last stored entry."""
         ...
 
     def initial_state(self) -> tuple[HardState, Configuration]:
-        """Return what a restarted replica begins with: hard state, and the snapshot's members."""
+        """Return the hard state and the snapshot's configuration, from which a replica restarts."""
         ...
 
     def term_at(self, index: LogIndex) -> Term | None:
-        """Return the term of an entry from ``first_index - 1`` on, None where it is not known."""
+        """Return the term at ``index``, or None outside ``[first_index - 1, last_index]``."""
         ...
 
     def entries(self, low: LogIndex, high: LogIndex, max_bytes: int) -> tuple[Entry, ...]:
         """Return the entries of ``[low, high)`` within ``max_bytes``, but at least one.
 
-        Only asked for indices from ``first_index`` to ``last_index``.
+        Only called for indices from ``first_index`` to ``last_index``.
         """
         ...
 
     def latest_snapshot(self) -> RaftSnapshot | None:
-        """Return the newest snapshot; None if none can be sent at present."""
+        """Return the newest snapshot, or None if none is available."""
         ...
 
 
-class HeldEntries:
-    """The reading half of a ``StableLog`` whose entries are all in memory.
+class InMemoryEntries:
+    """In-memory log entries, with the read methods of ``StableLog``.
 
-    base: position below the first entry, whose term is known though its entry is dropped.
+    Attributes:
+        base: the position before the first entry. Its term is known although the entry is dropped.
     """
 
     def __init__(self, base: EntryId) -> None:
@@ -92,7 +93,7 @@ class HeldEntries:
 
     @property
     def base(self) -> EntryId:
-        """Return the position below the first entry."""
+        """The position before the first entry."""
         return self._base
 
     @property
@@ -117,46 +118,46 @@ class HeldEntries:
             low=low,
             high=high,
         )
-        return limit_bytes(tuple(self._entries[low - first : high - first]), max_bytes)
+        return truncate_entries_to_size(tuple(self._entries[low - first : high - first]), max_bytes)
 
     def put(self, entries: tuple[Entry, ...]) -> None:
-        """Hold entries at their indices, dropping what stood there and above.
+        """Store entries at their indices, truncating the log from the first of them.
 
-        Entries up to the base are skipped: a snapshot has overtaken them.
+        Entries up to the base are skipped: a snapshot already covers them.
         """
         if entries and entries[0].index == self.last_index + 1:
-            # As nearly always: they follow what is held.
+            # Fast path: the entries continue the log.
             self._entries.extend(entries)
             return
-        kept = [entry for entry in entries if entry.index > self._base.index]
-        if not kept:
+        new = [entry for entry in entries if entry.index > self._base.index]
+        if not new:
             return
         invariant(
-            kept[0].index <= self.last_index + 1,
+            new[0].index <= self.last_index + 1,
             "INV-RAFT-12: the log has no holes",
-            first=kept[0].index,
+            first=new[0].index,
             last_index=self.last_index,
         )
-        del self._entries[kept[0].index - self.first_index :]
-        self._entries.extend(kept)
+        del self._entries[new[0].index - self.first_index :]
+        self._entries.extend(new)
 
-    def drop_to(self, base: EntryId) -> None:
-        """Drop the entries up to ``base``; a position below what is dropped changes nothing.
+    def compact_to(self, base: EntryId) -> None:
+        """Drop the entries up to ``base``; do nothing if they are already dropped.
 
-        Of the same position the term that is given later counts.
+        If ``base`` has the current base's index, its term replaces the stored one.
         """
         if base.index >= self._base.index:
             del self._entries[: base.index - self._base.index]
             self._base = base
 
-    def begin_at(self, base: EntryId) -> None:
-        """Hold nothing above ``base``: a snapshot has replaced the log."""
+    def reset_to(self, base: EntryId) -> None:
+        """Drop all entries and restart the log at ``base``, after a snapshot has replaced it."""
         self._base = base
         self._entries = []
 
 
 class UnstableLog:
-    """Entries and snapshot that still have to become durable.
+    """The entries and the snapshot that are not yet durable.
 
     offset: index of the first entry held here; everything below is in the stable log or covered
         by the snapshot.
@@ -172,20 +173,20 @@ class UnstableLog:
         self.is_snapshot_in_progress = False
 
     def last_index(self) -> LogIndex | None:
-        """Return the highest index known here, None if nothing is."""
+        """Return the index of the last unstable entry or snapshot, or None if there is none."""
         if self.entries:
             return self.offset + len(self.entries) - 1
         return self.raft_snapshot.index if self.raft_snapshot is not None else None
 
     @property
     def last_id(self) -> EntryId:
-        """Return term and index of the last entry held here; both zero if there is none."""
+        """The term and index of the last unstable entry; both zero if there is none."""
         if not self.entries:
             return EntryId()
         return EntryId(self.entries[-1].term, self.entries[-1].index)
 
     def term_at(self, index: LogIndex) -> Term | None:
-        """Return the term at ``index`` if it is known here."""
+        """Return the term of the unstable entry or snapshot at ``index``, or None."""
         position = index - self.offset
         if 0 <= position < len(self.entries):
             return self.entries[position].term
@@ -195,23 +196,23 @@ class UnstableLog:
         return None
 
     def next_entries(self) -> tuple[Entry, ...]:
-        """Return the entries that were not handed to the writer."""
+        """Return the entries that have not yet been passed to the log writer."""
         return tuple(self.entries[self.in_progress_offset - self.offset :])
 
-    def next_snapshot(self) -> RaftSnapshot | None:
-        """Return the snapshot if it was not handed to the writer."""
+    def next_snapshot_to_write(self) -> RaftSnapshot | None:
+        """Return the received snapshot, unless it was already passed to the log writer."""
         return None if self.is_snapshot_in_progress else self.raft_snapshot
 
-    def accept_in_progress(self) -> None:
-        """Mark everything held here as handed to the writer."""
+    def mark_write_in_progress(self) -> None:
+        """Mark all unstable entries and the snapshot as passed to the writer."""
         self.in_progress_offset = self.offset + len(self.entries)
         self.is_snapshot_in_progress = self.raft_snapshot is not None
 
     def stable_to(self, written: EntryId) -> None:
-        """Drop what is durable up to ``written``; a report that does not fit is ignored.
+        """Drop the entries up to ``written``, which are now durable.
 
-        It does not fit if the entry was replaced by another term's while it was being written:
-        what became durable then is no longer this log's.
+        The call is ignored if that entry was replaced by one of another term while it was being
+        written.
         """
         position = written.index - self.offset
         if not 0 <= position < len(self.entries):
@@ -222,14 +223,14 @@ class UnstableLog:
         self.offset = written.index + 1
         self.in_progress_offset = max(self.in_progress_offset, self.offset)
 
-    def stable_snapshot_to(self, index: LogIndex) -> None:
-        """Drop the snapshot if it is the one that became durable."""
+    def mark_snapshot_durable(self, index: LogIndex) -> None:
+        """Drop the snapshot at ``index``, which is now durable. Ignore any other index."""
         if self.raft_snapshot is not None and self.raft_snapshot.index == index:
             self.raft_snapshot = None
             self.is_snapshot_in_progress = False
 
     def restore(self, received: RaftSnapshot) -> None:
-        """Replace everything by a snapshot."""
+        """Discard all unstable entries, and store a snapshot in their place."""
         self.offset = received.index + 1
         self.in_progress_offset = self.offset
         self.entries = []
@@ -237,7 +238,7 @@ class UnstableLog:
         self.is_snapshot_in_progress = False
 
     def truncate_and_append(self, entries: tuple[Entry, ...]) -> None:
-        """Put ``entries`` at their indices, dropping what stood there and above."""
+        """Store ``entries`` at their indices, truncating the log from the first of them."""
         first = entries[0].index
         invariant(
             first <= self.offset + len(self.entries),
@@ -257,7 +258,7 @@ class UnstableLog:
         self.in_progress_offset = min(self.in_progress_offset, first)
 
     def slice(self, low: LogIndex, high: LogIndex) -> tuple[Entry, ...]:
-        """Return the entries of ``[low, high)``; the caller stays within what is held."""
+        """Return the entries in ``[low, high)``, which must all be unstable."""
         return tuple(self.entries[low - self.offset : high - self.offset])
 
 
@@ -265,7 +266,7 @@ class RaftLog:
     """Entries from ``first_index`` to ``last_index``, and how far they are committed.
 
     commit_index: the highest index known to be committed. Raised by the leader's count of
-        acknowledgements, by what a leader tells its followers, and by a snapshot.
+        acknowledgements, by a leader's messages to its followers, and by a snapshot.
         Invariant: never lowered, at most ``last_index``.
     """
 
@@ -276,26 +277,26 @@ class RaftLog:
 
     @property
     def first_index(self) -> LogIndex:
-        """Return the lowest index whose entry can be read."""
+        """The index of the first entry that is not compacted."""
         received = self.unstable.raft_snapshot
         return received.index + 1 if received is not None else self.stable.first_index
 
     @property
     def last_index(self) -> LogIndex:
-        """Return the highest index, durable or not."""
+        """The index of the last entry, whether it is durable or not."""
         unstable_last = self.unstable.last_index()
         return self.stable.last_index if unstable_last is None else unstable_last
 
     @property
     def last_id(self) -> EntryId:
-        """Return term and index of the last entry; both zero for a log that never held one."""
+        """The term and index of the last entry; both zero for a new log."""
         index = self.last_index
         term = self.term_at(index)
         invariant(term is not None, "INV-RAFT-12: the last entry's term is known", index=index)
         return EntryId(term or 0, index)
 
     def term_at(self, index: LogIndex) -> Term | None:
-        """Return the term at ``index``, None where it is compacted or not there yet."""
+        """Return the term at ``index``, or None if it is compacted or beyond the log."""
         unstable = self.unstable
         term = unstable.term_at(index)
         # The stable part counts only below the tail, and not at all once a snapshot replaces it.
@@ -304,18 +305,24 @@ class RaftLog:
         return self.stable.term_at(index)
 
     def matches(self, entry_id: EntryId) -> bool:
-        """Whether the log holds exactly that entry; then it agrees with the other log up to it."""
+        """Return whether the log contains an entry with this term and index."""
         return self.term_at(entry_id.index) == entry_id.term
 
     def entries_from(self, index: LogIndex, max_bytes: int) -> tuple[Entry, ...]:
-        """Return the entries from ``index`` on, within ``max_bytes`` but at least one if any."""
+        """Return the entries from ``index`` on, up to ``max_bytes``; see
+        `truncate_entries_to_size`.
+        """
         unstable = self.unstable
         if index >= unstable.offset:
-            return limit_bytes(tuple(unstable.entries[index - unstable.offset :]), max_bytes)
+            return truncate_entries_to_size(
+                tuple(unstable.entries[index - unstable.offset :]), max_bytes
+            )
         return self.slice(index, self.last_index + 1, max_bytes)
 
     def slice(self, low: LogIndex, high: LogIndex, max_bytes: int) -> tuple[Entry, ...]:
-        """Return the entries of ``[low, high)`` within ``max_bytes``, but at least one if any."""
+        """Return the entries in ``[low, high)``, up to ``max_bytes``; see
+        `truncate_entries_to_size`.
+        """
         first_index, last_index = self.first_index, self.last_index
         invariant(
             first_index <= low <= high <= last_index + 1,
@@ -327,7 +334,7 @@ class RaftLog:
         )
         offset = self.unstable.offset
         if low >= offset:
-            return limit_bytes(self.unstable.slice(low, high), max_bytes)
+            return truncate_entries_to_size(self.unstable.slice(low, high), max_bytes)
         cut = min(high, offset)
         durable = self.stable.entries(low, cut, max_bytes)
         if high <= offset or len(durable) < cut - low:
@@ -335,13 +342,13 @@ class RaftLog:
         used_bytes = encoded_bytes(durable)
         if used_bytes >= max_bytes:
             return durable
-        rest = limit_bytes(self.unstable.slice(offset, high), max_bytes - used_bytes)
+        rest = truncate_entries_to_size(self.unstable.slice(offset, high), max_bytes - used_bytes)
         if len(rest) == 1 and used_bytes + encoded_bytes(rest) > max_bytes:
             return durable
         return durable + rest
 
     def append(self, entries: tuple[Entry, ...]) -> LogIndex:
-        """Put entries at their indices, replacing what stands there; return the last index."""
+        """Store entries at their indices, truncating from the first one. Return the last index."""
         if not entries:
             return self.last_index
         invariant(
@@ -354,7 +361,7 @@ class RaftLog:
         return entries[-1].index
 
     def commit_to(self, index: LogIndex) -> bool:
-        """Raise the commit index; return whether it rose. A lower index changes nothing."""
+        """Advance the commit index to ``index`` if that is higher. Return whether it was."""
         if index <= self.commit_index:
             return False
         invariant(
@@ -367,11 +374,11 @@ class RaftLog:
         return True
 
     def latest_snapshot(self) -> RaftSnapshot | None:
-        """Return the newest snapshot there is to send; None if none can be had at present."""
+        """Return the newest snapshot, durable or not, or None if none is available."""
         return self.unstable.raft_snapshot or self.stable.latest_snapshot()
 
     def restore(self, received: RaftSnapshot) -> None:
-        """Replace the whole log by a snapshot."""
+        """Replace the whole log with a snapshot."""
         invariant(
             received.index > self.commit_index,
             "INV-RAFT-2: the commit index never goes back",
@@ -383,7 +390,10 @@ class RaftLog:
 
 
 def is_contiguous(previous: EntryId, entries: tuple[Entry, ...], term: Term) -> bool:
-    """Whether entries follow ``previous`` without holes, with terms that never fall, up to term."""
+    """Return whether ``entries`` can validly follow the entry ``previous``.
+
+    The indices must have no gaps. The terms must never decrease, and must not exceed ``term``.
+    """
     index, last_term = previous.index, previous.term
     for entry in entries:
         if entry.index != index + 1 or entry.term < last_term:
@@ -395,7 +405,7 @@ def is_contiguous(previous: EntryId, entries: tuple[Entry, ...], term: Term) -> 
 def append_from_leader(
     log: RaftLog, previous: EntryId, entries: tuple[Entry, ...], commit_index: LogIndex
 ) -> LogIndex | None:
-    """Take an append; return the index up to which the logs are known to agree.
+    """Append a leader's entries, and return the index up to which the logs are known to match.
 
     Returns:
         The last index that this append proves, not the log's last: entries above it may differ
@@ -418,7 +428,10 @@ def append_from_leader(
 
 
 def find_conflict(log: RaftLog, entries: tuple[Entry, ...]) -> LogIndex:
-    """Return the first index at which ``entries`` differ from the log or go beyond it, else 0."""
+    """Return the index of the first entry that is not in the log with the same term.
+
+    Return 0 if the log contains all of the entries.
+    """
     for entry in entries:
         if log.term_at(entry.index) != entry.term:
             return entry.index
@@ -442,7 +455,7 @@ def find_conflict_by_term(log: RaftLog, index: LogIndex, term: Term) -> EntryId:
 
 
 def is_up_to_date(log: RaftLog, candidate: EntryId) -> bool:
-    """Whether a candidate whose log ends there holds all that may be committed here (5.4.1)."""
+    """Return whether a candidate's log is at least as up to date as this one (Raft paper 5.4.1)."""
     own = log.last_id
     return (candidate.term, candidate.index) >= (own.term, own.index)
 
@@ -464,23 +477,23 @@ class ApplyCursor:
         self.applying_index: LogIndex = log.commit_index
 
     def has_next(self, *, allow_unstable: bool) -> bool:
-        """Whether committed entries can be handed out at present."""
+        """Return whether there are committed entries that may be applied now."""
         if self._is_paused or self._log.unstable.raft_snapshot is not None:
             return False
-        return self.applying_index < self._appliable_index(allow_unstable=allow_unstable)
+        return self.applying_index < self._get_last_appliable_index(allow_unstable=allow_unstable)
 
     def next_entries(self, *, allow_unstable: bool) -> tuple[Entry, ...]:
         if not self.has_next(allow_unstable=allow_unstable):
             return ()
-        end = self._appliable_index(allow_unstable=allow_unstable) + 1
+        end = self._get_last_appliable_index(allow_unstable=allow_unstable) + 1
         left_bytes = self._max_bytes - self._applying_bytes
         return self._log.slice(self.applying_index + 1, end, left_bytes)
 
-    def accept(self, index: LogIndex, entry_bytes: int, *, allow_unstable: bool) -> None:
-        """Account for entries up to ``index`` that were handed out.
+    def mark_applying(self, index: LogIndex, entry_bytes: int, *, allow_unstable: bool) -> None:
+        """Record that the entries up to ``index`` were passed to the state machine.
 
-        When they were not all there are, the byte bound cut them: more follow only after some
-        were applied.
+        If the byte limit cut the batch short, further entries are handed out only after some are
+        applied.
         """
         invariant(
             self.applying_index <= index <= self._log.commit_index,
@@ -491,11 +504,11 @@ class ApplyCursor:
         )
         self.applying_index = index
         self._applying_bytes += entry_bytes
-        appliable = self._appliable_index(allow_unstable=allow_unstable)
+        appliable = self._get_last_appliable_index(allow_unstable=allow_unstable)
         self._is_paused = self._applying_bytes >= self._max_bytes or index < appliable
 
     def applied_to(self, index: LogIndex, entry_bytes: int) -> None:
-        """Take the report that everything up to ``index`` is applied."""
+        """Record that all entries up to ``index`` are applied."""
         invariant(
             self.applied_index <= index <= self._log.commit_index,
             "INV-RAFT-4: what is applied is committed, and never taken back",
@@ -508,7 +521,7 @@ class ApplyCursor:
         self._applying_bytes = max(0, self._applying_bytes - entry_bytes)
         self._is_paused = self._applying_bytes >= self._max_bytes
 
-    def _appliable_index(self, *, allow_unstable: bool) -> LogIndex:
+    def _get_last_appliable_index(self, *, allow_unstable: bool) -> LogIndex:
         if allow_unstable:
             return self._log.commit_index
         return min(self._log.commit_index, self._log.unstable.offset - 1)

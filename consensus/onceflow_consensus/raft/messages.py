@@ -1,13 +1,13 @@
-"""The vocabulary of the engine: entries, snapshots and messages.
+"""Entries, snapshots and messages of the Raft engine.
 
 The message kinds are those of etcd-raft, so that its cases and its documentation apply. One
 message type serves all of them, local events included, and unused fields keep their defaults.
-Plain integers stand for peers, terms and indices: they are computed with at every step, and a
-wrapper per addition would check nothing further. Zero is "none" for each of them; the log's first
-entry has index 1, so that a previous index of zero is unambiguous.
-The values are structs and not dataclasses: several are made per entry on each member, and a frozen
-dataclass of a message's size takes as long as a tenth of a quick sync. Nothing that they hold can
-refer back to them, so that the garbage collector need not look at them.
+Peer ids, terms and indices are plain integers, because every step does arithmetic on them and
+wrapper types would add no checks. Zero is "none" for each of them; the log's first entry has index
+1, so that a previous index of zero is unambiguous. The values are structs and not dataclasses: each
+node creates several per entry, and creating a frozen dataclass of a message's size takes a tenth as
+long as a fast disk sync. Nothing that they hold can refer back to them, so the garbage collector
+need not track them.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.confchange import EMPTY_CONFIGURATION, Configuration
 
 Term = int
-"""Number of an election, growing; at most one peer leads in a term."""
+"""An election term. Terms only increase, and each has at most one leader."""
 
 LogIndex = int
 """Position in the log, counted from one; the index of a snapshot is its last entry's."""
 
 NO_PEER: PeerId = 0
-"""Stands for "nobody": no leader is known, no vote was given, no transfer is under way."""
+"""The absence of a peer: no known leader, no vote, or no transfer target."""
 
 APPEND_THREAD: PeerId = 2**64 - 1
 """Address of the replica's own log writer, when storage writes are asynchronous."""
@@ -35,11 +35,11 @@ APPLY_THREAD: PeerId = 2**64 - 2
 """Address of the replica's own state machine, when storage writes are asynchronous."""
 
 LOCAL_THREADS = frozenset({APPEND_THREAD, APPLY_THREAD})
-"""Addresses that are no peers."""
+"""The addresses of the replica's own threads, as opposed to peers."""
 
 
 class EntryKind(Enum):
-    """What an entry's data is."""
+    """The type of an entry's data."""
 
     # Kinds are looked up at every step. The hash of Enum itself is computed in Python.
     __hash__ = object.__hash__
@@ -49,12 +49,12 @@ class EntryKind(Enum):
     CONF_CHANGE_V2 = "EntryConfChangeV2"
 
 
-def _varint_bytes(number: int) -> int:
+def _varint_size(number: int) -> int:
     return ((number | 1).bit_length() + 6) // 7
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """One position of the log. ``data`` is opaque unless ``kind`` is a configuration change."""
+    """A log entry. ``data`` is opaque unless ``kind`` is a configuration change."""
 
     term: Term = 0
     index: LogIndex = 0
@@ -63,30 +63,30 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def encoded_bytes(self) -> int:
-        """Size that byte limits count: that of the entry as etcd-raft encodes it.
+        """The entry's size in etcd-raft's encoding, which is used for byte limits.
 
-        Limits mean the same as there, and a limit does not shift with our own wire format.
+        Limits thus mean the same as in etcd-raft, and do not depend on our wire format.
         """
-        size = 2 + _varint_bytes(self.term) + _varint_bytes(self.index)
+        size = 2 + _varint_size(self.term) + _varint_size(self.index)
         if self.kind is not EntryKind.NORMAL:
             size += 2
         if self.data:
-            size += 1 + _varint_bytes(len(self.data)) + len(self.data)
+            size += 1 + _varint_size(len(self.data)) + len(self.data)
         return size
 
 
 def encoded_bytes(entries: tuple[Entry, ...]) -> int:
-    """Return the size of ``entries`` that byte limits count."""
+    """Return the total encoded size of the entries, as used for byte limits."""
     return sum([entry.encoded_bytes for entry in entries])
 
 
 def payload_bytes(entries: tuple[Entry, ...]) -> int:
-    """Return the size of the data alone: what proposers are held to account for."""
+    """Return the total size of the entries' data, which counts against the proposal limits."""
     return sum([len(entry.data) for entry in entries])
 
 
-def limit_bytes(entries: tuple[Entry, ...], max_bytes: int) -> tuple[Entry, ...]:
-    """Return the longest prefix within ``max_bytes``, but at least one entry.
+def truncate_entries_to_size(entries: tuple[Entry, ...], max_bytes: int) -> tuple[Entry, ...]:
+    """Return as many of the first entries as fit into ``max_bytes``.
 
     One entry is always returned, however large: otherwise it could never be sent.
     """
@@ -101,17 +101,17 @@ def limit_bytes(entries: tuple[Entry, ...], max_bytes: int) -> tuple[Entry, ...]
 
 
 class EntryId(msgspec.Struct, frozen=True, gc=False):
-    """What a position holds is decided by (term, index); compared lexicographically."""
+    """The term and index that uniquely identify a log entry."""
 
     term: Term = 0
     index: LogIndex = 0
 
 
 class RaftSnapshot(msgspec.Struct, frozen=True, gc=False):
-    """State of the machine after ``index``, with the configuration in force there.
+    """A snapshot of the state machine and the configuration as of ``index``.
 
-    ``data`` is opaque to the engine. A server that streams large states puts only what the
-    receiver needs to fetch the stream here.
+    ``data`` is opaque to the engine. A server that streams large states stores only a reference to
+    the state in it.
     """
 
     index: LogIndex = 0
@@ -121,7 +121,7 @@ class RaftSnapshot(msgspec.Struct, frozen=True, gc=False):
 
 
 class HardState(msgspec.Struct, frozen=True, gc=False):
-    """What must be durable before anything that depends on it leaves the replica.
+    """The state that must be durable before any message that depends on it is sent.
 
     ``commit_index`` may be lost in a crash without harm: it is learned again.
     """
@@ -178,7 +178,7 @@ LOCAL_KINDS = frozenset(
         MessageKind.STORAGE_APPLY_RESP,
     }
 )
-"""Events of a replica's own driver; never accepted from the network."""
+"""Events from a replica's own driver. They are rejected from the network."""
 
 RESPONSE_KINDS = frozenset(
     {
@@ -192,24 +192,28 @@ RESPONSE_KINDS = frozenset(
         MessageKind.STORAGE_APPLY_RESP,
     }
 )
-"""Answers; accepted only from members, because a removed peer's answer proves nothing."""
+"""Kinds of responses. They are accepted only from members of the cluster, because a removed peer's
+response proves nothing.
+"""
 
 AFTER_PERSIST_KINDS = frozenset(
     {MessageKind.APP_RESP, MessageKind.VOTE_RESP, MessageKind.PRE_VOTE_RESP}
 )
-"""Promises: they leave only when everything they rest on is durable (thesis, section 3.8)."""
+"""Responses that are sent only after the state that they depend on is durable (thesis, 3.8)."""
 
 TRANSFER_CONTEXT = b"CampaignTransfer"
-"""Marks the vote requests of a transfer: they are granted although a leader lives."""
+"""Marks the vote requests of a transfer: they are granted even though a leader is active."""
 
 
 class Message(msgspec.Struct, frozen=True, gc=False):
     """A message between peers, to or from a local thread, or a local event.
 
-    ``index`` and ``log_term`` name the entry before ``entries`` in an append, the last entry in a
-    vote request, the entry acknowledged or rejected in an answer, the last committed one in a
-    refused vote. ``reject_hint`` is where the
-    logs may agree. ``responses`` are to be delivered once a storage message was performed.
+    Fields:
+        log_term, index: a log position. It is the entry before ``entries`` in an append, the
+            acknowledged or rejected entry in an append response, the candidate's last entry in a
+            vote request, and the last committed entry in a vote rejection.
+        reject_hint: the highest index at which the logs may match.
+        responses: the messages to deliver once a storage request is complete.
     """
 
     kind: MessageKind

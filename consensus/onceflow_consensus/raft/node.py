@@ -1,4 +1,4 @@
-"""The door of the Raft engine: events in, ``Ready`` out.
+"""The public interface of the Raft engine: events in, ``Ready`` out.
 
 How to drive it, with storage written by ``Ready``::
 
@@ -17,13 +17,13 @@ stepped when they are done, and ``advance`` is not called.
 
 from __future__ import annotations
 
-from onceflow_consensus.errors import MessageRefused, RefusalReason, invariant
+from onceflow_consensus.errors import MessageRefusalReason, MessageRefused, invariant
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft import proposals
 from onceflow_consensus.raft.confchange import (
     ConfChange,
+    ConfChangeTransition,
     Configuration,
-    Transition,
     encode_conf_change,
 )
 from onceflow_consensus.raft.log import StableLog
@@ -38,13 +38,13 @@ from onceflow_consensus.raft.messages import (
     MessageKind,
 )
 from onceflow_consensus.raft.options import RaftOptions
-from onceflow_consensus.raft.ready import EngineDoor, Report
+from onceflow_consensus.raft.ready import ConsensusEngine, SendReport
 from onceflow_consensus.raft.state import RaftState
 from onceflow_consensus.raft.step import step, tick
 
 
-class RaftNode(EngineDoor[RaftState, Message]):
-    """One replica of a group."""
+class RaftNode(ConsensusEngine[RaftState, Message]):
+    """One replica of a cluster that runs Raft."""
 
     _message = Message
     _kinds = MessageKind
@@ -52,28 +52,29 @@ class RaftNode(EngineDoor[RaftState, Message]):
     def __init__(
         self, options: RaftOptions, stable: StableLog, *, applied_index: LogIndex = 0
     ) -> None:
-        """Start, or start again, from what ``stable`` holds."""
+        """Start or restart a replica from its durable log."""
         super().__init__(RaftState(options, stable, applied_index), options.storage)
 
     def tick(self, fresh_timeout_ticks: int) -> None:
         tick(self.state, fresh_timeout_ticks)
 
     def set_election_timeout(self, timeout_ticks: int) -> None:
-        """Fix the election timeout of the present period, until role or term change."""
+        """Set the election timeout, which applies until the role or term changes."""
         self.state.election_timeout_ticks = timeout_ticks
 
     def campaign(self) -> None:
         step(self.state, Message(MessageKind.HUP, sender=self.state.peer_id))
 
     def propose_conf_change(self, change: ConfChange, *, as_v1: bool = False) -> None:
-        """See ``EngineDoor``; an empty entry also takes its place if another is under way.
+        """See ``ConsensusEngine``. If another change is pending, an empty entry is used.
 
         Args:
-            change: what to change.
+            change: the membership change.
             as_v1: write the entry in the older form, which holds one operation and is never joint.
         """
         invariant(
-            not as_v1 or (len(change.changes) == 1 and change.transition is Transition.AUTO),
+            not as_v1
+            or (len(change.changes) == 1 and change.transition is ConfChangeTransition.AUTO),
             "INV-RAFT-20: the older form holds one operation without a transition",
         )
         kind = EntryKind.CONF_CHANGE if as_v1 else EntryKind.CONF_CHANGE_V2
@@ -90,11 +91,11 @@ class RaftNode(EngineDoor[RaftState, Message]):
         if message.sender not in LOCAL_THREADS:
             reason = None
             if message.kind in LOCAL_KINDS:
-                reason = RefusalReason.LOCAL_KIND
+                reason = MessageRefusalReason.LOCAL_KIND
             elif (
                 message.kind in RESPONSE_KINDS and message.sender not in self.state.tracker.progress
             ):
-                reason = RefusalReason.UNKNOWN_PEER
+                reason = MessageRefusalReason.UNKNOWN_PEER
             if reason is not None:
                 raise MessageRefused(reason, message.kind.value, message.sender)
         step(self.state, message)
@@ -104,14 +105,14 @@ class RaftNode(EngineDoor[RaftState, Message]):
         step(self.state, request)
 
     def forget_leader(self) -> None:
-        """Make a follower forget its leader, so that it can give a pre-vote at once."""
+        """Make a follower forget its leader, so that it can grant a pre-vote immediately."""
         step(self.state, Message(MessageKind.FORGET_LEADER))
 
-    def report(self, peer_id: PeerId, report: Report) -> None:
-        is_snapshot = report is not Report.UNREACHABLE
+    def report(self, peer_id: PeerId, report: SendReport) -> None:
+        is_snapshot = report is not SendReport.UNREACHABLE
         kind = MessageKind.SNAP_STATUS if is_snapshot else MessageKind.UNREACHABLE
-        failed = report is Report.SNAPSHOT_FAILED
+        failed = report is SendReport.SNAPSHOT_FAILED
         step(self.state, Message(kind, sender=peer_id, rejected=failed))
 
-    def _take(self, message: Message) -> None:
+    def _step_local_message(self, message: Message) -> None:
         step(self.state, message)

@@ -1,4 +1,4 @@
-"""What a replica is told once: its identity, its timing in ticks, its bounds, its features.
+"""A replica's fixed configuration: its id, its timing in ticks, its limits and its features.
 
 Each option says what breaks if it is chosen badly. Nothing here changes while a replica runs.
 """
@@ -15,11 +15,11 @@ from onceflow_consensus.raft.messages import APPLY_THREAD
 
 
 class StorageMode(Enum):
-    """How writes to the replica's own disk are handed out.
+    """The way in which the engine passes disk writes to its driver.
 
-    READY: with each ``Ready``, to be done before ``advance``. MESSAGES: as messages to the local
-    writer and state machine, which may lag behind; a leader's own write then runs in parallel with
-    its followers'.
+    With READY they are part of each ``Ready``, and must be done before ``advance``. With MESSAGES
+    they are sent to the local writer and state machine, which may lag behind. A leader's own write
+    then runs in parallel with those of its followers.
     """
 
     READY = "ready"
@@ -27,11 +27,11 @@ class StorageMode(Enum):
 
 
 class ReadMode(Enum):
-    """How a leader makes sure that it still leads before it answers a read.
+    """The way in which a leader confirms its leadership before it serves a read.
 
-    SAFE: a round of heartbeats. LEASE: it trusts that no other leader can exist within an
-    election timeout of the last quorum check, which is only true if clocks run alike: a paused or
-    slow clock makes stale reads possible.
+    SAFE uses a round of heartbeats. LEASE assumes that no other leader can exist within an election
+    timeout of the last quorum check. That holds only if all clocks run at the same rate: a paused
+    or slow clock allows stale reads.
     """
 
     SAFE = "safe"
@@ -42,26 +42,33 @@ class ReadMode(Enum):
 class RaftOptions:
     """Options of one replica.
 
-    peer_id: who it is; never given to another replica, even after its removal.
-    election_ticks: ticks without a leader before it campaigns, at least; the driver adds the
-        random part. Must exceed ``heartbeat_ticks``, else followers campaign between heartbeats.
-    heartbeat_ticks: ticks between heartbeats of a leader.
-    storage: how writes are handed out.
-    read_mode: how linearizable reads are confirmed; LEASE needs ``check_quorum``.
-    pre_vote: ask whether an election could be won before disturbing the group with a new term.
-    check_quorum: a leader that hears no quorum steps down, and votes are refused while a leader
-        lives. Without it a cut-off leader goes on believing that it leads.
-    forward_proposals: whether a follower passes proposals on to its leader.
-    validate_conf_changes: whether a leader replaces changes that do not fit by empty entries.
-        Switched off, a change that no replica can apply may enter the log.
-    step_down_on_removal: whether a leader that was removed or became a learner stops leading.
-    refusals_tell_commit: whether a refused vote tells what is committed. Without it a group can be
-        stuck for ever if a leader left before the last voter heard of the change that it left by.
-    max_message_bytes: entries in one append; a single entry may be larger.
-    max_inflight_messages, max_inflight_bytes: the pipeline to each follower.
-    max_uncommitted_bytes: data proposed and not yet applied; beyond it proposals are dropped.
-    max_applying_bytes: committed entries handed out and not yet reported as applied.
-    max_pending_reads: reads waiting for confirmation; beyond it reads are dropped.
+    Fields:
+        peer_id: the replica's id. It must never be reused, even after the replica's removal.
+        election_ticks: the minimum election timeout; the driver adds a random part. It must exceed
+            ``heartbeat_ticks``, or followers campaign between heartbeats.
+        heartbeat_ticks: ticks between a leader's heartbeats.
+        storage: see ``StorageMode``.
+        read_mode: see ``ReadMode``. LEASE needs ``check_quorum``.
+        pre_vote: whether a candidate checks that it could win before it disrupts the cluster with a
+            new term.
+        check_quorum: whether a leader without an active quorum steps down, and votes are withheld
+            while a leader is active. Without it a partitioned leader keeps believing that it leads.
+        forward_proposals: whether a follower forwards proposals to its leader.
+        validate_conf_changes: whether a leader replaces invalid changes with empty entries. Without
+            it, a change that no replica can apply may enter the log.
+        step_down_on_removal: whether a leader steps down when it is removed or becomes a learner.
+        refusals_tell_commit: whether a vote rejection carries the commit index. Without it, a
+            cluster can be stuck forever if a leader leaves before the last voter learns that the
+            leader's removal is committed.
+        max_message_bytes: the size limit of the entries in one append. A single entry may exceed
+            it.
+        max_inflight_messages, max_inflight_bytes: the limits on unacknowledged appends per
+            follower.
+        max_uncommitted_bytes: the limit on data that is proposed but not yet applied. Further
+            proposals are dropped.
+        max_applying_bytes: the limit on committed entries that were passed to the state machine but
+            not yet reported as applied.
+        max_pending_reads: the limit on reads that wait for confirmation. Further reads are dropped.
     """
 
     peer_id: PeerId
@@ -83,7 +90,7 @@ class RaftOptions:
     max_pending_reads: int = limits.MAX_PENDING_READS
 
     def __post_init__(self) -> None:
-        """Refuse combinations that cannot work."""
+        """Validate the options and their combinations."""
         rules = (
             (0 < self.peer_id < APPLY_THREAD, "peer_id must be above 0 and below 2**64 - 2"),
             (self.heartbeat_ticks > 0, "heartbeat_ticks must be at least 1"),

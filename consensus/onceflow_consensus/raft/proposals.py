@@ -1,8 +1,8 @@
-"""How entries enter the log of a leader, and when a membership change among them takes effect.
+"""Appends proposals to the leader's log, and applies membership changes.
 
-A leader takes no more bytes than it may hold uncommitted. One configuration change is under way at
-a time, and one that does not fit becomes an empty entry, so that its proposer sees it take its
-place in the log without effect.
+A leader drops proposals beyond its limit on uncommitted bytes. Only one configuration change is in
+progress at a time. An invalid change is replaced with an empty entry, so its proposer can see that
+it had no effect.
 
 A change takes effect when its entry is applied, as in etcd-raft, not when it is appended as in the
 thesis. Therefore no replica campaigns with a committed change left to apply. Must never import
@@ -35,15 +35,15 @@ from onceflow_consensus.raft.messages import (
 )
 from onceflow_consensus.raft.replication import advance_commit
 from onceflow_consensus.raft.sending import broadcast_append, broadcast_pending_entries
-from onceflow_consensus.raft.state import Cause, RaftState, Role
+from onceflow_consensus.raft.state import RaftState, Role, RoleChangeCause
 
 
 def append_entries(state: RaftState, entries: tuple[Entry, ...]) -> bool:
-    """Put entries at the end of a leader's log; return False if the bound of bytes is reached.
+    """Append entries to the leader's log; return False if too many bytes are uncommitted.
 
-    A single proposal may exceed the bound when nothing is uncommitted, else it could never pass;
-    entries without data always pass, because elections and membership changes depend on them.
-    The leader acknowledges them to itself when they are durable, not before.
+    A single proposal may exceed the limit if nothing is uncommitted, or it could never be accepted.
+    Entries without data are always accepted, because elections and membership changes depend on
+    them. The leader acknowledges the entries to itself only once they are durable.
     """
     proposed_bytes = payload_bytes(entries)
     total_bytes = state.uncommitted_bytes + proposed_bytes
@@ -61,8 +61,11 @@ def append_entries(state: RaftState, entries: tuple[Entry, ...]) -> bool:
     return True
 
 
-def release_uncommitted(state: RaftState, entries: tuple[Entry, ...]) -> None:
-    """Give back the bytes of entries that were applied; those of older terms were never counted."""
+def release_uncommitted_bytes(state: RaftState, entries: tuple[Entry, ...]) -> None:
+    """Subtract the size of applied entries from the leader's count of uncommitted bytes.
+
+    The count stops at zero, because entries of older terms were never added to it.
+    """
     state.uncommitted_bytes = max(0, state.uncommitted_bytes - payload_bytes(entries))
 
 
@@ -77,7 +80,7 @@ def propose_as_leader(state: RaftState, message: Message) -> None:
     pending_before = state.pending_conf_index
     entries = tuple(
         [
-            _checked_entry(state, entry, index)
+            _replace_invalid_conf_change(state, entry, index)
             for index, entry in enumerate(message.entries, first_index)
         ]
     )
@@ -87,24 +90,26 @@ def propose_as_leader(state: RaftState, message: Message) -> None:
     broadcast_append(state)
 
 
-def _checked_entry(state: RaftState, entry: Entry, index: int) -> Entry:
+def _replace_invalid_conf_change(state: RaftState, entry: Entry, index: int) -> Entry:
     if entry.kind is EntryKind.NORMAL:
         return entry
-    if state.options.validate_conf_changes and not _fits(state, decode_conf_change(entry.data)):
+    if state.options.validate_conf_changes and not _can_accept_conf_change(
+        state, decode_conf_change(entry.data)
+    ):
         return Entry()
     state.pending_conf_index = index
     return entry
 
 
-def _fits(state: RaftState, change: ConfChange) -> bool:
+def _can_accept_conf_change(state: RaftState, change: ConfChange) -> bool:
     if state.pending_conf_index > state.cursor.applied_index:
         return False
     present = state.tracker.configuration
-    # A change without operations is taken for leaving, whatever transition it names.
+    # A change without operations leaves the joint configuration, regardless of its transition.
     if present.is_joint != (not change.changes):
         return False
-    # No other change is under way, so that this is the configuration it will be applied to: what
-    # is refused here would be refused on every replica, after it was committed.
+    # No other change is in progress, so the change will be applied to this configuration. If it is
+    # invalid here, every replica would reject it after it was committed.
     try:
         change_configuration(present, change)
     except ConfChangeRefused:
@@ -112,8 +117,8 @@ def _fits(state: RaftState, change: ConfChange) -> bool:
     return True
 
 
-def propose_as_candidate(_state: RaftState, _message: Message) -> None:
-    """Refuse: no leader is known while one is being elected."""
+def drop_proposal_during_election(_state: RaftState, _message: Message) -> None:
+    """Drop the proposal, because there is no leader during an election."""
     raise ProposalDropped(DropReason.NO_LEADER)
 
 
@@ -127,34 +132,34 @@ def forward_proposal(state: RaftState, message: Message) -> None:
 
 
 def apply_conf_change(state: RaftState, entry: Entry) -> Configuration | None:
-    """Put the change of a committed entry into force.
+    """Apply the membership change of a committed entry.
 
     Returns:
-        The configuration, or None if a snapshot that was received has overtaken the entry. The
-        state machine is about to be replaced then: neither this entry nor those that were handed
-        out with it may be applied.
+        The new configuration, or None if a received snapshot already covers the entry. The state
+        machine is then about to be replaced, so the caller must apply neither this entry nor the
+        rest of its batch.
 
     Raises:
-        ConfChangeRefused: the change does not fit; nothing changed. With validation of proposals
-            this cannot happen to an entry that was proposed through this engine.
+        ConfChangeRefused: the change is invalid; nothing changed. If proposals are validated, this
+            cannot happen to an entry that was proposed through this engine.
     """
     if entry.index <= state.configuration_index:
         return None
     outcome = change_configuration(state.tracker.configuration, decode_conf_change(entry.data))
     state.configuration_index = entry.index
     state.tracker.install(outcome, state.log.last_index)
-    _adjust_to_members(state)
+    _adjust_leader_to_config(state)
     return state.tracker.configuration
 
 
-def _adjust_to_members(state: RaftState) -> None:
+def _adjust_leader_to_config(state: RaftState) -> None:
     if state.role is not Role.LEADER:
         return
     if state.peer_id not in state.tracker.progress or state.is_learner:
         if state.options.step_down_on_removal:
-            state.become_follower(Cause.REMOVED, state.term, NO_PEER)
+            state.become_follower(RoleChangeCause.REMOVED, state.term, NO_PEER)
         return
-    # A smaller quorum may have been reached already; a newcomer has to be told of what there is.
+    # A smaller quorum may have been reached already; a new member needs the existing entries.
     if advance_commit(state):
         broadcast_append(state)
     else:
@@ -164,10 +169,10 @@ def _adjust_to_members(state: RaftState) -> None:
 
 
 def applied_to(state: RaftState, index: LogIndex, entry_bytes: int) -> None:
-    """Take the report that the state machine is at ``index``; leave a joint configuration if due.
+    """Record that the state machine has applied all entries up to ``index``.
 
-    The leader leaves one that it entered with ``auto_leave`` as soon as the entry that entered it
-    is applied. If it cannot propose at the moment, the next report repeats the attempt.
+    If that applied a joint configuration with ``auto_leave``, the leader proposes to leave that
+    configuration. If it cannot propose at the moment, the next report repeats the attempt.
     """
     state.cursor.applied_to(max(index, state.cursor.applied_index), entry_bytes)
     is_due = (
@@ -185,21 +190,21 @@ def applied_to(state: RaftState, index: LogIndex, entry_bytes: int) -> None:
             propose_as_leader(state, leave)
 
 
-def handle_applied(state: RaftState, message: Message) -> None:
-    """Take the state machine's report on the entries that it applied."""
+def handle_entries_applied(state: RaftState, message: Message) -> None:
+    """Handle the state machine's report of applied entries."""
     if message.entries:
         applied_to(state, message.entries[-1].index, encoded_bytes(message.entries))
-        release_uncommitted(state, message.entries)
+        release_uncommitted_bytes(state, message.entries)
 
 
 def handle_persisted(state: RaftState, message: Message) -> None:
-    """Take the writer's report on entries and snapshot that became durable.
+    """Handle the log writer's report that entries or a snapshot are durable.
 
-    Entries are only believed if the report is of the present term. One of an older term may speak
-    of entries that were replaced and put back since: that they are durable *now* is not said.
+    Entries count only if the report is from the current term. The entries of an older report may
+    since have been replaced and then appended again, so they need not be durable *now*.
     """
     if message.index and message.term >= state.term:
         state.log.unstable.stable_to(EntryId(message.log_term, message.index))
     if message.raft_snapshot is not None:
-        state.log.unstable.stable_snapshot_to(message.raft_snapshot.index)
+        state.log.unstable.mark_snapshot_durable(message.raft_snapshot.index)
         applied_to(state, message.raft_snapshot.index, 0)

@@ -1,6 +1,6 @@
 """Linearizable reads without a log entry: ReadIndex (Raft thesis, section 6.4).
 
-A read is answered with an index; whoever reads waits until it is applied. Three conditions make
+A read obtains an index and waits until that index is applied. Three conditions make
 the answer linearizable: the leader has committed an entry of its own term (before that it may not
 know what is committed), it still leads after the read arrived (heartbeats or a lease show it), and
 the index is at least the commit index at the read's arrival.
@@ -18,51 +18,60 @@ from onceflow_consensus.raft.state import PendingRead, RaftState, ReadState
 
 
 def read_as_leader(state: RaftState, message: Message) -> None:
-    """Answer a read, or let it wait for its confirmation."""
+    """Start confirming with a quorum that this leader may serve a read.
+
+    The read is queued instead if the leader has not yet committed an entry of its term.
+    """
     if len(state.early_reads) + len(state.reads) >= state.options.max_pending_reads:
         raise ReadDropped(DropReason.READ_BOUND)
     if _has_committed_in_term(state):
-        _confirm(state, message)
+        _confirm_read(state, message)
     else:
         state.early_reads.append(message)
 
 
 def release_early_reads(state: RaftState) -> None:
-    """Go on with the reads that waited for the first commit of the term, if it happened."""
+    """Resume the reads that arrived before the leader had committed an entry of its term.
+
+    Do nothing if the leader still has not committed such an entry.
+    """
     if not state.early_reads or not _has_committed_in_term(state):
         return
     waiting, state.early_reads = state.early_reads, []
     for message in waiting:
-        _confirm(state, message)
+        _confirm_read(state, message)
 
 
-def take_read_acknowledgement(state: RaftState, message: Message) -> None:
-    """Take a heartbeat's answer as its sender's confirmation of the reads its context names."""
+def handle_read_ack(state: RaftState, message: Message) -> None:
+    """Count a heartbeat response toward the quorum that confirms pending reads.
+
+    The response's context identifies the newest read that it confirms.
+    """
     if state.options.read_mode is ReadMode.LEASE or not message.context:
         return
     state.reads.acknowledge(message.sender, message.context)
-    _answer_confirmed(state)
+    _release_confirmed_reads(state)
 
 
-def _confirm(state: RaftState, message: Message) -> None:
-    # A voter that decides alone has nobody to ask. It waits for the first commit of its term all
-    # the same: after a restart it may not know how far it had committed before.
+def _confirm_read(state: RaftState, message: Message) -> None:
+    # A single voter needs no confirmation. It still waits for the first commit of its term: after a
+    # restart it may not know how far it had committed before.
     if state.tracker.is_singleton or state.options.read_mode is ReadMode.LEASE:
-        _answer(state, message, state.log.commit_index)
+        _respond_to_read(state, message, state.log.commit_index)
         return
     state.reads.add(PendingRead(message, state.log.commit_index))
-    state.reads.acknowledge(state.peer_id, state.reads.question())
+    state.reads.acknowledge(state.peer_id, state.reads.build_confirm_context())
     broadcast_heartbeat(state)
-    # In a joint configuration whose halves are this voter alone nobody else will confirm it.
-    _answer_confirmed(state)
+    # If this is the only voter in both halves of a joint configuration, no response will follow.
+    _release_confirmed_reads(state)
 
 
-def _answer_confirmed(state: RaftState) -> None:
+def _release_confirmed_reads(state: RaftState) -> None:
     for read in state.reads.take_confirmed(state.tracker.configuration.voters):
-        _answer(state, read.request, read.index)
+        _respond_to_read(state, read.request, read.index)
 
 
-def _answer(state: RaftState, request: Message, index: LogIndex) -> None:
+def _respond_to_read(state: RaftState, request: Message, index: LogIndex) -> None:
     if request.sender in (NO_PEER, state.peer_id):
         state.read_states.append(ReadState(index, request.entries[0].data))
         return
@@ -82,19 +91,19 @@ def _has_committed_in_term(state: RaftState) -> bool:
     return state.log.term_at(state.log.commit_index) == state.term
 
 
-def forward_read(state: RaftState, message: Message) -> None:
+def forward_read_to_leader(state: RaftState, message: Message) -> None:
     if state.raft_leader == NO_PEER:
         raise ReadDropped(DropReason.NO_LEADER)
     sender = message.sender or state.peer_id
     state.post(replace(message, to=state.raft_leader, sender=sender))
 
 
-def refuse_read(_state: RaftState, _message: Message) -> None:
-    """Refuse: no leader is known while one is being elected."""
+def drop_read_during_election(_state: RaftState, _message: Message) -> None:
+    """Drop the read, because there is no leader during an election."""
     raise ReadDropped(DropReason.NO_LEADER)
 
 
-def take_read_answer(state: RaftState, message: Message) -> None:
-    """Keep the leader's answer for the reader; one that does not name its request is dropped."""
+def handle_read_index_response(state: RaftState, message: Message) -> None:
+    """Record the leader's read index for the local reader. Drop a response without a context."""
     if len(message.entries) == 1:
         state.read_states.append(ReadState(message.index, message.entries[0].data))

@@ -1,8 +1,7 @@
-"""What a replica wants done: the effects of the events it took. Shared by both engines.
+"""``Ready``, the work that an engine hands to its driver, and the base class of both engines.
 
-``Ready`` is the contract with the driver, and says what must be durable before what is sent.
-``EngineDoor`` is the part of an engine's door that makes it. Only the kinds of messages differ
-between the engines, and what a term and a leader are.
+``Ready`` specifies what must be durable before which messages are sent. ``ConsensusEngine`` builds
+it. The engines differ only in their message kinds and in what they report as term and leader.
 """
 
 from __future__ import annotations
@@ -29,24 +28,24 @@ from onceflow_consensus.raft.messages import (
 )
 from onceflow_consensus.raft.options import StorageMode
 from onceflow_consensus.raft.state import ReadState, Role
-from onceflow_consensus.raft.tracker import Progress, Tracker
+from onceflow_consensus.raft.tracker import Progress, ProgressTracker
 
 M = TypeVar("M")
-"""The engine's message."""
+"""The engine's message type."""
 
 
 class SoftState(msgspec.Struct, frozen=True, gc=False):
-    """Role and believed leader: for information, never stored."""
+    """The replica's role and current leader. It is informational and never persisted."""
 
     raft_leader: PeerId
     role: Role
 
 
-class Report(Enum):
-    """What a driver can tell of a peer it sends to.
+class SendReport(Enum):
+    """The result of sending to a peer, as the driver reports it to the engine.
 
-    Every snapshot that was sent has to be reported on: if its acknowledgement is lost, the peer
-    would be waited for without end. UNREACHABLE is a hint and may be left out.
+    Every snapshot that was sent must be reported: if its acknowledgement is lost, the leader would
+    otherwise wait forever. UNREACHABLE is an optional hint.
     """
 
     UNREACHABLE = "unreachable"
@@ -55,7 +54,7 @@ class Report(Enum):
 
 
 class Status(msgspec.Struct, frozen=True, gc=False):
-    """A replica as it sees itself. ``progress`` is filled on a leader, and for reading only.
+    """A replica's own view of its state. ``progress`` is set only on a leader; do not modify it.
 
     With Paxos, ``term`` and ``vote`` are the promised ballot.
     """
@@ -75,20 +74,23 @@ class Status(msgspec.Struct, frozen=True, gc=False):
 
 
 class Ready(msgspec.Struct, Generic[M], frozen=True, gc=False):
-    """Work for the driver. Fields are empty or None where there is none.
+    """A batch of work for the driver. Fields without work are empty or None.
 
-    messages: may be sent at once, also before anything is durable.
-    hard_state, entries, raft_snapshot: to be made durable, the snapshot first. Entries replace
-        what the log holds at their indices and above.
-    messages_after_persist: may be sent only when these three, and those of every earlier
-        ``Ready``, are durable. They are promises: acknowledged entries and votes.
-    committed_entries: to be applied, after the writes above if storage is written by ``Ready``.
-    read_states: reads that may be answered once their index is applied.
-    soft_state: set when role or leader changed.
-    must_sync: whether a promise rests on the writes, so that they have to reach the disk itself.
-    storage_append, storage_apply: with ``StorageMode.MESSAGES``, the same work as messages to the
-        local threads, each with the responses to deliver when it is done. Messages to one thread
-        are performed in order and never lost; the other fields then only inform.
+    Fields:
+        messages: messages that may be sent immediately, even before the writes are durable.
+        hard_state, entries, raft_snapshot: the state to persist, snapshot first. The entries
+            replace any stored entries from their first index on.
+        messages_after_persist: votes and acknowledgements ("promises"). They may be sent only when
+            the writes of this and every earlier ``Ready`` are durable.
+        committed_entries: the entries to apply. With ``StorageMode.READY``, apply them after the
+            writes.
+        read_states: reads that may be served once their index is applied.
+        soft_state: the new role and leader, if either has changed.
+        must_sync: whether a promise depends on the writes, so that they must be synced to disk.
+        storage_append, storage_apply: with ``StorageMode.MESSAGES``, the same work as messages to
+            the local threads, each with the responses to deliver when it is done. Each thread must
+            execute all of its messages in order. The corresponding fields above are then
+            informational.
     """
 
     messages: tuple[M, ...] = ()
@@ -105,7 +107,7 @@ class Ready(msgspec.Struct, Generic[M], frozen=True, gc=False):
 
 
 class ReplicaState(Protocol):
-    """What the door needs of an engine's state."""
+    """The part of an engine's state that ``ConsensusEngine`` uses."""
 
     peer_id: PeerId
     log: RaftLog
@@ -114,61 +116,65 @@ class ReplicaState(Protocol):
     messages_after_persist: list[Any]
     read_states: list[ReadState]
 
-    tracker: Tracker
+    tracker: ProgressTracker
     transferee: PeerId
     uncommitted_bytes: int
 
     @property
     def hard_state(self) -> HardState:
-        """Return what must be durable at this moment."""
+        """The state that must be persisted."""
         ...
 
     @property
     def term(self) -> Term:
-        """Return the highest term seen, or the number of the promised ballot."""
+        """The highest term seen, or the number of the promised ballot."""
         ...
 
     @property
     def vote(self) -> PeerId:
-        """Return whom it voted for in that term, or who owns that ballot."""
+        """The candidate voted for in ``term``, or the owner of the promised ballot."""
         ...
 
     @property
     def role(self) -> Role:
-        """Return what it does in the present term, as users see it."""
+        """The replica's role in the current term, as reported to users."""
         ...
 
     @property
     def raft_leader(self) -> PeerId:
-        """Return who is believed to lead."""
+        """The current leader, or ``NO_PEER`` if none is known."""
         ...
 
 
 S = TypeVar("S", bound=ReplicaState)
 
 
-class EngineDoor(ABC, Generic[S, M]):
-    """Hands out the work of one replica, and takes the reports that it is done."""
+class ConsensusEngine(ABC, Generic[S, M]):
+    """Base class of the Raft and Paxos engines.
+
+    An engine does no I/O. It returns its pending work as a ``Ready``, and the driver reports when
+    that work is done.
+    """
 
     _message: ClassVar[Any]
     """The class of the engine's messages."""
     _kinds: ClassVar[Any]
-    """The enum of their kinds."""
+    """The enum of the engine's message kinds."""
 
     def __init__(self, state: S, storage: StorageMode) -> None:
         self.state = state
         self._writes_by_ready = storage is StorageMode.READY
-        self._told_soft_state = self._soft_state
-        self._told_hard_state = state.hard_state
+        self._prev_soft_state = self._soft_state
+        self._prev_hard_state = state.hard_state
         self._on_advance: list[M] = []
 
     @property
     def _soft_state(self) -> SoftState:
         return SoftState(self.state.raft_leader, self.state.role)
 
-    def _has_changed(self) -> bool:
+    def _has_leader_or_term_changed(self) -> bool:
         """Whether role, leader, term or vote changed since the last ``Ready``."""
-        state, soft, hard = self.state, self._told_soft_state, self._told_hard_state
+        state, soft, hard = self.state, self._prev_soft_state, self._prev_hard_state
         return (
             state.raft_leader != soft.raft_leader
             or state.role is not soft.role
@@ -177,78 +183,81 @@ class EngineDoor(ABC, Generic[S, M]):
         )
 
     @abstractmethod
-    def _take(self, message: M) -> None:
-        """Take a message of this replica to itself."""
+    def _step_local_message(self, message: M) -> None:
+        """Process a message that this replica addressed to itself."""
 
     @abstractmethod
     def _propose(self, entries: tuple[Entry, ...]) -> None:
-        """Propose entries, together or not at all."""
+        """Propose entries atomically: either all are appended or none."""
 
     @abstractmethod
     def tick(self, fresh_timeout_ticks: int) -> None:
-        """Let one tick pass; see the engine's ``step.tick`` for the argument."""
+        """Advance the replica's logical clock by one tick.
+
+        ``fresh_timeout_ticks`` is a randomized election timeout; see the engine's ``step.tick``.
+        """
 
     @abstractmethod
     def step(self, message: M) -> None:
-        """Take a message from a peer, or the report of a local thread.
+        """Process a message from a peer or a local thread.
 
         Raises:
-            MessageRefused: not for us, or contradictory; drop it.
-            ProposalDropped, ReadDropped: a request that was passed on to us was not taken.
+            MessageRefused: the message is unexpected or inconsistent; drop it.
+            ProposalDropped, ReadDropped: a forwarded request was dropped.
         """
 
     @abstractmethod
     def campaign(self) -> None:
-        """Try to lead, without waiting for the timeout."""
+        """Start an election without waiting for the election timeout."""
 
     @abstractmethod
     def read_index(self, request_context: bytes) -> None:
-        """Ask for an index at which a read is linearizable; it comes as a ``ReadState``.
+        """Request an index at which a read is linearizable. It is delivered as a ``ReadState``.
 
-        A request may be lost like any message: ask again after a time-out.
+        A request may be lost like any message: retry it after a timeout.
 
         Raises:
-            ReadDropped: not accepted; back off.
+            ReadDropped: the request was dropped; retry after a backoff.
         """
 
     @abstractmethod
-    def report(self, peer_id: PeerId, report: Report) -> None:
-        """Tell how sending to a peer went. Idempotent; matters on a leader only."""
+    def report(self, peer_id: PeerId, report: SendReport) -> None:
+        """Report the result of sending to a peer. It is idempotent and only matters on a leader."""
 
     @abstractmethod
     def propose_conf_change(self, change: ConfChange) -> None:
         """Propose a change of the membership, which takes effect when it is applied.
 
-        If it does not fit the configuration in force at the leader, an empty entry takes its place.
+        If it is invalid for the leader's configuration, it is replaced with an empty entry.
 
         Raises:
-            ProposalDropped: it is not in the log; back off, or go to the leader.
+            ProposalDropped: the change is not in the log; back off, or retry at the leader.
         """
 
     @abstractmethod
     def apply_conf_change(self, entry: Entry) -> Configuration | None:
-        """Put a committed membership change into force when its entry is applied.
+        """Activate a committed membership change. Call it when the change's entry is applied.
 
         Returns:
-            The configuration; None if a snapshot overtook the entry, see the engine's function of
-            this name.
+            The new configuration, or None if a received snapshot already covers the entry. Do not
+            apply the rest of the batch in that case.
         """
 
     def propose(self, *payloads: bytes) -> None:
-        """Propose entries, together or not at all.
+        """Propose entries atomically: either all are appended or none.
 
         Raises:
-            ProposalDropped: none is in the log; back off, or go to the leader.
+            ProposalDropped: no entry is in the log; back off, or retry at the leader.
         """
         self._propose(tuple(Entry(data=payload) for payload in payloads))
 
     def transfer_leadership(self, transferee: PeerId) -> None:
-        """Hand leadership to ``transferee``; given up after an election timeout."""
-        self._take(self._message(kind=self._kinds.TRANSFER_LEADER, sender=transferee))
+        """Transfer leadership to ``transferee``. The attempt aborts after an election timeout."""
+        self._step_local_message(self._message(kind=self._kinds.TRANSFER_LEADER, sender=transferee))
 
     @property
     def status(self) -> Status:
-        """Return how the replica sees itself."""
+        """The replica's own view of its state."""
         state = self.state
         return Status(
             peer_id=state.peer_id,
@@ -266,38 +275,41 @@ class EngineDoor(ABC, Generic[S, M]):
         )
 
     def has_ready(self) -> bool:
-        """Whether ``ready`` would hold anything."""
-        # Asked after every step, and therefore without making any value to compare.
+        """Return whether ``ready`` would return any work."""
+        # Called after every step, so it avoids allocating objects for the comparison.
         state = self.state
         unstable = state.log.unstable
         return bool(
             state.messages
             or state.messages_after_persist
             or state.read_states
-            or state.log.commit_index != self._told_hard_state.commit_index
-            or self._has_changed()
-            or unstable.next_snapshot() is not None
+            or state.log.commit_index != self._prev_hard_state.commit_index
+            or self._has_leader_or_term_changed()
+            or unstable.next_snapshot_to_write() is not None
             or unstable.in_progress_offset < unstable.offset + len(unstable.entries)
             or state.cursor.has_next(allow_unstable=self._writes_by_ready)
         )
 
     def ready(self) -> Ready[M]:
-        """Take what is to be done. With ``StorageMode.READY``, call ``advance`` when it is done."""
+        """Return the pending work. With ``StorageMode.READY``, call ``advance`` when it is done."""
         invariant(
             not self._on_advance, "INV-RAFT-11: one Ready is finished before the next is taken"
         )
-        state, told = self.state, self._told_hard_state
+        state, previous = self.state, self._prev_hard_state
         hard_state, soft_state = state.hard_state, self._soft_state
-        entries, received = state.log.unstable.next_entries(), state.log.unstable.next_snapshot()
+        entries, received = (
+            state.log.unstable.next_entries(),
+            state.log.unstable.next_snapshot_to_write(),
+        )
         committed = state.cursor.next_entries(allow_unstable=self._writes_by_ready)
         promises = tuple(state.messages_after_persist)
-        changed = hard_state if hard_state != told else None
+        changed = hard_state if hard_state != previous else None
         append, apply = None, None
         if self._writes_by_ready:
-            promises = self._keep_reports(promises, received, committed)
+            promises = self._defer_local_responses(promises, received, committed)
         else:
-            append = self._append_work(entries, changed, received, promises)
-            apply = self._apply_work(committed)
+            append = self._build_storage_append_request(entries, changed, received, promises)
+            apply = self._build_apply_request(committed)
         ready: Ready[M] = Ready(
             messages=tuple(state.messages),
             hard_state=changed,
@@ -306,43 +318,48 @@ class EngineDoor(ABC, Generic[S, M]):
             messages_after_persist=promises,
             committed_entries=committed,
             read_states=tuple(state.read_states),
-            soft_state=soft_state if soft_state != self._told_soft_state else None,
+            soft_state=soft_state if soft_state != self._prev_soft_state else None,
             must_sync=bool(entries)
             or received is not None
-            or (hard_state.term, hard_state.vote) != (told.term, told.vote),
+            or (hard_state.term, hard_state.vote) != (previous.term, previous.vote),
             storage_append=append,
             storage_apply=apply,
         )
-        self._told_soft_state, self._told_hard_state = soft_state, hard_state
+        self._prev_soft_state, self._prev_hard_state = soft_state, hard_state
         state.messages, state.messages_after_persist, state.read_states = [], [], []
-        state.log.unstable.accept_in_progress()
+        state.log.unstable.mark_write_in_progress()
         if committed:
             size_bytes = encoded_bytes(committed)
-            state.cursor.accept(
+            state.cursor.mark_applying(
                 committed[-1].index, size_bytes, allow_unstable=self._writes_by_ready
             )
         return ready
 
-    def _keep_reports(
+    def _defer_local_responses(
         self,
         promises: tuple[Any, ...],
         received: RaftSnapshot | None,
         committed: tuple[Entry, ...],
     ) -> tuple[M, ...]:
-        """Keep for ``advance`` what it reports; return the promises to other replicas.
+        """Store the local responses for ``advance``, and return the responses to other replicas.
 
-        A promise to itself is kept too, because the advance says that it is durable.
+        Votes and acknowledgements to this replica itself are deferred too, because only ``advance``
+        confirms that they are durable.
         """
         own_id = self.state.peer_id
-        reports = self._persisted_report(received), self._applied_report(committed)
+        reports = (
+            self._build_storage_append_response(received),
+            self._build_apply_response(committed),
+        )
         self._on_advance = [item for item in promises if item.to == own_id]
         self._on_advance.extend(item for item in reports if item is not None)
         return tuple(item for item in promises if item.to != own_id)
 
-    def _persisted_report(self, received: RaftSnapshot | None) -> M | None:
-        """Return the report that everything held now is durable; None if nothing is to report.
+    def _build_storage_append_response(self, received: RaftSnapshot | None) -> M | None:
+        """Build the message that reports the unstable entries and snapshot as durable.
 
-        It names the last entry by term and index, so that it is ignored if that was replaced.
+        Return None if nothing is unstable. The message identifies the last entry by term and index.
+        It is therefore ignored if that entry has been replaced in the meantime.
         """
         last = self.state.log.unstable.last_id
         if not last.index and received is None:
@@ -357,7 +374,7 @@ class EngineDoor(ABC, Generic[S, M]):
             raft_snapshot=received,
         )
 
-    def _applied_report(self, entries: tuple[Entry, ...]) -> M | None:
+    def _build_apply_response(self, entries: tuple[Entry, ...]) -> M | None:
         """Return the report that ``entries`` are applied; None if there are none."""
         if not entries:
             return None
@@ -368,17 +385,17 @@ class EngineDoor(ABC, Generic[S, M]):
             entries=entries,
         )
 
-    def _append_work(
+    def _build_storage_append_request(
         self,
         entries: tuple[Entry, ...],
         hard_state: HardState | None,
         received: RaftSnapshot | None,
         promises: tuple[M, ...],
     ) -> M | None:
-        """Return the work for the local writer; None if there is none."""
+        """Build the message that asks the log writer to persist data; None if there is none."""
         if not entries and hard_state is None and received is None and not promises:
             return None
-        report = self._persisted_report(received)
+        report = self._build_storage_append_response(received)
         return self._message(
             kind=self._kinds.STORAGE_APPEND,
             to=APPEND_THREAD,
@@ -391,9 +408,9 @@ class EngineDoor(ABC, Generic[S, M]):
             responses=promises if report is None else (*promises, report),
         )
 
-    def _apply_work(self, entries: tuple[Entry, ...]) -> M | None:
-        """Return the work for the local state machine; None if there is none."""
-        report = self._applied_report(entries)
+    def _build_apply_request(self, entries: tuple[Entry, ...]) -> M | None:
+        """Build the message that asks the state machine to apply entries; None without entries."""
+        report = self._build_apply_response(entries)
         if report is None:
             return None
         return self._message(
@@ -405,8 +422,8 @@ class EngineDoor(ABC, Generic[S, M]):
         )
 
     def advance(self) -> None:
-        """Tell that everything of the last ``Ready`` is durable, sent and applied."""
+        """Report that the last ``Ready`` has been persisted, sent and applied."""
         invariant(self._writes_by_ready, "INV-RAFT-11: local threads report by their responses")
         reports, self._on_advance = self._on_advance, []
         for report in reports:
-            self._take(report)
+            self._step_local_message(report)

@@ -1,7 +1,7 @@
-"""What is sent to a member of the group: appends, snapshots, heartbeats.
+"""Builds the leader's messages to followers: appends, snapshots and heartbeats.
 
-Decides only what a single message holds and whether it may be sent at present; who is sent to, and
-when, is decided by the callers.
+This module determines the content of a message and whether flow control allows it. Callers decide
+when to send.
 """
 
 from __future__ import annotations
@@ -14,12 +14,18 @@ from onceflow_consensus.raft.tracker import Progress, ProgressState
 
 
 def send_append(state: RaftState, to: PeerId) -> bool:
-    """Send the next entries and the commit index, also without entries; return whether it was."""
+    """Send a follower the commit index, together with any entries that it lacks.
+
+    Return whether a message was sent.
+    """
     return _send_append(state, to, may_be_empty=True)
 
 
 def send_pending_entries(state: RaftState, to: PeerId) -> bool:
-    """Send the next entries if there are any and they may be sent; return whether it was."""
+    """Send the next entries to a follower, if it lacks any and flow control allows it.
+
+    Return whether a message was sent.
+    """
     return _send_append(state, to, may_be_empty=False)
 
 
@@ -32,8 +38,8 @@ def _send_append(state: RaftState, to: PeerId, *, may_be_empty: bool) -> bool:
     if previous_term is None:
         return _send_snapshot(state, to, progress)
     entries = ()
-    # With a full window an empty append is sent all the same: if everything under way was lost,
-    # its rejection is what makes the follower known to lag.
+    # Send an empty append even if the window is full. If all in-flight messages were lost, its
+    # rejection reveals that the follower is behind.
     if progress.state is not ProgressState.REPLICATE or not progress.inflights.is_full:
         entries = state.log.entries_from(progress.next_index, state.options.max_message_bytes)
     if not entries and not may_be_empty:
@@ -50,13 +56,13 @@ def _send_append(state: RaftState, to: PeerId, *, may_be_empty: bool) -> bool:
             commit_index=state.log.commit_index,
         )
     )
-    progress.sent_entries(len(entries), payload_bytes(entries))
+    progress.record_sent_entries(len(entries), payload_bytes(entries))
     progress.sent_commit_index = state.log.commit_index
     return True
 
 
 def _send_snapshot(state: RaftState, to: PeerId, progress: Progress) -> bool:
-    # A snapshot is large: it is not sent to a follower that may be gone.
+    # Snapshots are large, so they are sent only to recently active followers.
     if not progress.is_recently_active:
         return False
     newest = state.log.latest_snapshot()
@@ -69,26 +75,26 @@ def _send_snapshot(state: RaftState, to: PeerId, progress: Progress) -> bool:
 
 
 def broadcast_append(state: RaftState) -> None:
-    """Send appends to every other member that may be sent to."""
+    """Send an append to every other member that is not paused."""
     for peer_id in state.tracker.progress:
         if peer_id != state.peer_id:
             send_append(state, peer_id)
 
 
 def broadcast_pending_entries(state: RaftState) -> None:
-    """Send entries to every other member that lacks some and may be sent to."""
+    """Send entries to every other member that lacks some and is not paused."""
     for peer_id in state.tracker.progress:
         if peer_id != state.peer_id:
             send_pending_entries(state, peer_id)
 
 
 def broadcast_heartbeat(state: RaftState) -> None:
-    """Send a heartbeat to every other member, asking to confirm the reads that wait.
+    """Send a heartbeat to every other member, requesting confirmation of the pending reads.
 
-    The commit index told is at most what the follower is known to hold: it may not yet have the
-    entries, and must not believe that what it holds instead is committed.
+    The commit index is capped at the follower's match index. Beyond it the follower may have
+    different entries, which it must not consider committed.
     """
-    context = state.reads.question()
+    context = state.reads.build_confirm_context()
     for peer_id, progress in state.tracker.progress.items():
         if peer_id == state.peer_id:
             continue

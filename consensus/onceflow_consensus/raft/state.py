@@ -1,18 +1,18 @@
-"""The whole state of one replica, and the only ways in which its role and term change.
+"""The state of one Raft replica, and the transitions of its role and term.
 
-The modules beside this one decide *when* something happens (election, replication, reading, ...);
-each takes this state as its first argument. A message leaves the replica through ``post``, which
-alone decides whether it must wait until everything it rests on is durable.
+The sibling modules (election, replication, reads, ...) decide *when* a transition happens, and take
+this state as their first argument. All messages leave through ``post``, which alone decides whether
+a message must wait until the state is durable.
 
-Every legal change of role stands in ``TRANSITIONS``, with its cause; a change that is not listed is
-a bug and stops the replica. The diagram in the package's README is drawn from this table.
+``TRANSITIONS`` lists every legal role change with its cause. Any other change is a bug and stops
+the replica. The diagram in the package's README is generated from this table.
 
-``ReadQueue`` has the reads that wait until a quorum confirms that the leader still leads; both
-engines use it. Reads are numbered in the order of their arrival. Each question to a follower
-carries the number of the youngest read (Raft asks by its heartbeats); an answer proves that its
-sender still followed this leader after all reads up to that number had arrived. The number that a
-quorum has answered is therefore found as a commit index is, and confirms every read up to it at
-once. Must never import anything that does I/O, nor any module that decides.
+``ReadQueue``, which both engines use, holds reads until a quorum confirms the leadership. Reads are
+numbered in order of arrival. Each confirmation request (a heartbeat in Raft) carries the number of
+the newest read, and a response proves that its sender still followed this leader after that read
+arrived. The number that a quorum has confirmed is thus computed like a commit index, and confirms
+all earlier reads too. This module must not import anything that does I/O, nor its sibling modules
+that make decisions.
 """
 
 from __future__ import annotations
@@ -38,18 +38,18 @@ from onceflow_consensus.raft.messages import (
     Term,
 )
 from onceflow_consensus.raft.options import RaftOptions
-from onceflow_consensus.raft.tracker import Tracker
+from onceflow_consensus.raft.tracker import ProgressTracker
 
 M = TypeVar("M")
-"""The engine's message."""
+"""The engine's message type."""
 
 _NUMBER_BYTES = 8
 
 
 class ReadState(msgspec.Struct, frozen=True, gc=False):
-    """A read that may be answered once everything up to ``index`` is applied.
+    """A confirmed read, which may be served once ``index`` is applied.
 
-    ``request_context`` is what the reader gave to recognise its request.
+    ``request_context`` is the value with which the reader identified its request.
     """
 
     index: LogIndex
@@ -57,14 +57,18 @@ class ReadState(msgspec.Struct, frozen=True, gc=False):
 
 
 class PendingRead(msgspec.Struct, Generic[M], frozen=True, gc=False):
-    """A request with the commit index at its arrival: the least that its answer must reflect."""
+    """A read request that waits for a quorum to confirm the leadership.
+
+    ``index`` is the commit index at the time when the request arrived. The response must reflect at
+    least that index.
+    """
 
     request: M
     index: LogIndex
 
 
 class ReadQueue(Generic[M]):
-    """Reads of one leadership; a new term starts with an empty one."""
+    """Reads waiting for a quorum to confirm leadership. Each term starts with an empty queue."""
 
     def __init__(self) -> None:
         self._acked: dict[PeerId, int] = {}
@@ -75,18 +79,24 @@ class ReadQueue(Generic[M]):
         return len(self._unconfirmed)
 
     def add(self, read: PendingRead[M]) -> None:
-        """Number a read and let it wait."""
+        """Queue a read for confirmation. Reads are numbered in order of arrival."""
         self._unconfirmed.append(read)
 
-    def question(self) -> bytes:
-        """Return the context that asks for confirmation; empty if no read waits."""
+    def build_confirm_context(self) -> bytes:
+        """Encode the number of the newest pending read, for a request to confirm leadership.
+
+        Return empty bytes if no read is pending.
+        """
         if not self._unconfirmed:
             return b""
         number = self._confirmed_count + len(self._unconfirmed)
         return number.to_bytes(_NUMBER_BYTES, "big")
 
     def acknowledge(self, peer_id: PeerId, context: bytes) -> None:
-        """Take the question that ``peer_id`` answered; late answers do nothing."""
+        """Record that a peer has confirmed all reads up to the number encoded in ``context``.
+
+        A number below the peer's previous confirmation is ignored.
+        """
         number = int.from_bytes(context, "big")
         self._acked[peer_id] = max(self._acked.get(peer_id, 0), number)
 
@@ -99,7 +109,7 @@ class ReadQueue(Generic[M]):
 
 
 class Role(Enum):
-    """What a replica does in the present term."""
+    """A replica's role in the current term."""
 
     __hash__ = object.__hash__  # see EntryKind
 
@@ -109,8 +119,8 @@ class Role(Enum):
     LEADER = "StateLeader"
 
 
-class Cause(Enum):
-    """Why a role changes."""
+class RoleChangeCause(Enum):
+    """The cause of a replica's role change."""
 
     HIGHER_TERM = "a message of a higher term"
     LEADER_HEARD = "the leader of this term is heard"
@@ -126,25 +136,25 @@ class Cause(Enum):
 _ANY = tuple(Role)
 _NOT_LEADER = (Role.FOLLOWER, Role.PRE_CANDIDATE, Role.CANDIDATE)
 
-TRANSITIONS: dict[tuple[Role, Cause], Role] = {
-    **{(role, Cause.HIGHER_TERM): Role.FOLLOWER for role in _ANY},
-    (Role.PRE_CANDIDATE, Cause.LEADER_HEARD): Role.FOLLOWER,
-    (Role.CANDIDATE, Cause.LEADER_HEARD): Role.FOLLOWER,
-    **{(role, Cause.PRE_CAMPAIGN): Role.PRE_CANDIDATE for role in _NOT_LEADER},
-    **{(role, Cause.CAMPAIGN): Role.CANDIDATE for role in _NOT_LEADER},
-    (Role.CANDIDATE, Cause.ELECTED): Role.LEADER,
-    (Role.PRE_CANDIDATE, Cause.OUTVOTED): Role.FOLLOWER,
-    (Role.CANDIDATE, Cause.OUTVOTED): Role.FOLLOWER,
-    (Role.PRE_CANDIDATE, Cause.CHANGE_LEARNED): Role.FOLLOWER,
-    (Role.CANDIDATE, Cause.CHANGE_LEARNED): Role.FOLLOWER,
-    (Role.LEADER, Cause.QUORUM_LOST): Role.FOLLOWER,
-    (Role.LEADER, Cause.REMOVED): Role.FOLLOWER,
+TRANSITIONS: dict[tuple[Role, RoleChangeCause], Role] = {
+    **{(role, RoleChangeCause.HIGHER_TERM): Role.FOLLOWER for role in _ANY},
+    (Role.PRE_CANDIDATE, RoleChangeCause.LEADER_HEARD): Role.FOLLOWER,
+    (Role.CANDIDATE, RoleChangeCause.LEADER_HEARD): Role.FOLLOWER,
+    **{(role, RoleChangeCause.PRE_CAMPAIGN): Role.PRE_CANDIDATE for role in _NOT_LEADER},
+    **{(role, RoleChangeCause.CAMPAIGN): Role.CANDIDATE for role in _NOT_LEADER},
+    (Role.CANDIDATE, RoleChangeCause.ELECTED): Role.LEADER,
+    (Role.PRE_CANDIDATE, RoleChangeCause.OUTVOTED): Role.FOLLOWER,
+    (Role.CANDIDATE, RoleChangeCause.OUTVOTED): Role.FOLLOWER,
+    (Role.PRE_CANDIDATE, RoleChangeCause.CHANGE_LEARNED): Role.FOLLOWER,
+    (Role.CANDIDATE, RoleChangeCause.CHANGE_LEARNED): Role.FOLLOWER,
+    (Role.LEADER, RoleChangeCause.QUORUM_LOST): Role.FOLLOWER,
+    (Role.LEADER, RoleChangeCause.REMOVED): Role.FOLLOWER,
 }
-"""Every legal change of role: (role, cause) to the next role."""
+"""All legal role changes, as a mapping from (role, cause) to the next role."""
 
 
-def next_role(role: Role, cause: Cause) -> Role:
-    """Return the role that follows."""
+def next_role(role: Role, cause: RoleChangeCause) -> Role:
+    """Look up the next role in ``TRANSITIONS``."""
     invariant(
         (role, cause) in TRANSITIONS,
         "INV-RAFT-1: a role changes only as the table allows",
@@ -154,10 +164,10 @@ def next_role(role: Role, cause: Cause) -> Role:
     return TRANSITIONS[role, cause]
 
 
-def state_diagram(
+def render_mermaid_state_diagram(
     transitions: Mapping[Any, Enum] = TRANSITIONS, begin: Enum = Role.FOLLOWER
 ) -> str:
-    """Return a table as a Mermaid state diagram, one line per pair of states and cause."""
+    """Render a transition table as a Mermaid state diagram."""
     lines = ["stateDiagram-v2", f"    [*] --> {begin.value.removeprefix('State')}"]
     for (state, cause), target in transitions.items():
         source = state.value.removeprefix("State")
@@ -166,7 +176,7 @@ def state_diagram(
 
 
 _WITHOUT_TERM = frozenset({MessageKind.PROP, MessageKind.READ_INDEX})
-"""Requests that are passed on to whoever leads, in whichever term."""
+"""Requests that carry no term, because they are forwarded to any current leader."""
 
 _FOR_ANOTHER_TERM = frozenset(
     {
@@ -176,31 +186,34 @@ _FOR_ANOTHER_TERM = frozenset(
         MessageKind.PRE_VOTE_RESP,
     }
 )
-"""Messages about the term an election is held for, which a pre-vote has not entered yet."""
+"""Election messages. Their term may differ from the sender's, as in a pre-vote."""
 
 
 class RaftState:
-    """One replica.
+    """The complete state of one Raft replica.
 
-    term: the highest term seen. Invariant: never falls; durable before anything is promised in it.
-    vote: whom this replica voted for in ``term``. Invariant: given once per term.
-    role, raft_leader: its role, and who is believed to lead ``term``.
-    log, cursor: its log, and how far the state machine is.
-    tracker: the configuration in force, what is known of its members, votes of a campaign.
-    configuration_index: the entry or snapshot that brought the configuration in force.
-    messages: may leave at once.
-    messages_after_persist: may leave only when the unstable state of this moment is durable.
-    transferee: whom leadership is being handed to; set on a leader only.
-    pending_conf_index: no configuration change lies above it in the log. A further one is only
-        taken when everything up to it is applied, so that one change is under way at a time.
-    uncommitted_bytes: data of proposals not yet applied; kept by the leader, reset with the term.
-    reads: reads that wait for a quorum's confirmation.
-    early_reads: reads that came before the first commit of the leader's term.
-    read_states: reads of this replica that were confirmed.
-    election_elapsed_ticks: on a leader, ticks since the last check of the quorum; else since
-        the leader was heard or a vote given.
-    heartbeat_elapsed_ticks: on a leader, ticks since the last heartbeat.
-    election_timeout_ticks: the timeout of the present period; None until a tick brings one.
+    Attributes:
+        term: the highest term seen. Invariant: never decreases, and is durable before any vote or
+            acknowledgement in it is sent.
+        vote: the candidate voted for in ``term``. Invariant: one vote per term.
+        role, raft_leader: the replica's role, and the known leader of ``term``.
+        log, cursor: the log, and the state machine's position in it.
+        tracker: the active configuration, each member's progress, and the votes of a campaign.
+        configuration_index: the index of the entry or snapshot that set the active configuration.
+        messages: messages that may be sent immediately.
+        messages_after_persist: messages that may be sent once the current state is durable.
+        transferee: the target of a leadership transfer; set only on a leader.
+        pending_conf_index: an index at or above the last configuration change in the log. A new
+            change is accepted only after it is applied, so one change is in progress at a time.
+        uncommitted_bytes: payload bytes that the leader has proposed in this term but not yet
+            applied.
+        reads: reads that wait for a quorum's confirmation.
+        early_reads: reads that arrived before the first commit of the leader's term.
+        read_states: this replica's confirmed reads.
+        election_elapsed_ticks: on a leader, ticks since the last quorum check. Otherwise ticks
+            since the last message from the leader or the last granted vote.
+        heartbeat_elapsed_ticks: on a leader, ticks since the last heartbeat.
+        election_timeout_ticks: the current election timeout; None until a tick supplies one.
     """
 
     def __init__(self, options: RaftOptions, stable: StableLog, applied_index: LogIndex) -> None:
@@ -210,7 +223,7 @@ class RaftState:
         self.raft_leader: PeerId = NO_PEER
         self.log = RaftLog(stable)
         self.cursor = ApplyCursor(self.log, options.max_applying_bytes)
-        self.tracker = Tracker(options.max_inflight_messages, options.max_inflight_bytes)
+        self.tracker = ProgressTracker(options.max_inflight_messages, options.max_inflight_bytes)
         self.messages: list[Message] = []
         self.messages_after_persist: list[Message] = []
         self.read_states: list[ReadState] = []
@@ -221,27 +234,27 @@ class RaftState:
         self.vote: PeerId = hard_state.vote
         if hard_state != EMPTY_HARD_STATE:
             # A state machine may have stored more than the last commit index that was written:
-            # what it applied was committed all the same.
+            # applied entries are committed nonetheless.
             self._load_commit_index(max(hard_state.commit_index, applied_index))
         self.cursor.applied_to(max(applied_index, self.cursor.applied_index), 0)
         self._reset(self.term)
 
     @property
     def hard_state(self) -> HardState:
-        """Return what must be durable at this moment."""
+        """The state that must be persisted: term, vote and commit index."""
         return HardState(self.term, self.vote, self.log.commit_index)
 
     @property
     def is_learner(self) -> bool:
-        """Whether this replica receives the log without a vote, as far as it knows."""
+        """Whether this replica is a learner in its current configuration."""
         return self.peer_id in self.tracker.configuration.learners
 
     @property
     def is_promotable(self) -> bool:
         """Whether this replica may campaign.
 
-        A learner may not, nor a stranger, nor one whose snapshot is not durable: its log begins
-        above what its disk holds.
+        Learners and non-members may not. Nor may a replica whose snapshot is not yet durable,
+        because its log starts beyond the data on its disk.
         """
         return (
             self.peer_id in self.tracker.progress
@@ -250,10 +263,10 @@ class RaftState:
         )
 
     def post(self, message: Message) -> None:
-        """Queue a message.
+        """Queue a message for sending.
 
-        Promises (acknowledged entries, votes) wait until everything this replica holds at this
-        moment is durable, rejections included; all others may overtake the disk.
+        Responses to appends and vote requests, including rejections, wait until the current state
+        is durable. All other messages may be sent before that.
         """
         if message.kind in _WITHOUT_TERM:
             is_right = message.term == 0
@@ -277,34 +290,34 @@ class RaftState:
         )
         self.messages.append(message)
 
-    def become_follower(self, cause: Cause, term: Term, raft_leader: PeerId) -> None:
-        """Follow ``raft_leader``, or nobody, in ``term``."""
+    def become_follower(self, cause: RoleChangeCause, term: Term, raft_leader: PeerId) -> None:
+        """Become a follower of ``raft_leader``, which may be ``NO_PEER``, in ``term``."""
         self.role = next_role(self.role, cause)
         self._reset(term)
         self.raft_leader = raft_leader
 
     def become_pre_candidate(self) -> None:
-        """Ask for votes without touching term and vote, so that a lost poll leaves no trace."""
-        self.role = next_role(self.role, Cause.PRE_CAMPAIGN)
+        """Become a pre-candidate. Term and vote are kept, so a lost pre-vote has no effect."""
+        self.role = next_role(self.role, RoleChangeCause.PRE_CAMPAIGN)
         self.tracker.votes = {}
         self.raft_leader = NO_PEER
 
     def become_candidate(self) -> None:
-        """Enter the next term and vote for oneself in it."""
-        self.role = next_role(self.role, Cause.CAMPAIGN)
+        """Become a candidate: increment the term and vote for this replica."""
+        self.role = next_role(self.role, RoleChangeCause.CAMPAIGN)
         self._reset(self.term + 1)
         self.vote = self.peer_id
 
     def become_leader(self) -> None:
-        """Lead the present term. Nothing is known of the followers' logs yet."""
-        self.role = next_role(self.role, Cause.ELECTED)
+        """Become the leader of the current term, and reset the followers' progress."""
+        self.role = next_role(self.role, RoleChangeCause.ELECTED)
         self._reset(self.term)
         self.raft_leader = self.peer_id
         own = self.tracker.progress[self.peer_id]
         own.become_replicate()
         own.is_recently_active = True
-        # There may be a change in the log that is not applied. Assuming that there is one delays
-        # the next change at most until what is there now is applied.
+        # The log may contain an unapplied membership change. Assuming that it does only delays the
+        # next change until the existing entries are applied.
         self.pending_conf_index = self.log.last_index
 
     def _reset(self, term: Term) -> None:

@@ -1,8 +1,8 @@
-"""Which handler takes which message in which role, and what a message's term does first.
+"""Dispatches Raft messages to the handlers of the current role, and processes ticks.
 
-Rules of this file: a kind that a role does not name is dropped by it, on purpose. What the term of
-a message means is decided here alone, before its kind is looked at: a higher term makes a
-follower, a lower one is answered at most.
+A message kind for which the role has no handler is dropped on purpose. A message's term is checked
+only here, before dispatch: a higher term makes the replica a follower, and a lower term gets at
+most a response.
 """
 
 from __future__ import annotations
@@ -12,77 +12,77 @@ from collections.abc import Callable
 from onceflow_consensus.raft import election, follower, proposals, read_index, replication
 from onceflow_consensus.raft.messages import NO_PEER, TRANSFER_CONTEXT, Message, MessageKind
 from onceflow_consensus.raft.sending import broadcast_heartbeat
-from onceflow_consensus.raft.state import Cause, RaftState, Role
+from onceflow_consensus.raft.state import RaftState, Role, RoleChangeCause
 
 Handler = Callable[[RaftState, Message], None]
-"""Takes one message. May raise what ``step`` documents."""
+"""Handles one message. May raise the errors that ``step`` documents."""
 
 
-_IN_EVERY_ROLE: dict[MessageKind, Handler] = {
-    MessageKind.HUP: election.handle_hup,
+_COMMON_HANDLERS: dict[MessageKind, Handler] = {
+    MessageKind.HUP: election.handle_campaign_trigger,
     MessageKind.VOTE: election.handle_vote_request,
     MessageKind.PRE_VOTE: election.handle_vote_request,
     MessageKind.STORAGE_APPEND_RESP: proposals.handle_persisted,
-    MessageKind.STORAGE_APPLY_RESP: proposals.handle_applied,
+    MessageKind.STORAGE_APPLY_RESP: proposals.handle_entries_applied,
 }
 
-_UNDER_A_LEADER: dict[MessageKind, Handler] = {
+_NON_LEADER_HANDLERS: dict[MessageKind, Handler] = {
     MessageKind.APP: follower.handle_append,
     MessageKind.HEARTBEAT: follower.handle_heartbeat,
     MessageKind.SNAP: follower.handle_snapshot,
 }
 
-_IN_A_CAMPAIGN: dict[MessageKind, Handler] = {
-    **_IN_EVERY_ROLE,
-    **_UNDER_A_LEADER,
-    MessageKind.PROP: proposals.propose_as_candidate,
-    MessageKind.READ_INDEX: read_index.refuse_read,
+_CANDIDATE_HANDLERS: dict[MessageKind, Handler] = {
+    **_COMMON_HANDLERS,
+    **_NON_LEADER_HANDLERS,
+    MessageKind.PROP: proposals.drop_proposal_during_election,
+    MessageKind.READ_INDEX: read_index.drop_read_during_election,
 }
 
 HANDLERS: dict[Role, dict[MessageKind, Handler]] = {
     Role.FOLLOWER: {
-        **_IN_EVERY_ROLE,
-        **_UNDER_A_LEADER,
+        **_COMMON_HANDLERS,
+        **_NON_LEADER_HANDLERS,
         MessageKind.PROP: proposals.forward_proposal,
-        MessageKind.READ_INDEX: read_index.forward_read,
-        MessageKind.READ_INDEX_RESP: read_index.take_read_answer,
-        MessageKind.TRANSFER_LEADER: replication.forward_transfer,
+        MessageKind.READ_INDEX: read_index.forward_read_to_leader,
+        MessageKind.READ_INDEX_RESP: read_index.handle_read_index_response,
+        MessageKind.TRANSFER_LEADER: replication.forward_transfer_to_leader,
         MessageKind.TIMEOUT_NOW: election.handle_timeout_now,
         MessageKind.FORGET_LEADER: follower.forget_leader,
     },
     Role.PRE_CANDIDATE: {
-        **_IN_A_CAMPAIGN,
-        MessageKind.PRE_VOTE_RESP: election.handle_vote_answer,
+        **_CANDIDATE_HANDLERS,
+        MessageKind.PRE_VOTE_RESP: election.handle_vote_response,
     },
     Role.CANDIDATE: {
-        **_IN_A_CAMPAIGN,
-        MessageKind.VOTE_RESP: election.handle_vote_answer,
+        **_CANDIDATE_HANDLERS,
+        MessageKind.VOTE_RESP: election.handle_vote_response,
     },
     Role.LEADER: {
-        **_IN_EVERY_ROLE,
+        **_COMMON_HANDLERS,
         MessageKind.BEAT: lambda state, _: broadcast_heartbeat(state),
         MessageKind.CHECK_QUORUM: election.handle_check_quorum,
         MessageKind.PROP: proposals.propose_as_leader,
         MessageKind.READ_INDEX: read_index.read_as_leader,
-        MessageKind.APP_RESP: replication.handle_append_answer,
-        MessageKind.HEARTBEAT_RESP: replication.handle_heartbeat_answer,
+        MessageKind.APP_RESP: replication.handle_append_response,
+        MessageKind.HEARTBEAT_RESP: replication.handle_heartbeat_response,
         MessageKind.SNAP_STATUS: replication.handle_snapshot_report,
-        MessageKind.UNREACHABLE: replication.handle_unreachable,
-        MessageKind.TRANSFER_LEADER: replication.transfer_as_leader,
+        MessageKind.UNREACHABLE: replication.handle_unreachable_follower,
+        MessageKind.TRANSFER_LEADER: replication.start_leadership_transfer,
     },
 }
-"""What each role does with each kind of message."""
+"""The handler of each message kind, by role."""
 
-_FROM_A_LEADER = frozenset({MessageKind.APP, MessageKind.HEARTBEAT, MessageKind.SNAP})
+_LEADER_KINDS = frozenset({MessageKind.APP, MessageKind.HEARTBEAT, MessageKind.SNAP})
 _VOTE_REQUESTS = frozenset({MessageKind.VOTE, MessageKind.PRE_VOTE})
 
 
 def step(state: RaftState, message: Message) -> None:
-    """Take one message or local event.
+    """Process one message or local event.
 
     Raises:
-        ProposalDropped, ReadDropped: the request was not taken; the reason says why.
-        MessageRefused: the message contradicts itself; drop it.
+        ProposalDropped, ReadDropped: the request was dropped; see the error's ``reason``.
+        MessageRefused: the message is inconsistent; drop it.
     """
     if message.term and not _admit_term(state, message):
         return
@@ -92,11 +92,11 @@ def step(state: RaftState, message: Message) -> None:
 
 
 def _admit_term(state: RaftState, message: Message) -> bool:
-    """Bring the own term and the message's together; return whether its kind matters still."""
+    """Reconcile the local term with the message's. Return whether to dispatch the message."""
     if message.term > state.term:
         return _admit_higher_term(state, message)
     if message.term < state.term:
-        _answer_lower_term(state, message)
+        _handle_stale_term(state, message)
         return False
     return True
 
@@ -105,35 +105,35 @@ def _admit_higher_term(state: RaftState, message: Message) -> bool:
     kind = message.kind
     if kind in _VOTE_REQUESTS:
         is_transfer = message.context == TRANSFER_CONTEXT
-        if not is_transfer and election.is_lease_held(state):
-            # While a leader lives nobody may disturb it, removed members in particular.
+        if not is_transfer and election.is_leader_lease_active(state):
+            # Candidates, especially removed members, must not disrupt an active leader.
             return False
-    # A pre-vote asks about a term that may never begin, and its grant answers in that term.
+    # A pre-vote request and its grant carry a future term that may never begin.
     is_hypothetical = kind is MessageKind.PRE_VOTE or (
         kind is MessageKind.PRE_VOTE_RESP and not message.rejected
     )
     if not is_hypothetical:
-        raft_leader = message.sender if kind in _FROM_A_LEADER else NO_PEER
-        state.become_follower(Cause.HIGHER_TERM, message.term, raft_leader)
+        raft_leader = message.sender if kind in _LEADER_KINDS else NO_PEER
+        state.become_follower(RoleChangeCause.HIGHER_TERM, message.term, raft_leader)
     return True
 
 
-def _answer_lower_term(state: RaftState, message: Message) -> None:
+def _handle_stale_term(state: RaftState, message: Message) -> None:
     kind = message.kind
     options = state.options
-    if kind in _FROM_A_LEADER - {MessageKind.SNAP} and (options.check_quorum or options.pre_vote):
-        # A leader that was left behind would never hear of the new term by a vote request: those
-        # are withheld or refused. This answer makes it step down.
+    if kind in _LEADER_KINDS - {MessageKind.SNAP} and (options.check_quorum or options.pre_vote):
+        # A stale leader would never learn the new term from vote requests, which are withheld or
+        # ignored. This response makes it step down.
         state.post(Message(MessageKind.APP_RESP, message.sender, state.peer_id, state.term))
     elif kind is MessageKind.PRE_VOTE:
-        # A candidate behind in term learns of it; else two of them could wait for each other.
-        election.refuse_vote(state, message)
+        # Report the current term to a stale candidate, or two candidates could deadlock.
+        election.reject_vote(state, message)
     elif kind is MessageKind.STORAGE_APPEND_RESP:
         proposals.handle_persisted(state, message)
 
 
 def tick(state: RaftState, fresh_timeout_ticks: int) -> None:
-    """Let one tick pass.
+    """Advance the replica's logical clock by one tick.
 
     Args:
         state: the replica.

@@ -1,16 +1,15 @@
-"""The configuration in force with what is known of each member: progress and votes.
+"""Tracks the active configuration, and each member's replication progress and vote.
 
-``Tracker`` is the single place that answers "does a quorum agree". Whether a member is a learner is
-read from the configuration alone, never kept beside it.
+``ProgressTracker`` is the single place that answers "does a quorum agree". Whether a member is a
+learner is read from the configuration alone, never kept beside it.
 
-``Progress`` is what the leader knows of one follower, and decides how it sends to it. Three states.
-PROBE: where the logs agree is unknown, so one append per heartbeat interval asks. REPLICATE: it is
-known, so appends are pipelined within the in-flight window. SNAPSHOT: the entries the follower
-needs are compacted, so nothing is sent until a snapshot arrived.
+``Progress`` is the leader's view of one follower, and has three states. PROBE: it is unknown where
+the logs match, so one append is sent per heartbeat interval. REPLICATE: the match is known, so
+appends are pipelined within the in-flight window. SNAPSHOT: the entries the follower needs are
+compacted, so nothing is sent until a snapshot arrived.
 
-``Inflights`` bounds the appends that are sent and not acknowledged in messages and in bytes, so
-that a slow follower costs a bounded amount of memory and a lost batch a bounded amount of
-repetition.
+``InflightAppends`` limits the number and size of unacknowledged appends. This limits the memory
+that a slow follower costs, and the data that is resent after a loss.
 """
 
 from __future__ import annotations
@@ -20,16 +19,16 @@ from enum import Enum
 
 from onceflow_consensus.errors import invariant
 from onceflow_consensus.quorum.majority import PeerId, VoteResult
-from onceflow_consensus.raft.confchange import EMPTY_CONFIGURATION, Configuration, ConfOutcome
+from onceflow_consensus.raft.confchange import EMPTY_CONFIGURATION, ConfChangeResult, Configuration
 from onceflow_consensus.raft.messages import LogIndex
 
 
-class Inflights:
-    """Messages under way, oldest first, each by its last index and its size in bytes.
+class InflightAppends:
+    """In-flight append messages, oldest first, as pairs of last index and size in bytes.
 
     A message may exceed the byte bound as the last one of the window, since an entry larger than
     the whole window could otherwise never be sent.
-    inflight_bytes: sent and not acknowledged.
+    inflight_bytes: the total size of the in-flight messages.
     """
 
     def __init__(self, max_messages: int, max_bytes: int) -> None:
@@ -43,11 +42,11 @@ class Inflights:
 
     @property
     def is_full(self) -> bool:
-        """Whether nothing more may be sent until an acknowledgement frees the window."""
+        """Whether the window is full, so that sending must wait for an acknowledgement."""
         return len(self._window) >= self._max_messages or self.inflight_bytes >= self._max_bytes
 
     def add(self, last_index: LogIndex, message_bytes: int) -> None:
-        """Enter a message that was sent; its last index is above those already under way."""
+        """Record a sent message. Its last index must exceed those of all in-flight messages."""
         invariant(
             not self.is_full,
             "INV-RAFT-6: nothing is sent into a full window",
@@ -63,13 +62,13 @@ class Inflights:
             self.inflight_bytes -= self._window.popleft()[1]
 
     def clear(self) -> None:
-        """Forget what is under way; it is sent again as the follower's state demands."""
+        """Forget all in-flight messages. The follower's state determines what is resent."""
         self._window.clear()
         self.inflight_bytes = 0
 
 
 class ProgressState(Enum):
-    """How a follower is sent to."""
+    """How the leader replicates to a follower."""
 
     PROBE = "StateProbe"
     REPLICATE = "StateReplicate"
@@ -77,19 +76,21 @@ class ProgressState(Enum):
 
 
 class Progress:
-    """A follower as its leader sees it.
+    """The leader's view of a follower's replication progress.
 
     match_index: the highest index known to be durable at the follower. Raised by acknowledgements.
     next_index: the next entry to send. Invariant: ``match_index < next_index``; equal to
         ``match_index + 1`` when probing starts.
-    sent_commit_index: the highest commit index sent in a message that may have arrived; tells
+    sent_commit_index: the highest commit index sent in a message that may have arrived; shows
         whether an empty append is worth sending.
-    pending_snapshot_index: index of the snapshot under way; zero outside SNAPSHOT.
-    is_recently_active: whether anything was heard since the last check of the quorum.
-    is_flow_paused: whether sending waits for an answer or a heartbeat's answer.
+    pending_snapshot_index: the index of the snapshot in flight; zero outside SNAPSHOT.
+    is_recently_active: whether the follower has responded since the last quorum check.
+    is_flow_paused: whether sending waits for an append or heartbeat response.
     """
 
-    def __init__(self, match_index: LogIndex, next_index: LogIndex, inflights: Inflights) -> None:
+    def __init__(
+        self, match_index: LogIndex, next_index: LogIndex, inflights: InflightAppends
+    ) -> None:
         invariant(
             match_index < next_index,
             "INV-RAFT-5: the next entry lies above what matches",
@@ -111,43 +112,50 @@ class Progress:
         return self.is_flow_paused or self.state is ProgressState.SNAPSHOT
 
     def become_probe(self) -> None:
-        """Look for the point of agreement, above a snapshot that just arrived."""
+        """Switch to probing for the position up to which the follower's log matches.
+
+        Probing starts at the match index, or after a snapshot that was just delivered.
+        """
         floor = self.match_index
         if self.state is ProgressState.SNAPSHOT:
             floor = max(floor, self.pending_snapshot_index)
-        self._enter(ProgressState.PROBE)
+        self._reset_state(ProgressState.PROBE)
         self.next_index = floor + 1
-        self._lower_sent_commit()
+        self._lower_sent_commit_index()
 
     def become_replicate(self) -> None:
-        """Send without waiting: everything up to ``match_index`` is known to agree."""
-        self._enter(ProgressState.REPLICATE)
+        """Start pipelining appends, because the logs match up to ``match_index``."""
+        self._reset_state(ProgressState.REPLICATE)
         self.next_index = self.match_index + 1
 
     def become_snapshot(self, snapshot_index: LogIndex) -> None:
-        """Wait for a snapshot to arrive."""
-        self._enter(ProgressState.SNAPSHOT)
+        """Pause appends until the snapshot at ``snapshot_index`` has been delivered."""
+        self._reset_state(ProgressState.SNAPSHOT)
         self.pending_snapshot_index = snapshot_index
         self.next_index = snapshot_index + 1
         self.sent_commit_index = snapshot_index
 
     def abandon_snapshot(self) -> None:
-        """Probe from what matches: the snapshot under way did not arrive."""
+        """Return to probing from the match index, because the snapshot transfer failed."""
         self.pending_snapshot_index = 0
         self.become_probe()
 
-    def take_report(self, *, is_delivered: bool) -> None:
-        """Take the driver's report on a snapshot: go on behind it, or from what matches."""
+    def handle_snapshot_report(self, *, is_delivered: bool) -> None:
+        """Resume probing the follower after a snapshot transfer has ended.
+
+        Probing starts after the snapshot if the snapshot was delivered. Otherwise it starts at the
+        match index.
+        """
         if self.state is ProgressState.SNAPSHOT:
             if is_delivered:
                 self.become_probe()
             else:
                 self.abandon_snapshot()
-            # Until the snapshot's own answer, or that to a heartbeat.
+            # Pause until the follower responds to the snapshot or to a heartbeat.
             self.is_flow_paused = True
 
     def resume(self, first_index: LogIndex) -> None:
-        """Go on after an acknowledgement, at a leader whose log begins at ``first_index``."""
+        """Resume replication after an ack. The leader's log starts at ``first_index``."""
         if self.state is ProgressState.REPLICATE:
             self.inflights.free_up_to(self.match_index)
         elif self.state is ProgressState.PROBE:
@@ -157,7 +165,7 @@ class Progress:
             self.become_probe()
             self.become_replicate()
 
-    def sent_entries(self, count: int, message_bytes: int) -> None:
+    def record_sent_entries(self, count: int, message_bytes: int) -> None:
         """Account for an append of ``count`` entries that was sent."""
         invariant(
             self.state is not ProgressState.SNAPSHOT,
@@ -172,14 +180,14 @@ class Progress:
             self.inflights.add(self.next_index - 1, message_bytes)
         self.is_flow_paused = self.inflights.is_full
 
-    def can_raise_commit(self, commit_index: LogIndex) -> bool:
-        """Whether telling ``commit_index`` would tell the follower something it can use."""
+    def can_advance_follower_commit(self, commit_index: LogIndex) -> bool:
+        """Return whether sending ``commit_index`` could advance the follower's commit index."""
         return (
             commit_index > self.sent_commit_index and self.sent_commit_index < self.next_index - 1
         )
 
     def acknowledged(self, index: LogIndex) -> bool:
-        """Raise ``match_index`` to ``index``; return whether it rose (late answers do not)."""
+        """Advance ``match_index`` to ``index``. Return False if the response is stale."""
         if index <= self.match_index:
             return False
         self.match_index = index
@@ -188,40 +196,40 @@ class Progress:
         return True
 
     def rejected(self, index: LogIndex, match_hint: LogIndex) -> bool:
-        """Step back after a rejection of an append that followed ``index``.
+        """Lower ``next_index`` after the follower has rejected an append.
 
         Args:
             index: the entry before the rejected append.
             match_hint: the highest index at which the logs may agree.
 
         Returns:
-            False for a rejection that is stale: later answers have settled it.
+            False if the rejection is stale and was ignored.
         """
         if self.state is ProgressState.REPLICATE:
             if index <= self.match_index:
                 return False
             self.next_index = self.match_index + 1
-            self._lower_sent_commit()
+            self._lower_sent_commit_index()
             return True
-        # A probe is sent alone, so that any other index is an answer to an older one.
+        # Only one probe is in flight, so any other index belongs to an older probe.
         if self.next_index - 1 != index:
             return False
         self.next_index = max(min(index, match_hint + 1), self.match_index + 1)
-        self._lower_sent_commit()
+        self._lower_sent_commit_index()
         self.is_flow_paused = False
         return True
 
-    def _enter(self, state: ProgressState) -> None:
+    def _reset_state(self, state: ProgressState) -> None:
         self.is_flow_paused = False
         self.pending_snapshot_index = 0
         self.state = state
         self.inflights.clear()
 
-    def _lower_sent_commit(self) -> None:
+    def _lower_sent_commit_index(self) -> None:
         self.sent_commit_index = min(self.sent_commit_index, self.next_index - 1)
 
 
-class Tracker:
+class ProgressTracker:
     """Progress of every member of ``configuration``, and the votes of a campaign."""
 
     def __init__(self, max_inflight_messages: int, max_inflight_bytes: int) -> None:
@@ -233,42 +241,42 @@ class Tracker:
 
     @property
     def voters(self) -> frozenset[PeerId]:
-        """Return every voter of either half, whoever is asked for a vote."""
+        """All voters, from both halves of a joint configuration."""
         return self.configuration.voters.peer_ids
 
     @property
     def is_singleton(self) -> bool:
-        """Whether one voter alone decides."""
+        """Whether the configuration has a single voter and is not joint."""
         return len(self.voters) == 1 and not self.configuration.is_joint
 
-    def install(self, outcome: ConfOutcome, last_index: LogIndex) -> None:
-        """Put a changed configuration into force, keeping what is known of who stays.
+    def install(self, outcome: ConfChangeResult, last_index: LogIndex) -> None:
+        """Activate a changed configuration, keeping the progress of the remaining members.
 
-        A newcomer counts as recently active: it could not answer yet, and a check of the quorum
-        that fails for its silence would depose a healthy leader.
+        A newcomer counts as recently active: it has had no time to respond, and would otherwise
+        make a healthy leader fail its quorum check.
         """
         known = self.progress
         self.configuration = outcome.configuration
         self.progress = {
             peer_id: known[peer_id]
             if peer_id in known and peer_id not in outcome.fresh
-            else self._newcomer(last_index)
+            else self._create_progress(last_index)
             for peer_id in sorted(outcome.configuration.peer_ids)
         }
 
     def restore(self, configuration: Configuration, last_index: LogIndex) -> None:
-        """Start anew from a configuration that storage or a snapshot names."""
-        self.configuration = configuration.checked()
+        """Reset all progress for a configuration from storage or from a snapshot."""
+        self.configuration = configuration.validate()
         self.progress = {
-            peer_id: self._newcomer(last_index) for peer_id in sorted(configuration.peer_ids)
+            peer_id: self._create_progress(last_index) for peer_id in sorted(configuration.peer_ids)
         }
 
     def reset(self, own_id: PeerId, last_index: LogIndex) -> None:
-        """Forget what a past leadership knew of the members, and all votes."""
+        """Discard all votes, and the progress that was recorded under the previous leadership."""
         self.votes = {}
         for peer_id in self.progress:
             match_index = last_index if peer_id == own_id else 0
-            self.progress[peer_id] = Progress(match_index, last_index + 1, self._window())
+            self.progress[peer_id] = Progress(match_index, last_index + 1, self._create_inflights())
 
     def committed_index(self) -> LogIndex:
         """Return the highest index that a quorum has made durable."""
@@ -276,25 +284,25 @@ class Tracker:
         return self.configuration.voters.committed_index(acked)
 
     def record_vote(self, peer_id: PeerId, *, is_granted: bool) -> VoteResult:
-        """Count a vote, the first of each peer only, and return where the poll stands."""
+        """Record a peer's first vote, and return the election's current result."""
         self.votes.setdefault(peer_id, is_granted)
         return self.configuration.voters.vote_result(self.votes)
 
     def is_quorum_active(self) -> bool:
-        """Whether a quorum was heard of since the marks were last cleared."""
+        """Return whether a quorum has been active since `clear_activity` was last called."""
         heard = {peer_id: item.is_recently_active for peer_id, item in self.progress.items()}
         return self.configuration.voters.vote_result(heard) is VoteResult.WON
 
     def clear_activity(self, own_id: PeerId) -> None:
-        """Start the next interval in which members have to be heard."""
+        """Mark all other members as inactive, which starts the next check-quorum interval."""
         for peer_id, item in self.progress.items():
             if peer_id != own_id:
                 item.is_recently_active = False
 
-    def _newcomer(self, last_index: LogIndex) -> Progress:
-        progress = Progress(0, max(last_index, 1), self._window())
+    def _create_progress(self, last_index: LogIndex) -> Progress:
+        progress = Progress(0, max(last_index, 1), self._create_inflights())
         progress.is_recently_active = True
         return progress
 
-    def _window(self) -> Inflights:
-        return Inflights(self._max_inflight_messages, self._max_inflight_bytes)
+    def _create_inflights(self) -> InflightAppends:
+        return InflightAppends(self._max_inflight_messages, self._max_inflight_bytes)

@@ -1,4 +1,4 @@
-"""The server of a replicated group: one member, driven by an asyncio loop."""
+"""The server: runs one node of a cluster on an asyncio event loop."""
 
 from onceflow_consensus.server.member import start_member
 from onceflow_consensus.server.options import ServerOptions, Start

@@ -1,7 +1,7 @@
-"""What operators ask of a member: its status, changes of the membership, transfer, backup.
+"""Administrative requests: status, membership changes, leadership transfers and backups.
 
-A change of the membership is answered when it took effect here, a transfer when another member
-leads; both are refused when they were given up. One of each is under way at a time.
+A membership change gets its response when it is applied on this node, and a transfer when another
+node leads. Both are rejected if they are abandoned. At most one of each is in progress at a time.
 """
 
 from __future__ import annotations
@@ -16,38 +16,48 @@ from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.confchange import (
     ChangeOp,
     ConfChange,
-    SingleChange,
+    SinglePeerChange,
     change_configuration,
 )
 from onceflow_consensus.raft.messages import Entry, EntryKind
 from onceflow_consensus.raft.state import Role
-from onceflow_consensus.server.client_connection import Conversation
+from onceflow_consensus.server.client_connection import ClientConnection
 from onceflow_consensus.server.core import MemberCore
-from onceflow_consensus.server.state_files import encode_state, new_header
-from onceflow_consensus.transport.addresses import MemberAddresses, encode_book, parse_address
+from onceflow_consensus.server.state_files import create_state_header, encode_state_file
+from onceflow_consensus.transport.addresses import (
+    MemberAddresses,
+    encode_address_book,
+    parse_address,
+)
 from onceflow_consensus.transport.codec import (
+    AdminResponse,
+    BackupRequest,
     ChangeMember,
-    Done,
-    GetStatus,
     Refusal,
-    TakeBackup,
-    Transfer,
-    encode,
+    StatusRequest,
+    TransferLeadershipRequest,
+    encode_message,
 )
 
 _OPS = {op.value: op for op in (ChangeOp.ADD_VOTER, ChangeOp.ADD_LEARNER, ChangeOp.REMOVE)}
 
 _TRANSFER_TIMEOUTS = 20
-"""Election timeouts after which a transfer counts as failed. The chosen member has to write down
-what it lacks and then its vote, and disks are slow at times."""
+"""A leadership transfer fails after this many election timeouts.
 
-_TRY_TIMEOUTS = 2
-"""Election timeouts between two tries. Writes wait during the first, until the engine gives up."""
+The target must first persist its missing entries and then its vote, which takes long on a slow
+disk.
+"""
+
+_TRANSFER_RETRY_TIMEOUTS = 2
+"""Number of election timeouts between two attempts to transfer leadership.
+
+An attempt blocks writes until the engine aborts it, which happens after one election timeout.
+"""
 
 
 @dataclass(frozen=True, slots=True)
-class _Change:
-    conversation: Conversation
+class _PendingMemberChange:
+    conversation: ClientConnection
     request_id: int
     change: ConfChange
     index: int
@@ -55,48 +65,50 @@ class _Change:
 
 
 @dataclass(slots=True)
-class _Handover:
-    """A transfer that is under way, who asked for it, with which request, and since when."""
+class _PendingLeadershipTransfer:
+    """A leadership transfer in progress: its target, the waiting requests, and its age in ticks."""
 
     to: PeerId
-    askers: dict[Conversation, int]
+    askers: dict[ClientConnection, int]
     ticks: int = 0
 
-    def refuse(self, refusal: Refusal, detail: str = "") -> None:
-        for conversation, request_id in self.askers.items():
-            conversation.refuse(request_id, refusal, 0, detail)
+    def reject_all(self, refusal: Refusal, detail: str = "") -> None:
+        for connection, request_id in self.askers.items():
+            connection.send_refusal(request_id, refusal, 0, detail)
 
 
-class Administration:
-    """Administrative requests of one member."""
+class AdminRequestHandler:
+    """Executes the administrative requests that one node receives."""
 
     def __init__(self, member: MemberCore, metrics: Callable[[], dict[str, float]]) -> None:
         self._member = member
         self._metrics = metrics
-        self._change: _Change | None = None
-        self._handover: _Handover | None = None
+        self._pending_change: _PendingMemberChange | None = None
+        self._pending_transfer: _PendingLeadershipTransfer | None = None
         self._backups: set[asyncio.Task[None]] = set()
 
-    def take(
-        self, conversation: Conversation, request: GetStatus | Transfer | ChangeMember | TakeBackup
+    def handle_request(
+        self,
+        connection: ClientConnection,
+        request: StatusRequest | TransferLeadershipRequest | ChangeMember | BackupRequest,
     ) -> None:
-        """Carry a request out, or begin to."""
-        if isinstance(request, GetStatus):
-            body = json.dumps(self.status()).encode()
-            conversation.answer(Done(request.request_id, body))
-        elif isinstance(request, TakeBackup):
-            backup = asyncio.create_task(self._send_backup(conversation, request), name="backup")
+        """Execute an administrative request, or start it if it completes later."""
+        if isinstance(request, StatusRequest):
+            body = json.dumps(self.build_status()).encode()
+            connection.send_response(AdminResponse(request.request_id, body))
+        elif isinstance(request, BackupRequest):
+            backup = asyncio.create_task(self._send_backup(connection, request), name="backup")
             self._backups.add(backup)
             backup.add_done_callback(self._backups.discard)
         elif self._member.role is not Role.LEADER:
-            conversation.refuse(request.request_id, Refusal.NOT_LEADER)
-        elif isinstance(request, Transfer):
-            self._transfer(conversation, request)
+            connection.send_refusal(request.request_id, Refusal.NOT_LEADER)
+        elif isinstance(request, TransferLeadershipRequest):
+            self._start_leadership_transfer(connection, request)
         else:
-            self._change_member(conversation, request)
+            self._propose_member_change(connection, request)
 
-    def status(self) -> dict[str, object]:
-        """Return how the member sees itself, in values that JSON has."""
+    def build_status(self) -> dict[str, object]:
+        """Return this node's view of the cluster as JSON-compatible values."""
         member = self._member
         status = member.replica.status
         configuration = status.configuration
@@ -108,9 +120,9 @@ class Administration:
                 "is_leader": peer_id == status.raft_leader,
                 "is_connected": peer_id in member.links.connected
                 or peer_id == member.options.peer_id,
-                "refusal": member.links.refusal_of(peer_id),
-                **self._addresses_of(peer_id),
-                **self._progress_of(peer_id),
+                "refusal": member.links.get_connect_error(peer_id),
+                **self._describe_addresses(peer_id),
+                **self._describe_replication_progress(peer_id),
             }
             for peer_id in sorted(configuration.peer_ids)
         ]
@@ -130,43 +142,47 @@ class Administration:
             "metrics": self._metrics(),
         }
 
-    def _addresses_of(self, peer_id: PeerId) -> dict[str, object]:
+    def _describe_addresses(self, peer_id: PeerId) -> dict[str, object]:
         known = self._member.known_addresses.get(peer_id)
         if known is None:
             return {"peer_address": "", "client_address": ""}
         return {"peer_address": str(known.peer), "client_address": str(known.client)}
 
-    def _progress_of(self, peer_id: PeerId) -> dict[str, object]:
+    def _describe_replication_progress(self, peer_id: PeerId) -> dict[str, object]:
         progress = self._member.replica.status.progress.get(peer_id)
         return {} if progress is None else {"match_index": progress.match_index}
 
-    def _transfer(self, conversation: Conversation, request: Transfer) -> None:
+    def _start_leadership_transfer(
+        self, connection: ClientConnection, request: TransferLeadershipRequest
+    ) -> None:
         member = self._member
         if request.to not in member.replica.status.configuration.voters.peer_ids:
             detail = f"node {request.to} is not a voter in this cluster"
-            conversation.refuse(request.request_id, Refusal.BAD_REQUEST, 0, detail)
+            connection.send_refusal(request.request_id, Refusal.BAD_REQUEST, 0, detail)
         elif request.to == member.options.peer_id:
-            conversation.answer(Done(request.request_id))
-        elif self._handover is not None and self._handover.to == request.to:
-            # Who asks again after a silence wants the end of this try, not another one.
-            self._handover.askers[conversation] = request.request_id
-        elif self._handover is not None:
-            conversation.refuse(request.request_id, Refusal.OVERLOADED)
+            connection.send_response(AdminResponse(request.request_id))
+        elif self._pending_transfer is not None and self._pending_transfer.to == request.to:
+            # A client that retries after a timeout waits for the current attempt.
+            self._pending_transfer.askers[connection] = request.request_id
+        elif self._pending_transfer is not None:
+            connection.send_refusal(request.request_id, Refusal.OVERLOADED)
         elif request.to not in member.links.connected:
             detail = f"node {request.to} is not connected"
-            conversation.refuse(request.request_id, Refusal.NOT_TAKEN_OVER, 0, detail)
+            connection.send_refusal(request.request_id, Refusal.NOT_TAKEN_OVER, 0, detail)
         else:
-            self._handover = _Handover(request.to, {conversation: request.request_id})
+            self._pending_transfer = _PendingLeadershipTransfer(
+                request.to, {connection: request.request_id}
+            )
             member.replica.transfer_leadership(request.to)
             member.wake()
 
-    def _change_member(self, conversation: Conversation, request: ChangeMember) -> None:
-        refusal = self._objection(request)
+    def _propose_member_change(self, connection: ClientConnection, request: ChangeMember) -> None:
+        refusal = self._find_member_change_error(request)
         if refusal:
-            conversation.refuse(request.request_id, Refusal.BAD_REQUEST, 0, refusal)
+            connection.send_refusal(request.request_id, Refusal.BAD_REQUEST, 0, refusal)
             return
-        if self._change is not None:
-            conversation.refuse(request.request_id, Refusal.OVERLOADED)
+        if self._pending_change is not None:
+            connection.send_refusal(request.request_id, Refusal.OVERLOADED)
             return
         op = _OPS[request.op]
         context = b""
@@ -174,21 +190,21 @@ class Administration:
             addresses = MemberAddresses(
                 parse_address(request.peer_address), parse_address(request.client_address)
             )
-            context = encode_book({request.peer_id: addresses})
-        change = ConfChange((SingleChange(op, request.peer_id),), context=context)
+            context = encode_address_book({request.peer_id: addresses})
+        change = ConfChange((SinglePeerChange(op, request.peer_id),), context=context)
         replica = self._member.replica
         try:
             replica.propose_conf_change(change)
         except ProposalDropped:
-            conversation.refuse(request.request_id, Refusal.OVERLOADED)
+            connection.send_refusal(request.request_id, Refusal.OVERLOADED)
             return
         status = replica.status
-        self._change = _Change(
-            conversation, request.request_id, change, status.last_index, status.term
+        self._pending_change = _PendingMemberChange(
+            connection, request.request_id, change, status.last_index, status.term
         )
         self._member.wake()
 
-    def _objection(self, request: ChangeMember) -> str:
+    def _find_member_change_error(self, request: ChangeMember) -> str:
         member = self._member
         op = _OPS.get(request.op)
         if op is None:
@@ -200,91 +216,97 @@ class Administration:
                 f"id {request.peer_id} belonged to a node that was removed, and reusing it is "
                 "unsafe because its earlier votes still count; give the new node another id"
             )
-        given = request.peer_address or request.client_address
+        any_address = request.peer_address or request.client_address
         try:
-            if given or request.peer_id not in member.known_addresses:
+            if any_address or request.peer_id not in member.known_addresses:
                 parse_address(request.peer_address)
                 parse_address(request.client_address)
         except InvalidOptions as error:
             return str(error)
         return ""
 
-    def applied(self, entry: Entry) -> None:
-        """Answer the change of the membership if it was decided with ``entry``."""
-        change = self._change
+    def on_entry_applied(self, entry: Entry) -> None:
+        """Respond to a pending membership request once the entry at its index is applied."""
+        change = self._pending_change
         if change is None or entry.index < change.index:
             return
-        self._change = None
+        self._pending_change = None
         if (entry.index, entry.term) != (change.index, change.term):
-            change.conversation.refuse(change.request_id, Refusal.NOT_LEADER)
+            change.conversation.send_refusal(change.request_id, Refusal.NOT_LEADER)
         elif entry.kind is EntryKind.NORMAL:
-            self._refuse_change(change)
+            self._reject_dropped_member_change(change)
         else:
-            change.conversation.answer(Done(change.request_id))
+            change.conversation.send_response(AdminResponse(change.request_id))
 
-    def _refuse_change(self, change: _Change) -> None:
-        """Tell why the engine did not take a change, which it does not say itself.
+    def _reject_dropped_member_change(self, change: _PendingMemberChange) -> None:
+        """Work out why the engine dropped a change, and send that reason to the client.
 
-        A leader that was just elected takes none until it applied what it found in its log.
+        A newly elected leader also drops valid changes until it has applied its existing entries.
         """
         try:
             change_configuration(self._member.replica.status.configuration, change.change)
         except ConfChangeRefused as refused:
             detail = f"the change is not valid for the current membership: {refused}"
-            change.conversation.refuse(change.request_id, Refusal.BAD_REQUEST, 0, detail)
+            change.conversation.send_refusal(change.request_id, Refusal.BAD_REQUEST, 0, detail)
         else:
-            change.conversation.refuse(change.request_id, Refusal.OVERLOADED)
+            change.conversation.send_refusal(change.request_id, Refusal.OVERLOADED)
 
-    def take_leader(self, raft_leader: PeerId) -> None:
-        """Answer the transfer if it ended."""
-        handover = self._handover
-        if handover is not None and raft_leader not in (0, self._member.options.peer_id):
-            self._handover = None
-            if raft_leader == handover.to:
-                for conversation, request_id in handover.askers.items():
-                    conversation.answer(Done(request_id))
+    def on_leader_changed(self, raft_leader: PeerId) -> None:
+        """Respond to the leadership transfer or membership request that a leader change ended."""
+        transfer = self._pending_transfer
+        if transfer is not None and raft_leader not in (0, self._member.options.peer_id):
+            self._pending_transfer = None
+            if raft_leader == transfer.to:
+                for connection, request_id in transfer.askers.items():
+                    connection.send_response(AdminResponse(request_id))
             else:
-                # Somebody else was elected meanwhile, who can hand over as well.
-                handover.refuse(Refusal.NOT_LEADER)
-        if self._change is not None and raft_leader != self._member.options.peer_id:
-            self._change.conversation.refuse(self._change.request_id, Refusal.NOT_LEADER)
-            self._change = None
+                # Another node was elected meanwhile. The client can request the transfer there.
+                transfer.reject_all(Refusal.NOT_LEADER)
+        if self._pending_change is not None and raft_leader != self._member.options.peer_id:
+            self._pending_change.conversation.send_refusal(
+                self._pending_change.request_id, Refusal.NOT_LEADER
+            )
+            self._pending_change = None
 
     def tick(self) -> None:
-        """Try a transfer again that the engine gave up, and give up one that takes too long.
+        """Retry a transfer that the engine has aborted, and fail a transfer that takes too long.
 
-        The engine tells the chosen member once to take over. That may be lost, and a member that
-        has yet to apply a change of the membership does not heed it.
+        The engine's request to take over may be lost, and a node with an unapplied membership
+        change ignores it.
         """
-        handover = self._handover
-        if handover is None:
+        transfer = self._pending_transfer
+        if transfer is None:
             return
         election_ticks = self._member.options.timing.election_ticks
-        # Counted in ticks, so that a pause of this member takes nothing from the other's time.
-        handover.ticks += 1
-        if handover.ticks >= _TRANSFER_TIMEOUTS * election_ticks:
-            self._handover = None
-            handover.refuse(Refusal.NOT_TAKEN_OVER, f"node {handover.to} did not become the leader")
-        elif handover.ticks % (_TRY_TIMEOUTS * election_ticks) == 0:
-            self._member.replica.transfer_leadership(handover.to)
+        # Counted in ticks, so that a pause of this node does not use up the target's time.
+        transfer.ticks += 1
+        if transfer.ticks >= _TRANSFER_TIMEOUTS * election_ticks:
+            self._pending_transfer = None
+            transfer.reject_all(
+                Refusal.NOT_TAKEN_OVER, f"node {transfer.to} did not become the leader"
+            )
+        elif transfer.ticks % (_TRANSFER_RETRY_TIMEOUTS * election_ticks) == 0:
+            self._member.replica.transfer_leadership(transfer.to)
 
-    async def _send_backup(self, conversation: Conversation, request: TakeBackup) -> None:
-        data, link = self._member.data, conversation.link
+    async def _send_backup(self, connection: ClientConnection, request: BackupRequest) -> None:
+        data, link = self._member.data, connection.link
         index = data.applied_index
         term = data.log.term_at(index) or 0
-        header = new_header(self._member.options.cluster_id, index, term, data.encode_members())
-        for chunk in encode_state(header, data.state.take_snapshot()):
+        header = create_state_header(
+            self._member.options.cluster_id, index, term, data.encode_members()
+        )
+        for chunk in encode_state_file(header, data.state.take_snapshot()):
             if not link.is_open:
                 return
-            link.send(encode(Done(request.request_id, chunk)))
+            link.send(encode_message(AdminResponse(request.request_id, chunk)))
             link.flush()
-            await link.drained()
+            await link.wait_writable()
             await asyncio.sleep(0)
-        link.send(encode(Done(request.request_id)))
+        link.send(encode_message(AdminResponse(request.request_id)))
         link.flush()
 
     def close(self) -> None:
-        """Give up a transfer, and backups that are being sent."""
-        self._handover = None
+        """Abandon the pending transfer, and cancel running backups."""
+        self._pending_transfer = None
         for backup in self._backups:
             backup.cancel()

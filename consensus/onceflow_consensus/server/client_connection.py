@@ -1,8 +1,8 @@
-"""A client's connection as the server sees it, and what a member counts.
+"""Server-side client connections, and a node's counters.
 
-A connection knows how much it waits for, and gathers the answers of one turn. The counts are a
-plain table, so that no metrics library is needed. Must never import anything that decides what an
-answer is.
+A connection counts its outstanding requests and buffers the responses of one event loop iteration.
+The counters are plain numbers, so no metrics library is needed. This module must not import the
+code that computes responses.
 """
 
 from __future__ import annotations
@@ -11,8 +11,13 @@ from bisect import bisect_left
 from dataclasses import dataclass, field, fields
 
 from onceflow_consensus.limits import MAX_CLIENT_QUEUE_BYTES
-from onceflow_consensus.transport.codec import Answer, Refusal, Refused, encode
-from onceflow_consensus.transport.connection import FrameLink
+from onceflow_consensus.transport.codec import (
+    NodeResponse,
+    Refusal,
+    RefusalResponse,
+    encode_message,
+)
+from onceflow_consensus.transport.connection import FramedConnection
 
 DURATION_BOUNDS_S = (
     0.0005,
@@ -29,19 +34,22 @@ DURATION_BOUNDS_S = (
     2.5,
     10.0,
 )
-"""From a sync of a fast disk to one that is about to silence the member."""
+"""Upper bounds of the histogram buckets for disk write durations.
+
+They range from one sync on a fast disk to a stall during which the node stops sending.
+"""
 
 
 @dataclass(slots=True)
-class Counters:
-    """Counts since the member started."""
+class NodeCounters:
+    """Event counters of a node, since its start."""
 
     commands_total: int = 0
-    """Commands of clients that were proposed here and applied."""
+    """Client commands that this node has proposed and applied."""
     entries_applied_total: int = 0
     queries_total: int = 0
     read_rounds_total: int = 0
-    """Rounds that confirmed linearizable reads; each serves all reads that waited."""
+    """Number of leadership confirmations for linearizable reads. One serves many reads."""
     refused_not_leader_total: int = 0
     refused_overloaded_total: int = 0
     refused_other_total: int = 0
@@ -58,15 +66,17 @@ class Counters:
     disk_stalls_total: int = 0
     turns_total: int = 0
 
-    def as_table(self) -> dict[str, float]:
+    def as_dict(self) -> dict[str, float]:
         return {each.name: getattr(self, each.name) for each in fields(self)}
 
 
 @dataclass(slots=True)
-class DurationCounts:
-    """How long something took each time, counted by the bound that it does not exceed.
+class DurationHistogram:
+    """A histogram of durations.
 
-    counts: one for each of ``DURATION_BOUNDS_S``, then of what took longer. total_s: the sum.
+    Fields:
+        counts: one count per bucket of ``DURATION_BOUNDS_S``, followed by the overflow bucket.
+        total_s: the sum of all durations.
     """
 
     counts: list[int] = field(default_factory=lambda: [0] * (len(DURATION_BOUNDS_S) + 1))
@@ -77,44 +87,51 @@ class DurationCounts:
         self.total_s += taken_s
 
 
-class Conversation:
-    """One client.
+class ClientConnection:
+    """The server side of one client's connection.
 
-    outstanding: commands and queries that were taken and not answered. Kept by whoever takes and
-        answers them; bounded by whoever takes them.
+    Attributes:
+        outstanding: accepted commands and queries that have no response yet. The request handlers
+            increment it and enforce its limit.
     """
 
-    def __init__(self, link: FrameLink, outbox: Outbox) -> None:
+    def __init__(self, link: FramedConnection, outbox: ResponseBuffer) -> None:
         self.link = link
         self.outstanding = 0
         self._outbox = outbox
 
-    def answer(self, answer: Answer, count: int = 0) -> None:
-        """Send an answer at the end of the turn; ``count`` commands or queries are answered."""
+    def send_response(self, response: NodeResponse, count: int = 0) -> None:
+        """Queue a response to the client, to be sent with the next flush.
+
+        ``count`` is the number of outstanding commands or queries that the response completes.
+        """
         self.outstanding -= count
         if self.link.is_open:
-            self.link.send(encode(answer))
+            self.link.send(encode_message(response))
             self._outbox.unsent.append(self.link)
 
-    def refuse(self, request_id: int, refusal: Refusal, count: int = 0, detail: str = "") -> None:
-        """Send a refusal, with the leader's address as far as it is known."""
-        self._outbox.count(refusal)
+    def send_refusal(
+        self, request_id: int, refusal: Refusal, count: int = 0, detail: str = ""
+    ) -> None:
+        """Reject a request, and include the leader's address if it is known."""
+        self._outbox.count_refusal(refusal)
         leader_address = self._outbox.leader_address
-        self.answer(Refused(request_id, refusal, leader_address, detail), count)
+        self.send_response(RefusalResponse(request_id, refusal, leader_address, detail), count)
 
 
-class Outbox:
-    """Answers of the present turn to all clients.
+class ResponseBuffer:
+    """Tracks the client connections with unsent responses, and flushes them together.
 
-    leader_address: where clients reach the leader, empty if none is known; kept by the driver.
+    Attributes:
+        leader_address: the leader's client address, or empty if unknown. The driver updates it.
     """
 
-    def __init__(self, counters: Counters) -> None:
+    def __init__(self, counters: NodeCounters) -> None:
         self._counters = counters
-        self.unsent: list[FrameLink] = []
+        self.unsent: list[FramedConnection] = []
         self.leader_address = ""
 
-    def count(self, refusal: Refusal) -> None:
+    def count_refusal(self, refusal: Refusal) -> None:
         name = refusal.name
         if name == "NOT_LEADER":
             self._counters.refused_not_leader_total += 1
@@ -124,10 +141,10 @@ class Outbox:
             self._counters.refused_other_total += 1
 
     def flush(self) -> None:
-        """Write the answers, all of one client in one piece. Cut off who does not read them."""
+        """Send each client's responses in one write; disconnect clients that do not read them."""
         unsent, self.unsent = self.unsent, []
         for link in unsent:
-            if link.has_gathered:
+            if link.has_buffered_frames:
                 link.flush()
                 if link.queued_bytes > MAX_CLIENT_QUEUE_BYTES:
                     link.abort()

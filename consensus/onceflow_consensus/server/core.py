@@ -1,7 +1,7 @@
-"""What the parts of a member share: its data, its engine, and the way to wake its loop.
+"""State that the components of a node share: its data, its engine, and the driver's wake-up.
 
-``member`` puts the parts together. Each part knows this module and the parts below it, and no part
-knows ``member``.
+``member`` assembles the components. A component may import this module and lower-level components,
+but never ``member``.
 """
 
 from __future__ import annotations
@@ -13,27 +13,34 @@ from functools import partial
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.confchange import Configuration
 from onceflow_consensus.raft.messages import NO_PEER
-from onceflow_consensus.raft.ready import Report
+from onceflow_consensus.raft.ready import SendReport
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import Replica
-from onceflow_consensus.server.client_connection import Counters, Outbox
+from onceflow_consensus.server.client_connection import NodeCounters, ResponseBuffer
 from onceflow_consensus.server.options import ServerOptions
-from onceflow_consensus.server.requests import Proposals, Reads
-from onceflow_consensus.server.state_files import open_member
+from onceflow_consensus.server.requests import ProposalQueue, QueryScheduler
+from onceflow_consensus.server.state_files import open_member_directory
 from onceflow_consensus.server.writes import WriteQueue
 from onceflow_consensus.sessions import ReplicatedState
 from onceflow_consensus.state_machine import StateMachine
-from onceflow_consensus.transport.addresses import Address, MemberAddresses, client_context
+from onceflow_consensus.transport.addresses import (
+    Address,
+    MemberAddresses,
+    create_client_tls_context,
+)
 from onceflow_consensus.transport.codec import CODECS
-from onceflow_consensus.transport.peers import Identity, PeerLinks
+from onceflow_consensus.transport.peers import NodeIdentity, PeerConnectionPool
 
 
 class MemberCore:
-    """What the parts of one member share.
+    """The state that the components of one node share.
 
-    data: what it has on its disk and in memory. replica: the engine; call ``wake`` after changing
-    it. role, raft_leader: as the engine told them last. failed: done when the member has stopped
-    because of an error, which it holds. turn, writes: put in place by the driver.
+    Attributes:
+        data: the node's data on disk and in memory.
+        replica: the consensus engine. Call ``wake`` after changing it.
+        role, raft_leader: the values that the engine last reported.
+        failed: completes with the error if one stops the node.
+        turn, writes: set by the driver.
     """
 
     turn: Callable[[], None]
@@ -42,24 +49,24 @@ class MemberCore:
     def __init__(
         self, options: ServerOptions, machine: StateMachine, start: Callable[..., Replica]
     ) -> None:
-        """Recover the member from its directory; ``start`` is ``start_replica`` or alike.
+        """Recover the node from its directory, and create its engine with ``start``.
 
         Raises:
-            StorageError, SnapshotUnreadable: do not start; see there.
+            StorageError, SnapshotUnreadable: the directory cannot be used; do not start the node.
         """
         self.options = options
-        self.counters = Counters()
-        self.outbox = Outbox(self.counters)
-        self.data = open_member(options, ReplicatedState(machine))
+        self.counters = NodeCounters()
+        self.outbox = ResponseBuffer(self.counters)
+        self.data = open_member_directory(options, ReplicatedState(machine))
         self._loop = asyncio.get_running_loop()
         self.failed: asyncio.Future[None] = self._loop.create_future()
-        self.identity = Identity(options.cluster_id, options.engine.value, options.peer_id)
+        self.identity = NodeIdentity(options.cluster_id, options.engine.value, options.peer_id)
         self.codec = CODECS[options.engine]
-        tls = None if options.peer_tls is None else client_context(options.peer_tls)
-        self.links = PeerLinks(self.identity, self.codec, tls, self._lost)
-        self.proposals = Proposals(self.counters)
-        self.reads = Reads(self.counters, self._loop.time, self.data.state.query)
-        self.reads.applied(self.data.applied_index)
+        tls = None if options.peer_tls is None else create_client_tls_context(options.peer_tls)
+        self.links = PeerConnectionPool(self.identity, self.codec, tls, self._on_peer_unreachable)
+        self.proposals = ProposalQueue(self.counters)
+        self.reads = QueryScheduler(self.counters, self._loop.time, self.data.state.query)
+        self.reads.on_index_applied(self.data.applied_index)
         self.replica = start(
             options.engine,
             options.engine_options(),
@@ -72,16 +79,16 @@ class MemberCore:
         self.is_stopped = False
 
     def wake(self) -> None:
-        """Let a turn of the driver follow, in which everything that happened is carried on."""
+        """Schedule a driver iteration, which processes all pending events."""
         if not self.is_awake:
             self.is_awake = True
             self._loop.call_soon(self.turn)
 
-    def guard(self, action: Callable[[], None]) -> None:
-        """Do something for the member, unless it has stopped; whatever it raises stops the member.
+    def run_guarded(self, action: Callable[[], None]) -> None:
+        """Run an action unless the node has stopped. Any exception stops the node.
 
-        The loop's callbacks have nobody above them, and a member that lost its thread must not
-        go on voting.
+        Event loop callbacks have no caller that could handle an error, and a node in an unknown
+        state must not keep voting.
         """
         if self.is_stopped:
             return
@@ -91,23 +98,26 @@ class MemberCore:
             self.fail(error)
 
     def fail(self, error: Exception) -> None:
-        """Stop taking part because of an error; ``failed`` tells it."""
+        """Stop the node, and set the error on ``failed``."""
         self.is_stopped = True
         if not self.failed.done():
             self.failed.set_exception(error)
 
-    def report(self, peer_id: PeerId, report: Report) -> None:
-        """Tell the engine how sending to a peer went."""
+    def report(self, peer_id: PeerId, report: SendReport) -> None:
+        """Report the result of sending to a peer to the engine."""
         if not self.is_stopped:
-            self.guard(partial(self.replica.report, peer_id, report))
+            self.run_guarded(partial(self.replica.report, peer_id, report))
             self.wake()
 
-    def _lost(self, peer_id: PeerId) -> None:
+    def _on_peer_unreachable(self, peer_id: PeerId) -> None:
         if peer_id != NO_PEER:
-            self.report(peer_id, Report.UNREACHABLE)
+            self.report(peer_id, SendReport.UNREACHABLE)
 
-    def take_configuration(self, configuration: Configuration) -> None:
-        """Keep connections to the members of a configuration, and to those that were named."""
+    def connect_to_members(self, configuration: Configuration) -> None:
+        """Keep connections open to the members of a configuration.
+
+        If the configuration is empty, connect to all nodes whose address is known.
+        """
         known = self.known_addresses
         wanted = configuration.peer_ids or frozenset(known)
         addresses: dict[PeerId, Address] = {
@@ -117,12 +127,15 @@ class MemberCore:
         }
         self.links.set_addresses(addresses)
 
-    def tell_leader(self, raft_leader: PeerId) -> None:
-        """Let refusals name the leader."""
+    def set_leader_hint(self, raft_leader: PeerId) -> None:
+        """Set the leader address that is included in rejections."""
         known = self.known_addresses.get(raft_leader)
         self.outbox.leader_address = "" if known is None else str(known.client)
 
     @property
     def known_addresses(self) -> dict[PeerId, MemberAddresses]:
-        """Return the addresses that the group knows, and those that this member was told."""
+        """The addresses of all known nodes.
+
+        An address in the replicated state takes precedence over an address in the node's options.
+        """
         return {**self.options.members, **self.data.book}

@@ -1,16 +1,17 @@
-"""The loop of a member: drives the engine's door and does what each ``Ready`` asks.
+"""The main loop of a node: drives the engine and executes each ``Ready``.
 
-Theory of operation. Whatever happens (a request, a message, a durable write, a tick) changes the
-engine or a queue and calls ``wake``. Once per turn of the asyncio loop everything that happened is
-carried on together: commands are proposed as one entry, one write goes to each peer and to each
-client, one request to the disk. There is no task and no future per request.
+Every event (a request, a message, a completed write, a tick) updates the engine or a queue and
+calls ``wake``. Once per event loop iteration all pending events are processed together: commands
+are proposed as one entry, and there is one write per peer, one per client and one to the disk.
+There is no task or future per request.
 
-What makes promises safe: the engine hands a promise out with the write that it rests on, and the
-write queue returns it when that is durable. A commit index alone is not written: it is learned
-again. Committed entries are applied in this loop, and reported to the engine at once.
+The engine hands out votes and acknowledgements ("promises") with the write that they depend on, and
+the write queue releases them when that write is durable. A commit index alone is not written,
+because it can be learned again. Committed entries are applied in this loop and reported to the
+engine immediately.
 
-While the own disk does not answer, the member is *muted* after a bound: it sends nothing, so that
-it can neither lead nor hold an election up with a disk that stands still.
+If a disk write exceeds a timeout, the node is *muted*: it sends nothing, so that a node with a
+stalled disk can neither lead nor delay an election.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ from onceflow_consensus.raft.messages import Entry, EntryKind, RaftSnapshot
 from onceflow_consensus.raft.ready import SoftState
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import PeerMessage, ReplicaReady
-from onceflow_consensus.server.administration import Administration
+from onceflow_consensus.server.administration import AdminRequestHandler
 from onceflow_consensus.server.core import MemberCore
-from onceflow_consensus.server.snapshots import Snapshots
+from onceflow_consensus.server.snapshots import SnapshotManager
 from onceflow_consensus.server.writes import WriteQueue
 from onceflow_consensus.sessions import LogClock
 from onceflow_consensus.storage import WriteRequest
@@ -46,11 +47,11 @@ _TIMER_S = 0.001
 """How early a timer may fire: the loop's clock counts milliseconds."""
 
 
-class Driver:
-    """Runs one member."""
+class NodeDriver:
+    """Drives the engine of one node: ticks, messages, disk writes and applying entries."""
 
     def __init__(
-        self, member: MemberCore, snapshots: Snapshots, administration: Administration
+        self, member: MemberCore, snapshots: SnapshotManager, administration: AdminRequestHandler
     ) -> None:
         self._member = member
         self._snapshots = snapshots
@@ -62,27 +63,27 @@ class Driver:
         self._notice_timer: asyncio.TimerHandle | None = None
         # The term in which this member last learned of a leader, or lost one.
         self._led_term = member.replica.status.term
-        member.turn = self._turn
+        member.turn = self._on_wake
         member.writes = WriteQueue(
-            member.data.log, self.take_durable, self.take_written, member.fail
+            member.data.log, self.deliver_persisted_responses, self.on_batch_written, member.fail
         )
 
     def start(self) -> None:
-        self._tick_timer = self._loop.call_later(self._tick_s, self._tick)
+        self._tick_timer = self._loop.call_later(self._tick_s, self._on_tick_timer)
         self._member.wake()
 
     def stop(self) -> None:
-        """Do nothing any more. Idempotent."""
+        """Stop processing and cancel the timers. Idempotent."""
         self._member.is_stopped = True
         for timer in (self._tick_timer, self._notice_timer):
             if timer is not None:
                 timer.cancel()
 
-    def take_messages(self, messages: list[PeerMessage]) -> None:
-        """Step what came from a peer, and carry on at once: peers send bundles, not one by one."""
-        self._member.guard(partial(self._step, messages))
+    def handle_peer_messages(self, messages: list[PeerMessage]) -> None:
+        """Step a peer's batch of messages, and process the result immediately."""
+        self._member.run_guarded(partial(self._step_messages, messages))
 
-    def _step(self, messages: list[PeerMessage]) -> None:
+    def _step_messages(self, messages: list[PeerMessage]) -> None:
         replica, counters = self._member.replica, self._member.counters
         counters.peer_messages_received_total += len(messages)
         for message in messages:
@@ -91,12 +92,12 @@ class Driver:
             except MessageRefused:
                 counters.peer_messages_refused_total += 1
             except (ProposalDropped, ReadDropped):
-                # A request that a peer passed on; the peer's own time-out tells who asked it.
+                # A forwarded request. The forwarding peer's own timeout notifies the requester.
                 counters.proposals_dropped_total += 1
-        self._carry_on_unless_due()
+        self._process_unless_scheduled()
 
-    def take_durable(self, promises: tuple[PeerMessage, ...]) -> None:
-        """Deliver promises whose writes are durable: to the engine itself, or to peers."""
+    def deliver_persisted_responses(self, promises: tuple[PeerMessage, ...]) -> None:
+        """Deliver votes and acknowledgements, locally or to peers, once they are durable."""
         links, own_id = self._member.links, self._member.options.peer_id
         for promise in promises:
             if promise.to == own_id:
@@ -104,18 +105,21 @@ class Driver:
             else:
                 links.queue(promise)
 
-    def take_written(self, deliver: Callable[[], None]) -> None:
-        """Let ``deliver`` hand over what became durable, and carry on at once."""
-        self._member.guard(deliver)
-        self._member.guard(self._carry_on_unless_due)
+    def on_batch_written(self, deliver: Callable[[], None]) -> None:
+        """Run ``deliver`` for a completed disk write, then process the result immediately."""
+        self._member.run_guarded(deliver)
+        self._member.run_guarded(self._process_unless_scheduled)
 
-    def take_alone(self) -> None:
-        """Carry on at once with requests that nothing else will join in this turn."""
-        self._member.guard(self._carry_on_unless_due)
+    def process_requests_now(self) -> None:
+        """Process pending requests without waiting for the next event loop iteration.
 
-    def _carry_on_unless_due(self) -> None:
+        Use this when only one client is connected, so that waiting could not enlarge the batch.
+        """
+        self._member.run_guarded(self._process_unless_scheduled)
+
+    def _process_unless_scheduled(self) -> None:
         if not self._member.is_awake and not self._member.is_stopped:
-            self._carry_on()
+            self._process_pending_work()
 
     @property
     def _tick_s(self) -> float:
@@ -125,15 +129,15 @@ class Driver:
     def _now_ms(self) -> int:
         return int(self._loop.time() * _MS)
 
-    def _tick(self) -> None:
-        self._member.guard(self._let_tick_pass)
+    def _on_tick_timer(self) -> None:
+        self._member.run_guarded(self._process_tick)
 
-    def _let_tick_pass(self) -> None:
+    def _process_tick(self) -> None:
         member = self._member
-        self._tick_timer = self._loop.call_later(self._tick_s, self._tick)
+        self._tick_timer = self._loop.call_later(self._tick_s, self._on_tick_timer)
         election_ticks = member.options.timing.election_ticks
         self._member.replica.tick(
-            election_ticks + self._random.randrange(self._spread * election_ticks)
+            election_ticks + self._random.randrange(self._election_timeout_spread * election_ticks)
         )
         member.reads.tick()
         self._administration.tick()
@@ -144,54 +148,59 @@ class Driver:
         self._member.wake()
 
     @property
-    def _spread(self) -> int:
-        """Election timeouts over which the members' campaigns are spread.
+    def _election_timeout_spread(self) -> int:
+        """The range of the randomized election timeout, as a multiple of the base timeout.
 
-        A vote takes two syncs, one after the other. On a disk that needs longer for them than until
-        the next campaign each campaign would end the one before, so the spread grows with them.
+        A vote takes two consecutive syncs. If a disk needs longer for them than the time between
+        campaigns, each campaign aborts the previous one. The range therefore grows with each failed
+        election.
         """
         if self._member.raft_leader:
             return 1
         return min(1 + self._member.replica.status.term - self._led_term, ELECTION_SPREAD_MAX)
 
-    def _turn(self) -> None:
+    def _on_wake(self) -> None:
         self._member.is_awake = False
-        self._member.guard(self._carry_on)
+        self._member.run_guarded(self._process_pending_work)
 
-    def _carry_on(self) -> None:
+    def _process_pending_work(self) -> None:
         member, replica = self._member, self._member.replica
         member.counters.turns_total += 1
-        member.proposals.propose(replica, self._log_clock.stamp(self._now_ms))
-        member.reads.begin_round(replica)
+        member.proposals.propose(replica, self._log_clock.to_log_time(self._now_ms))
+        member.reads.request_read_index(replica)
         while replica.has_ready():
-            self._take(replica.ready())
+            self._handle_ready(replica.ready())
         member.links.flush()
         member.outbox.flush()
         if self._notice_timer is None:
-            self._expect_notice()
+            self._schedule_commit_index_send()
 
-    def _expect_notice(self) -> None:
-        """See to it that a commit index is told although no entries follow it."""
+    def _schedule_commit_index_send(self) -> None:
+        """Set a timer to send the messages that only announce a new commit index.
+
+        Such messages are held back, because a later message with entries would make them
+        unnecessary.
+        """
         oldest_s = self._member.links.oldest_deferred_s
         if oldest_s is not None:
             due_s = oldest_s + COMMIT_NOTICE_MS / _MS
-            self._notice_timer = self._loop.call_at(due_s, self._give_notice)
+            self._notice_timer = self._loop.call_at(due_s, self._send_deferred_commit_indices)
 
-    def _give_notice(self) -> None:
-        # Of those that wait most began to do so after the timer was set. They are left to wait:
-        # under load entries take each of them along, and no notice is ever sent.
+    def _send_deferred_commit_indices(self) -> None:
+        # Notices that were deferred after the timer was set keep waiting. Under load each one is
+        # superseded by an append with entries, so none is ever sent.
         self._notice_timer = None
         if self._member.is_stopped:
             return
         links = self._member.links
-        links.release_deferred(self._loop.time() - COMMIT_NOTICE_MS / _MS + _TIMER_S)
+        links.queue_deferred_appends(self._loop.time() - COMMIT_NOTICE_MS / _MS + _TIMER_S)
         links.flush()
-        self._expect_notice()
+        self._schedule_commit_index_send()
 
-    def _take(self, ready: ReplicaReady) -> None:
+    def _handle_ready(self, ready: ReplicaReady) -> None:
         member = self._member
         if ready.soft_state is not None:
-            self._take_soft_state(ready.soft_state)
+            self._handle_role_or_leader_change(ready.soft_state)
         for message in ready.messages:
             if message.raft_snapshot is not None:
                 self._snapshots.send(message)
@@ -199,92 +208,92 @@ class Driver:
                 member.links.queue(message)
         if ready.storage_append is not None:
             if ready.must_sync:
-                # What goes to the followers is written by them while it is written here.
+                # Send first, so that the followers write in parallel with this node.
                 member.links.flush()
-            self._write(ready)
-            # What became durable at once is acknowledged before anything is applied.
+            self._persist_ready(ready)
+            # Acknowledge an inline write before applying any entries.
             member.links.flush()
         for read_state in ready.read_states:
-            member.reads.confirmed(read_state.request_context, read_state.index)
+            member.reads.on_read_index_confirmed(read_state.request_context, read_state.index)
         if ready.read_states:
-            member.reads.applied(member.data.applied_index)
+            member.reads.on_index_applied(member.data.applied_index)
         if ready.storage_apply is not None:
-            self._apply(ready.storage_apply)
+            self._apply_entries(ready.storage_apply)
 
-    def _take_soft_state(self, soft_state: SoftState) -> None:
+    def _handle_role_or_leader_change(self, soft_state: SoftState) -> None:
         member = self._member
         was_leading = member.role is Role.LEADER
         member.role = soft_state.role
         is_changed = soft_state.raft_leader != member.raft_leader
         member.raft_leader = soft_state.raft_leader
-        # First, so that refusals name the new one.
-        member.tell_leader(member.raft_leader)
+        # Set this first, so that the rejections below name the new leader.
+        member.set_leader_hint(member.raft_leader)
         if is_changed:
             self._led_term = self._member.replica.status.term
             member.counters.leader_changes_total += 1
-            member.reads.refuse_all(Refusal.NOT_LEADER)
-            self._administration.take_leader(member.raft_leader)
+            member.reads.reject_all(Refusal.NOT_LEADER)
+            self._administration.on_leader_changed(member.raft_leader)
         if member.role is Role.LEADER and not was_leading:
             member.counters.elections_won_total += 1
             self._log_clock = LogClock(member.data.state.log_time_ms, self._now_ms)
         elif was_leading and member.role is not Role.LEADER:
-            member.proposals.refuse_all(Refusal.NOT_LEADER)
+            member.proposals.reject_all(Refusal.NOT_LEADER)
 
-    def _write(self, ready: ReplicaReady) -> None:
+    def _persist_ready(self, ready: ReplicaReady) -> None:
         append = ready.storage_append
         if append is None:
             return
         writes = self._member.writes
         if not ready.must_sync:
-            writes.deliver_in_order(append.responses)
+            writes.deliver_after_pending_writes(append.responses)
             return
         received = ready.raft_snapshot
         request = WriteRequest(
             entries=ready.entries, hard_state=ready.hard_state, raft_snapshot=received
         )
-        then = None if received is None else partial(self._install, received)
+        then = None if received is None else partial(self._install_snapshot, received)
         writes.submit(request, append.responses, then)
 
-    def _install(self, received: RaftSnapshot) -> None:
-        """Take over the state of a snapshot that is durable here."""
+    def _install_snapshot(self, received: RaftSnapshot) -> None:
+        """Load the state of a received snapshot once it is durable."""
         member = self._member
-        member.data.load(received)
+        member.data.load_snapshot(received)
         member.counters.snapshots_received_total += 1
-        member.take_configuration(received.configuration)
-        member.tell_leader(member.raft_leader)
-        self._snapshots.restart()
-        member.reads.applied(member.data.applied_index)
+        member.connect_to_members(received.configuration)
+        member.set_leader_hint(member.raft_leader)
+        self._snapshots.reset_log_size()
+        member.reads.on_index_applied(member.data.applied_index)
 
-    def _apply(self, work: PeerMessage) -> None:
+    def _apply_entries(self, work: PeerMessage) -> None:
         member = self._member
         for entry in work.entries:
             if entry.kind is EntryKind.NORMAL:
                 outcomes = member.data.state.apply(entry.index, entry.data)
-                member.proposals.applied(entry.index, entry.term, outcomes)
+                member.proposals.on_entry_applied(entry.index, entry.term, outcomes)
             elif not self._apply_conf_change(entry):
                 # The state is about to be replaced by a snapshot that reflects the rest.
                 break
             member.data.applied_index = entry.index
             member.counters.entries_applied_total += 1
-            self._administration.applied(entry)
-        # Clients need not wait for what is noted of it here.
+            self._administration.on_entry_applied(entry)
+        # Respond to clients before the bookkeeping below.
         member.outbox.flush()
-        self._snapshots.applied(work.entries)
+        self._snapshots.on_entries_applied(work.entries)
         for response in work.responses:
             self._member.replica.step(response)
-        member.reads.applied(member.data.applied_index)
+        member.reads.on_index_applied(member.data.applied_index)
 
     def _apply_conf_change(self, entry: Entry) -> bool:
-        """Apply a membership change; False if a snapshot that was received overtook it."""
+        """Apply a membership change. Return False if a received snapshot already covers it."""
         member = self._member
         try:
             configuration = self._member.replica.apply_conf_change(entry)
         except ConfChangeRefused:
-            # Refused on every member alike, so that it counts as applied.
+            # Every node rejects the change in the same way, so it counts as applied.
             configuration = self._member.replica.status.configuration
         else:
             if configuration is None:
                 return False
-            member.data.apply_change(decode_conf_change(entry.data))
-        member.take_configuration(configuration)
+            member.data.apply_membership_change(decode_conf_change(entry.data))
+        member.connect_to_members(configuration)
         return True

@@ -1,14 +1,14 @@
-"""Where connections of peers and of clients come in, and who is let in.
+"""Accepts and authenticates connections from peers and clients.
 
-A connection introduces itself with its first frame. One that says nothing or the wrong thing is
-closed.
+The first frame of a connection is its handshake. A connection with a missing or invalid handshake
+is closed.
 
-A client names the group and shows its token, or a certificate, or both, as the member's options
-demand. The number of clients and what each may have outstanding are bounded.
+A client specifies the cluster and presents a token, a certificate or both, as the node's options
+require. The number of clients and their outstanding requests are limited.
 
-A peer must name the group, the engine and this member; with TLS its certificate has to be of the
-peers' authority. A snapshot arrives as the message that announces it, then its file. The message is
-stepped when the file is durable, so that the engine never refers to a state that is not here.
+A peer must specify the cluster, the engine and this node's id. With TLS its certificate must be
+signed by the peers' CA. A snapshot arrives as an announcing message followed by its file. The
+message is stepped only when the file is durable, so the engine never refers to a missing state.
 """
 
 from __future__ import annotations
@@ -23,89 +23,97 @@ from onceflow_consensus.errors import FrameRefused, StorageFailed
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import PeerMessage
-from onceflow_consensus.server.administration import Administration
-from onceflow_consensus.server.client_connection import Conversation
+from onceflow_consensus.server.administration import AdminRequestHandler
+from onceflow_consensus.server.client_connection import ClientConnection
 from onceflow_consensus.server.core import MemberCore
-from onceflow_consensus.server.driver import Driver
-from onceflow_consensus.server.state_files import PartialState, StateReference, decode_reference
-from onceflow_consensus.transport.addresses import Address, TlsFiles, server_context
+from onceflow_consensus.server.driver import NodeDriver
+from onceflow_consensus.server.state_files import (
+    PartialStateFile,
+    StateReference,
+    decode_state_reference,
+)
+from onceflow_consensus.transport.addresses import Address, TlsFiles, create_server_tls_context
 from onceflow_consensus.transport.codec import (
     PROTOCOL_VERSION,
-    Done,
+    AdminResponse,
+    ConnectionPurpose,
     Hello,
-    Purpose,
-    Read,
+    HelloAccepted,
+    ReadRequest,
     Refusal,
-    Refused,
+    RefusalResponse,
     Request,
-    Submit,
-    TendSession,
-    Welcome,
+    SessionRequest,
+    SubmitRequest,
     decode_hello,
     decode_request,
-    encode,
+    encode_message,
 )
-from onceflow_consensus.transport.connection import FrameLink, FrameReader
+from onceflow_consensus.transport.connection import FramedConnection, FrameReader
 
-Objection = tuple[Refusal | None, str]
-Take = Callable[[FrameLink, list[bytes]], None]
+HandshakeVerdict = tuple[Refusal | None, str]
+FrameHandler = Callable[[FramedConnection, list[bytes]], None]
 
-_GREETING_S = 5.0
-"""Who has not introduced itself after this is closed."""
+_HANDSHAKE_TIMEOUT_S = 5.0
+"""A connection that has not completed its handshake within this time is closed."""
 
 _ACCEPT_PASSES = 3
-"""Passes of the loop in which a connection that was accepted becomes known. CPython 3.11 leaves its
-socket open if the server is closed in between."""
+"""Number of event loop iterations to wait before the listening server is closed.
+
+An accepted connection needs that many iterations to be registered. CPython 3.11 leaks the
+connection's socket if the server is closed earlier.
+"""
 
 
-class Entrance(ABC):
-    """A listening address.
+class ConnectionListener(ABC):
+    """Listens on one address and performs the handshake of incoming connections.
 
-    links: the connections that stand, also those that have not introduced themselves.
+    Attributes:
+        links: all open connections, including those that have not completed the handshake.
     """
 
     def __init__(
         self, member: MemberCore, address: Address, tls: TlsFiles | None, max_frame_bytes: int
     ) -> None:
-        """Be ready to listen; frames that are larger than ``max_frame_bytes`` end a connection."""
+        """Create a listener that closes connections on frames above ``max_frame_bytes``."""
         self._member = member
         self._address = address
         self._tls = tls
         self._max_frame_bytes = max_frame_bytes
         self._server: asyncio.Server | None = None
-        self.links: set[FrameLink] = set()
-        self._strangers: dict[FrameLink, None] = {}
+        self.links: set[FramedConnection] = set()
+        self._awaiting_handshake: dict[FramedConnection, None] = {}
 
     @abstractmethod
-    def _objection_to(self, hello: Hello) -> Objection:
-        """Say why a caller of this group that speaks this version is not let in."""
+    def _authorize_connection(self, hello: Hello) -> HandshakeVerdict:
+        """Return the reason for rejecting a caller, or ``(None, "")`` to accept it."""
 
     @abstractmethod
-    def _admit(self, link: FrameLink, hello: Hello) -> Take:
-        """Let a caller in, and return what takes the frames that follow."""
+    def _accept_connection(self, link: FramedConnection, hello: Hello) -> FrameHandler:
+        """Register an accepted connection, and return the handler for its further frames."""
 
     @abstractmethod
-    def _left(self, link: FrameLink) -> None:
-        """Forget a connection that has ended, admitted or not."""
+    def _forget_connection(self, link: FramedConnection) -> None:
+        """Clean up after a closed connection, even if it never completed the handshake."""
 
     async def listen(self) -> None:
-        context = None if self._tls is None else server_context(self._tls)
+        context = None if self._tls is None else create_server_tls_context(self._tls)
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
-            self._link,
+            self._create_frame_link,
             self._address.host,
             self._address.port,
             ssl=context,
-            ssl_handshake_timeout=None if context is None else _GREETING_S,
+            ssl_handshake_timeout=None if context is None else _HANDSHAKE_TIMEOUT_S,
         )
 
     @property
     def port(self) -> int:
-        """Return the port that is listened on."""
+        """The port that the listener is bound to, or 0 before ``listen``."""
         return 0 if self._server is None else int(self._server.sockets[0].getsockname()[1])
 
     async def stop_listening(self) -> None:
-        """Let nobody in any more; the connections stand."""
+        """Stop accepting connections. Existing connections stay open."""
         if self._server is None:
             return
         loop = asyncio.get_running_loop()
@@ -115,83 +123,87 @@ class Entrance(ABC):
             await asyncio.sleep(0)
         self._server.close()
 
-    def _link(self) -> FrameLink:
+    def _create_frame_link(self) -> FramedConnection:
         frames = FrameReader(self._max_frame_bytes, limits.MAX_GREETING_BYTES)
-        return FrameLink(frames, self._greet, self._closed, self._opened)
+        return FramedConnection(frames, self._handle_hello, self._on_closed, self._on_opened)
 
-    def _opened(self, link: FrameLink) -> None:
-        # Who fails in the handshake of TLS never comes here, and is not told of as closed either.
+    def _on_opened(self, link: FramedConnection) -> None:
+        # A connection that fails the TLS handshake reaches neither this nor _on_closed.
         if len(self.links) >= limits.MAX_CONNECTIONS:
-            # Else whoever holds connections and says nothing would keep members and clients out.
+            # Otherwise idle unauthenticated connections could lock out peers and clients.
             self._member.counters.connections_refused_total += 1
-            refused = next(iter(self._strangers), link)
-            self._strangers.pop(refused, None)
+            refused = next(iter(self._awaiting_handshake), link)
+            self._awaiting_handshake.pop(refused, None)
             refused.abort()
             if refused is link:
                 return
         self.links.add(link)
-        self._strangers[link] = None
+        self._awaiting_handshake[link] = None
 
-        def give_up() -> None:
-            if link in self._strangers:
+        def on_handshake_timeout() -> None:
+            if link in self._awaiting_handshake:
                 link.abort()
 
-        asyncio.get_running_loop().call_later(_GREETING_S, give_up)
+        asyncio.get_running_loop().call_later(_HANDSHAKE_TIMEOUT_S, on_handshake_timeout)
 
-    def _closed(self, link: FrameLink, _error: Exception | None) -> None:
+    def _on_closed(self, link: FramedConnection, _error: Exception | None) -> None:
         self.links.discard(link)
-        self._strangers.pop(link, None)
-        self._left(link)
+        self._awaiting_handshake.pop(link, None)
+        self._forget_connection(link)
 
-    def _greet(self, link: FrameLink, bodies: list[bytes]) -> None:
+    def _handle_hello(self, link: FramedConnection, bodies: list[bytes]) -> None:
         hello = decode_hello(bodies[0])
-        refusal, detail = self._objection(hello)
+        refusal, detail = self._check_hello(hello)
         if refusal is not None:
             self._member.counters.connections_refused_total += 1
-            link.send(encode(Refused(0, refusal, "", detail)))
+            link.send(encode_message(RefusalResponse(0, refusal, "", detail)))
             link.close()
             return
-        self._strangers.pop(link, None)
-        link.on_bodies = self._admit(link, hello)
-        link.send(encode(Welcome(self._member.options.peer_id, self._max_frame_bytes)))
+        self._awaiting_handshake.pop(link, None)
+        link.on_bodies = self._accept_connection(link, hello)
+        link.send(
+            encode_message(HelloAccepted(self._member.options.peer_id, self._max_frame_bytes))
+        )
         link.flush()
         if len(bodies) > 1:
             link.on_bodies(link, bodies[1:])
 
-    def _objection(self, hello: Hello) -> Objection:
+    def _check_hello(self, hello: Hello) -> HandshakeVerdict:
         if hello.version != PROTOCOL_VERSION:
             return Refusal.WRONG_VERSION, f"this node uses protocol version {PROTOCOL_VERSION}"
         if hello.cluster_id != self._member.options.cluster_id:
             return Refusal.WRONG_CLUSTER, "this node belongs to another cluster"
-        return self._objection_to(hello)
+        return self._authorize_connection(hello)
 
 
-class ClientGate(Entrance):
+class ClientListener(ConnectionListener):
     """Listens for clients."""
 
-    def __init__(self, member: MemberCore, driver: Driver, administration: Administration) -> None:
+    def __init__(
+        self, member: MemberCore, driver: NodeDriver, administration: AdminRequestHandler
+    ) -> None:
         listen, tls = member.options.listen, member.options.client_tls
         super().__init__(member, listen.client, tls, limits.MAX_CLIENT_FRAME_BYTES)
         self._driver = driver
         self._administration = administration
-        self._conversations: dict[FrameLink, Conversation] = {}
+        self._connections: dict[FramedConnection, ClientConnection] = {}
         self._is_closing = False
 
     @property
     def client_count(self) -> int:
-        """Return how many clients were let in and are connected."""
-        return len(self._conversations)
+        """The number of connected clients that have completed the handshake."""
+        return len(self._connections)
 
-    def _objection_to(self, hello: Hello) -> Objection:
-        given, expected = hello.token.encode(), self._member.options.client_token.encode()
+    def _authorize_connection(self, hello: Hello) -> HandshakeVerdict:
+        presented, expected = hello.token.encode(), self._member.options.client_token.encode()
         rules = (
             (
-                hello.purpose is not Purpose.CLIENT,
+                hello.purpose is not ConnectionPurpose.CLIENT,
                 Refusal.BAD_REQUEST,
                 "this is the client address; peers must use the peer address",
             ),
             (
-                not hmac.compare_digest(given, expected),
+                not hmac.compare_digest(presented, expected),
                 Refusal.NOT_AUTHENTICATED,
                 "the token is missing or wrong",
             ),
@@ -204,63 +216,63 @@ class ClientGate(Entrance):
         )
         return next(((why, detail) for is_met, why, detail in rules if is_met), (None, ""))
 
-    def _admit(self, link: FrameLink, hello: Hello) -> Take:
+    def _accept_connection(self, link: FramedConnection, hello: Hello) -> FrameHandler:
         del hello
-        self._conversations[link] = Conversation(link, self._member.outbox)
-        return self._take
+        self._connections[link] = ClientConnection(link, self._member.outbox)
+        return self._on_request_frames
 
-    def _left(self, link: FrameLink) -> None:
-        self._conversations.pop(link, None)
+    def _forget_connection(self, link: FramedConnection) -> None:
+        self._connections.pop(link, None)
 
-    def _take(self, link: FrameLink, bodies: list[bytes]) -> None:
-        conversation = self._conversations[link]
+    def _on_request_frames(self, link: FramedConnection, bodies: list[bytes]) -> None:
+        connection = self._connections[link]
         for body in bodies:
-            self._carry_out(conversation, decode_request(body))
-        if len(self._conversations) == 1:
-            self._driver.take_alone()
+            self._dispatch_request(connection, decode_request(body))
+        if len(self._connections) == 1:
+            self._driver.process_requests_now()
         else:
             self._member.wake()
 
-    def _carry_out(self, conversation: Conversation, request: Request) -> None:
+    def _dispatch_request(self, connection: ClientConnection, request: Request) -> None:
         member = self._member
         if self._is_closing:
-            conversation.refuse(request.request_id, Refusal.SHUTTING_DOWN)
-        elif isinstance(request, Submit | TendSession):
+            connection.send_refusal(request.request_id, Refusal.SHUTTING_DOWN)
+        elif isinstance(request, SubmitRequest | SessionRequest):
             if member.role is not Role.LEADER:
-                conversation.refuse(request.request_id, Refusal.NOT_LEADER)
-            elif isinstance(request, Submit):
-                member.proposals.take(conversation, request)
+                connection.send_refusal(request.request_id, Refusal.NOT_LEADER)
+            elif isinstance(request, SubmitRequest):
+                member.proposals.enqueue_commands(connection, request)
             else:
-                member.proposals.take_tending(conversation, request)
-        elif isinstance(request, Read):
-            member.reads.take(conversation, request)
+                member.proposals.enqueue_session_request(connection, request)
+        elif isinstance(request, ReadRequest):
+            member.reads.handle_read(connection, request)
         else:
-            self._administration.take(conversation, request)
+            self._administration.handle_request(connection, request)
 
     async def close(self) -> None:
-        """Refuse what is under way and close all connections."""
+        """Reject all pending requests and close all connections."""
         self._is_closing = True
         await self.stop_listening()
-        self._member.proposals.refuse_all(Refusal.SHUTTING_DOWN)
-        self._member.reads.refuse_all(Refusal.SHUTTING_DOWN)
+        self._member.proposals.reject_all(Refusal.SHUTTING_DOWN)
+        self._member.reads.reject_all(Refusal.SHUTTING_DOWN)
         self._member.outbox.flush()
         for link in [*self.links]:
             link.close()
         await asyncio.sleep(0)
 
 
-class PeerGate(Entrance):
+class PeerListener(ConnectionListener):
     """Listens for peers."""
 
-    def __init__(self, member: MemberCore, driver: Driver) -> None:
+    def __init__(self, member: MemberCore, driver: NodeDriver) -> None:
         listen, tls = member.options.listen, member.options.peer_tls
         super().__init__(member, listen.peer, tls, limits.MAX_FRAME_BYTES)
         self._driver = driver
-        self._receiving: dict[FrameLink, _Receiving] = {}
+        self._receiving: dict[FramedConnection, _SnapshotReceiver] = {}
 
-    def _objection_to(self, hello: Hello) -> Objection:
+    def _authorize_connection(self, hello: Hello) -> HandshakeVerdict:
         options = self._member.options
-        if hello.purpose is Purpose.CLIENT:
+        if hello.purpose is ConnectionPurpose.CLIENT:
             return (
                 Refusal.BAD_REQUEST,
                 "this is the peer address; clients must use the client address",
@@ -271,47 +283,50 @@ class PeerGate(Entrance):
             return Refusal.WRONG_CLUSTER, f"this is node {options.peer_id}, not {hello.to}"
         return None, ""
 
-    def _admit(self, link: FrameLink, hello: Hello) -> Take:
+    def _accept_connection(self, link: FramedConnection, hello: Hello) -> FrameHandler:
         del link
-        is_stream = hello.purpose is not Purpose.MESSAGES
-        return self._begin_snapshot if is_stream else self._take_messages
+        is_stream = hello.purpose is not ConnectionPurpose.MESSAGES
+        return self._begin_receiving_snapshot if is_stream else self._on_message_frames
 
-    def _left(self, link: FrameLink) -> None:
+    def _forget_connection(self, link: FramedConnection) -> None:
         receiving = self._receiving.pop(link, None)
         if receiving is not None:
             receiving.abandon()
 
-    def _take_messages(self, _link: FrameLink, bodies: list[bytes]) -> None:
+    def _on_message_frames(self, _link: FramedConnection, bodies: list[bytes]) -> None:
         decode = self._member.codec.decode
         for body in bodies:
             messages = decode(body)
             if any(message.raft_snapshot is not None for message in messages):
                 raise FrameRefused("a snapshot must be streamed over a connection of its own")
-            self._driver.take_messages(messages)
+            self._driver.handle_peer_messages(messages)
 
-    def _begin_snapshot(self, link: FrameLink, bodies: list[bytes]) -> None:
+    def _begin_receiving_snapshot(self, link: FramedConnection, bodies: list[bytes]) -> None:
         messages = self._member.codec.decode(bodies[0])
         if len(messages) != 1 or messages[0].raft_snapshot is None:
             raise FrameRefused("a snapshot stream must begin with the message that announces it")
-        expected = decode_reference(messages[0].raft_snapshot.data)
-        self._supersede(messages[0].sender)
+        expected = decode_state_reference(messages[0].raft_snapshot.data)
+        self._abort_earlier_snapshot_transfer(messages[0].sender)
         try:
-            partial = self._member.data.files.begin(f"from-{messages[0].sender}")
+            partial = self._member.data.files.create_partial_file(f"from-{messages[0].sender}")
         except StorageFailed as failure:
             self._member.fail(failure)
             return
-        self._receiving[link] = _Receiving(
+        self._receiving[link] = _SnapshotReceiver(
             self._member, self._driver, link, messages[0], expected, partial
         )
-        link.on_bodies = self._take_chunks
+        link.on_bodies = self._on_snapshot_chunks
         if len(bodies) > 1:
-            self._take_chunks(link, bodies[1:])
+            self._on_snapshot_chunks(link, bodies[1:])
 
-    def _supersede(self, sender: PeerId) -> None:
-        """Give up what the same peer sent before: it would not begin anew if that went on."""
+    def _abort_earlier_snapshot_transfer(self, sender: PeerId) -> None:
+        """Abort an unfinished snapshot transfer from a peer that starts a new transfer.
+
+        The new transfer shows that the earlier transfer has failed.
+        """
         for link, receiving in [*self._receiving.items()]:
             if receiving.sender == sender:
-                if receiving.is_whole:
+                if receiving.is_complete:
                     raise FrameRefused(
                         "a complete snapshot from this peer is already being installed"
                     )
@@ -319,11 +334,11 @@ class PeerGate(Entrance):
                 receiving.abandon()
                 link.abort()
 
-    def _take_chunks(self, link: FrameLink, bodies: list[bytes]) -> None:
+    def _on_snapshot_chunks(self, link: FramedConnection, bodies: list[bytes]) -> None:
         for body in bodies:
             receiving = self._receiving.get(link)
             if receiving is not None:
-                receiving.take(body)
+                receiving.write_chunk(body)
 
     async def close(self) -> None:
         """Stop listening and close all connections."""
@@ -333,17 +348,17 @@ class PeerGate(Entrance):
         await asyncio.sleep(0)
 
 
-class _Receiving:
-    """A state file that is being received."""
+class _SnapshotReceiver:
+    """Receives a snapshot's state file from a peer, and passes the snapshot to the engine."""
 
     def __init__(
         self,
         member: MemberCore,
-        driver: Driver,
-        link: FrameLink,
+        driver: NodeDriver,
+        link: FramedConnection,
         message: PeerMessage,
         expected: StateReference,
-        partial: PartialState,
+        partial: PartialStateFile,
     ) -> None:
         self._member = member
         self._driver = driver
@@ -354,8 +369,8 @@ class _Receiving:
         self._finishing: asyncio.Task[None] | None = None
         self.sender = message.sender
 
-    def take(self, chunk: bytes) -> None:
-        """Write a chunk; finish when the file is whole."""
+    def write_chunk(self, chunk: bytes) -> None:
+        """Write a chunk, and finish the file after the last one."""
         partial, expected = self._partial, self._expected
         if partial.size_bytes + len(chunk) > expected.size_bytes:
             raise FrameRefused("a snapshot is longer than announced")
@@ -380,15 +395,15 @@ class _Receiving:
         except StorageFailed as failure:
             self._member.fail(failure)
             return
-        self._driver.take_messages([self._message])
-        self._link.send(encode(Done(0)))
+        self._driver.handle_peer_messages([self._message])
+        self._link.send(encode_message(AdminResponse(0)))
         self._link.flush()
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         return self._finishing is not None
 
     def abandon(self) -> None:
-        """Drop what was received unless it is whole."""
-        if not self.is_whole:
+        """Delete the received data unless the file is complete."""
+        if not self.is_complete:
             self._partial.abandon()

@@ -1,6 +1,6 @@
-"""One member of a group: its parts, how they start and how they stop.
+"""One node of a cluster: assembles, starts and stops its components.
 
-``Member`` does nothing by itself once it runs; ``driver`` does.
+Once the node runs, ``driver`` does all the work.
 """
 
 from __future__ import annotations
@@ -12,44 +12,44 @@ from contextlib import AsyncExitStack
 
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import Replica, start_replica
-from onceflow_consensus.server.administration import Administration
+from onceflow_consensus.server.administration import AdminRequestHandler
 from onceflow_consensus.server.core import MemberCore
-from onceflow_consensus.server.driver import Driver
-from onceflow_consensus.server.listener import ClientGate, PeerGate
+from onceflow_consensus.server.driver import NodeDriver
+from onceflow_consensus.server.listener import ClientListener, PeerListener
 from onceflow_consensus.server.options import ServerOptions
-from onceflow_consensus.server.snapshots import Snapshots
+from onceflow_consensus.server.snapshots import SnapshotManager
 from onceflow_consensus.state_machine import StateMachine
 
 _HAND_OVER_CHECK_S = 0.005
 
 
 class Member(MemberCore):
-    """A running member. Made by ``start_member``, in the loop that it runs in."""
+    """A running node. Create it with ``start_member``, on the event loop that will run it."""
 
     def __init__(
         self, options: ServerOptions, machine: StateMachine, start: Callable[..., Replica]
     ) -> None:
-        """Recover the member and put its parts together; see ``MemberCore``."""
+        """Recover the node's data and create its components; see ``MemberCore``."""
         super().__init__(options, machine, start)
-        self.snapshots = Snapshots(self)
-        self.administration = Administration(self, self.metrics)
-        self.driver = Driver(self, self.snapshots, self.administration)
-        self.peer_gate = PeerGate(self, self.driver)
-        self.client_gate = ClientGate(self, self.driver, self.administration)
+        self.snapshots = SnapshotManager(self)
+        self.administration = AdminRequestHandler(self, self.metrics)
+        self.driver = NodeDriver(self, self.snapshots, self.administration)
+        self.peer_listener = PeerListener(self, self.driver)
+        self.client_listener = ClientListener(self, self.driver, self.administration)
 
     async def start(self) -> None:
-        """Listen, connect to the peers, and take part."""
-        await self.peer_gate.listen()
-        await self.client_gate.listen()
-        self.take_configuration(self.replica.status.configuration)
+        """Start the listeners, connect to the peers, and start the driver."""
+        await self.peer_listener.listen()
+        await self.client_listener.listen()
+        self.connect_to_members(self.replica.status.configuration)
         self.driver.start()
 
     def metrics(self) -> dict[str, float]:
-        """Return counts and states by name; whoever exports metrics reads them when asked."""
+        """Return the node's counters and gauges by name, for any metrics exporter."""
         status = self.replica.status
         applied_index = self.data.applied_index
         return {
-            **self.counters.as_table(),
+            **self.counters.as_dict(),
             "is_leader": float(self.role is Role.LEADER),
             "term": status.term,
             "commit_index": status.commit_index,
@@ -57,7 +57,7 @@ class Member(MemberCore):
             "apply_lag": max(0, status.commit_index - applied_index),
             "log_entries": self.data.log.last_index - self.data.log.first_index + 1,
             "sessions": self.data.state.session_count,
-            "clients": self.client_gate.client_count,
+            "clients": self.client_listener.client_count,
             "connected_peers": len(self.links.connected),
             "waiting_command_bytes": self.proposals.waiting_bytes,
             "disk_wait_seconds": self.writes.oldest_wait_s,
@@ -67,8 +67,8 @@ class Member(MemberCore):
             "peer_messages_dropped_total": self.links.dropped_count,
         }
 
-    async def _hand_over(self) -> None:
-        """Let another voter lead before this one is gone, so that nobody waits for a time-out."""
+    async def _transfer_leadership(self) -> None:
+        """Transfer leadership before shutdown, to spare the cluster an election timeout."""
         replica, own_id = self.replica, self.options.peer_id
         status = replica.status
         matched = {
@@ -89,13 +89,13 @@ class Member(MemberCore):
             await asyncio.sleep(_HAND_OVER_CHECK_S)
 
     async def stop(self) -> None:
-        """Stop in order: refuse clients, hand leadership over if possible, close the log."""
-        await self.client_gate.close()
+        """Shut down gracefully: reject clients, transfer leadership if possible, close the log."""
+        await self.client_listener.close()
         self.administration.close()
         if not self.failed.done():
-            await self._hand_over()
+            await self._transfer_leadership()
         self.driver.stop()
-        await self.peer_gate.close()
+        await self.peer_listener.close()
         await self.snapshots.close()
         await self.links.close()
         await self.writes.close()
@@ -107,15 +107,15 @@ async def start_member(
     machine: StateMachine,
     start: Callable[..., Replica] = start_replica,
 ) -> Member:
-    """Start a member.
+    """Create and start a node.
 
     Raises:
-        StorageError, SnapshotUnreadable: the directory cannot be used; see the kinds.
-        OSError: an address cannot be listened on.
+        StorageError, SnapshotUnreadable: the data directory cannot be used.
+        OSError: a listen address cannot be bound.
     """
-    async with AsyncExitStack() as undone:
+    async with AsyncExitStack() as cleanup:
         member = Member(options, machine, start)
-        undone.push_async_callback(member.stop)
+        cleanup.push_async_callback(member.stop)
         await member.start()
-        undone.pop_all()
+        cleanup.pop_all()
         return member

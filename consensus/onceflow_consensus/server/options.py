@@ -1,4 +1,4 @@
-"""What a member of a group is told when it starts.
+"""The startup options of a node.
 
 Only what differs between installations is an option; bounds are in ``limits``.
 Must never import anything that does I/O.
@@ -20,11 +20,11 @@ from onceflow_consensus.transport.addresses import MemberAddresses, TlsFiles
 
 
 class Start(Enum):
-    """What a member with an empty directory does; one that has data goes on with it.
+    """The startup mode of a node with an empty directory. A node with data resumes from it.
 
-    FOUND: it begins a group together with all other ``members``. JOIN: it waits to be added to
-    a group that exists. A member that lost its directory must JOIN with another id: with FOUND it
-    would vote as if it had never promised anything.
+    FOUND bootstraps a new cluster together with the other ``members``. JOIN waits to be added to an
+    existing cluster. A node that lost its directory must JOIN with a new id, because with FOUND it
+    would forget its earlier votes and acknowledgements.
     """
 
     FOUND = "found"
@@ -32,11 +32,14 @@ class Start(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Timing:
-    """Times of a group, alike on all members.
+class ClusterTimingOptions:
+    """Timing parameters, which must be the same on all nodes.
 
-    tick_ms: length of a tick. election_ticks: ticks without a leader before a member campaigns;
-    up to as many are added at random. heartbeat_ticks: ticks between heartbeats.
+    Fields:
+        tick_ms: the length of a tick.
+        election_ticks: the minimum election timeout. A random part of up to the same length is
+            added.
+        heartbeat_ticks: ticks between heartbeats.
     """
 
     tick_ms: int = TICK_MS
@@ -46,20 +49,22 @@ class Timing:
 
 @dataclass(frozen=True, slots=True)
 class ServerOptions:
-    """Options of one member.
+    """Options of one node.
 
-    peer_id: who it is; never given to another member, even after its removal.
-    cluster_id: name of the group, which keeps members and clients of others out.
-    directory: where its data is; it belongs to this member alone.
-    listen: where it listens for peers and for clients; port 0 takes a free one.
-    members: addresses of the members. With FOUND these are the voters; with JOIN those that may
-        send to it, and itself. Members that have data know the present addresses from there.
-    start: see ``Start``.
-    engine: the protocol of the group, alike on all members.
-    timing: see ``Timing``.
-    peer_tls, client_tls: files for mutual TLS; None speaks plainly.
-    client_token: what a client has to show; empty asks for none.
-    snapshot_log_bytes: bytes of entries after which a snapshot is taken; None for the default.
+    Fields:
+        peer_id: the node's id. It must never be reused, even after the node's removal.
+        cluster_id: the name of the cluster. Peers and clients with another name are rejected.
+        directory: the data directory, which no other node may use.
+        listen: the listen addresses for peers and clients. Port 0 picks a free port.
+        members: the addresses of the nodes. With FOUND these are the initial voters; with JOIN,
+            this node and the nodes that may contact it. Addresses in the replicated state take
+            precedence.
+        start: see ``Start``.
+        engine: the consensus protocol, which must be the same on all nodes.
+        timing: see ``ClusterTimingOptions``.
+        peer_tls, client_tls: files for mutual TLS; None disables TLS.
+        client_token: the token that clients must present; empty if none is required.
+        snapshot_log_bytes: the log growth that triggers a snapshot; None for the default.
     """
 
     peer_id: PeerId
@@ -69,14 +74,14 @@ class ServerOptions:
     members: Mapping[PeerId, MemberAddresses]
     start: Start = Start.FOUND
     engine: Engine = Engine.RAFT
-    timing: Timing = field(default_factory=Timing)
+    timing: ClusterTimingOptions = field(default_factory=ClusterTimingOptions)
     peer_tls: TlsFiles | None = None
     client_tls: TlsFiles | None = None
     client_token: str = field(default="", repr=False)
     snapshot_log_bytes: int | None = None
 
     def __post_init__(self) -> None:
-        """Refuse what cannot work."""
+        """Validate the options."""
         if not self.cluster_id:
             raise InvalidOptions("cluster_id is empty; give the cluster a name")
         if self.start is Start.FOUND and self.peer_id not in self.members:

@@ -1,8 +1,9 @@
-"""How a process runs that serves a member and does nothing else.
+"""Tunes and runs a process that is dedicated to one node.
 
-Not done by the server itself, because a library does not change its host. The loop is uvloop's:
-with three members and a client on two cores it spends a quarter to a third less processor time for
-each command than asyncio's own. The only importer of that library.
+The server does not do this itself, because a library should not reconfigure its host process. The
+event loop is uvloop: with three members and a client on two cores it spends a quarter to a third
+less processor time for each command than asyncio's own. No other module of this package imports
+uvloop.
 """
 
 from __future__ import annotations
@@ -14,15 +15,18 @@ from collections.abc import Coroutine
 import uvloop
 
 _SWITCH_INTERVAL_S = 0.0005
-"""How long the loop may keep the interpreter while the log's writer wants to report a sync. With
-Python's 5 ms a durable write would wait longer for its announcement than for the disk."""
+"""The GIL switch interval of a node's process.
+
+The log writer thread needs the GIL to report a finished sync. With Python's default of 5 ms, that
+report would take longer than the write itself.
+"""
 
 _GC_THRESHOLDS = (50_000, 20, 100)
-"""Collections are rare: the loop makes hardly any cycles, and each collection is a pause."""
+"""High garbage collection thresholds: a node creates few cycles, and each collection pauses it."""
 
 
 def run_process(main: Coroutine[object, object, None]) -> None:
-    """Prepare this process for serving a member, and run ``main`` in it until it ends."""
+    """Tune this process for running a node, and run ``main`` to completion."""
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     gc.set_threshold(*_GC_THRESHOLDS)
     uvloop.run(main)

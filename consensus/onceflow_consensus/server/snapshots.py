@@ -1,12 +1,13 @@
-"""When snapshots are taken, how the log is compacted after them, and how they are sent.
+"""Takes snapshots, compacts the log, and sends snapshots to peers.
 
-Theory of operation: a snapshot is due when the log has grown by a bound, or by the size of the
-last one if that is larger. It is written by a thread from a state that does not change under it,
-made known to the log when its file is durable, and then the log below it is dropped but for a
-tail, from which peers that are a little behind are served. A peer that is further behind gets the
-newest file over a connection of its own, a chunk at a time.
+A snapshot is due when the log has grown by a configured size, or by the size of the last snapshot
+if that is larger. A thread writes it from an immutable view of the state, and it is recorded in the
+log once its file is durable. The log is then compacted, except for a tail that serves peers with a
+small lag. A peer that is further behind receives the newest file in chunks, over a separate
+connection.
 
-The engine waits for news of every snapshot that it had sent: each way out of ``_send`` reports.
+The engine waits for a report on every snapshot that it sends, so every outcome of a transfer is
+reported.
 """
 
 from __future__ import annotations
@@ -18,24 +19,28 @@ from onceflow_consensus import limits
 from onceflow_consensus.errors import FrameRefused, RequestRefused, StorageFailed
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.messages import Entry, RaftSnapshot, payload_bytes
-from onceflow_consensus.raft.ready import Report
+from onceflow_consensus.raft.ready import SendReport
 from onceflow_consensus.replica import PeerMessage
 from onceflow_consensus.server.core import MemberCore
-from onceflow_consensus.server.state_files import encode_reference, new_header
+from onceflow_consensus.server.state_files import create_state_header, encode_reference
 from onceflow_consensus.storage import WriteRequest
-from onceflow_consensus.transport.codec import Purpose
-from onceflow_consensus.transport.connection import FrameLink
-from onceflow_consensus.transport.peers import open_link
+from onceflow_consensus.transport.codec import ConnectionPurpose
+from onceflow_consensus.transport.connection import FramedConnection
+from onceflow_consensus.transport.peers import open_framed_connection
 
-_MARKS_PER_TAIL = 16
-"""How finely it is known where in the log how many bytes lie."""
+_SAMPLES_PER_TAIL = 16
+"""How many size samples cover the part of the log that compaction keeps.
 
-_ANSWER_S = 60.0
+A sample pairs a log index with the log's size up to it. The samples determine the index to compact
+to.
+"""
+
+_RECEIVER_TIMEOUT_S = 60.0
 """Longest wait for a receiver to make a snapshot durable."""
 
 
-class Snapshots:
-    """Snapshots of one member."""
+class SnapshotManager:
+    """Takes and sends the snapshots of one node, and compacts its log."""
 
     def __init__(self, member: MemberCore) -> None:
         self._member = member
@@ -43,27 +48,27 @@ class Snapshots:
         self._due_bytes = member.options.snapshot_log_bytes or limits.SNAPSHOT_LOG_BYTES
         self._min_due_bytes = self._due_bytes
         self._kept_bytes = min(limits.KEPT_LOG_BYTES, self._due_bytes // 4)
-        self._marks: deque[tuple[int, int]] = deque([(0, member.data.applied_index)])
+        self._size_samples: deque[tuple[int, int]] = deque([(0, member.data.applied_index)])
         self._total_bytes = 0
         self._taking: asyncio.Task[None] | None = None
         self._sending: dict[PeerId, asyncio.Task[None]] = {}
 
-    def applied(self, entries: tuple[Entry, ...]) -> None:
+    def on_entries_applied(self, entries: tuple[Entry, ...]) -> None:
         """Count entries that were applied, and take a snapshot if one is due."""
         applied_bytes = payload_bytes(entries)
         self._log_bytes += applied_bytes
         self._total_bytes += applied_bytes
-        if self._total_bytes - self._marks[-1][0] >= self._kept_bytes // _MARKS_PER_TAIL:
-            self._marks.append((self._total_bytes, entries[-1].index))
+        if self._total_bytes - self._size_samples[-1][0] >= self._kept_bytes // _SAMPLES_PER_TAIL:
+            self._size_samples.append((self._total_bytes, entries[-1].index))
         if self._log_bytes >= self._due_bytes:
-            self.take()
+            self.take_snapshot()
 
-    def restart(self) -> None:
-        """Count anew after a snapshot that was received has replaced the log."""
+    def reset_log_size(self) -> None:
+        """Reset the log size counters after a received snapshot has replaced the log."""
         self._log_bytes = 0
-        self._marks = deque([(self._total_bytes, self._member.data.applied_index)])
+        self._size_samples = deque([(self._total_bytes, self._member.data.applied_index)])
 
-    def take(self) -> None:
+    def take_snapshot(self) -> None:
         """Take a snapshot of the present state, unless one is being taken."""
         if self._taking is not None:
             return
@@ -74,7 +79,9 @@ class Snapshots:
             return
         self._log_bytes = 0
         configuration = self._member.replica.status.configuration
-        header = new_header(self._member.options.cluster_id, index, term, data.encode_members())
+        header = create_state_header(
+            self._member.options.cluster_id, index, term, data.encode_members()
+        )
         pieces = data.state.take_snapshot()
 
         async def write() -> None:
@@ -82,7 +89,7 @@ class Snapshots:
                 reference = await asyncio.to_thread(data.files.write, header, pieces)
                 own = RaftSnapshot(index, term, configuration, encode_reference(reference))
                 self._due_bytes = max(self._min_due_bytes, reference.size_bytes)
-                self._member.writes.submit(WriteRequest(own_snapshot=own), (), self._taken)
+                self._member.writes.submit(WriteRequest(own_snapshot=own), (), self._compact_log)
             except StorageFailed as failure:
                 self._member.fail(failure)
             finally:
@@ -90,43 +97,49 @@ class Snapshots:
 
         self._taking = asyncio.create_task(write(), name="take-snapshot")
 
-    def _taken(self) -> None:
-        """Drop what the snapshot stands for, but for the tail."""
+    def _compact_log(self) -> None:
+        """Delete the log entries and state files that the new snapshot has made unnecessary.
+
+        The most recent entries are kept for peers that lag slightly.
+        """
         member = self._member
         member.counters.snapshots_taken_total += 1
         log = member.data.log
         index = min(log.newest_snapshot.index, member.data.applied_index)
-        while len(self._marks) > 1 and self._marks[1][0] <= self._total_bytes - self._kept_bytes:
-            self._marks.popleft()
-        # Whichever keeps less: a tail is bounded in entries and in bytes.
-        index = min(index, max(self._marks[0][1], index - limits.KEPT_LOG_ENTRIES))
+        while (
+            len(self._size_samples) > 1
+            and self._size_samples[1][0] <= self._total_bytes - self._kept_bytes
+        ):
+            self._size_samples.popleft()
+        # The tail is limited in both entries and bytes; use the stricter limit.
+        index = min(index, max(self._size_samples[0][1], index - limits.KEPT_LOG_ENTRIES))
         request = log.compaction_to(index)
         if request.compacted is not None:
             member.writes.submit(request, ())
-        member.data.files.drop_old(log.newest_snapshot.index)
+        member.data.files.delete_old_files(log.newest_snapshot.index)
 
     def send(self, message: PeerMessage) -> None:
-        """Send a snapshot that the engine wants sent; it is told how that went."""
+        """Start sending a snapshot to a peer. The result is reported to the engine."""
         peer_id = message.to
         if peer_id in self._sending:
-            # The one under way is as good; its end is reported.
+            # The transfer in progress is sufficient, and its result will be reported.
             return
         received = message.raft_snapshot
         if received is None or peer_id not in received.configuration.peer_ids:
-            # A snapshot from before the peer was added would make it a stranger. The engine asks
-            # again, and gets the one that is taken now.
-            self.take()
-            self._member.report(peer_id, Report.SNAPSHOT_FAILED)
+            # A snapshot from before the peer was added does not list it as a member. The engine
+            # retries, and gets the one that is taken now.
+            self.take_snapshot()
+            self._member.report(peer_id, SendReport.SNAPSHOT_FAILED)
             return
         self._sending[peer_id] = asyncio.create_task(
-            self._send_reporting(message, received), name=f"snapshot-to-{peer_id}"
+            self._send_snapshot_and_report(message, received), name=f"snapshot-to-{peer_id}"
         )
 
-    async def _send_reporting(self, message: PeerMessage, sent: RaftSnapshot) -> None:
-        report = Report.SNAPSHOT_FAILED
+    async def _send_snapshot_and_report(self, message: PeerMessage, sent: RaftSnapshot) -> None:
+        report = SendReport.SNAPSHOT_FAILED
         try:
-            await self._send(message, sent)
-            report = Report.SNAPSHOT_DELIVERED
+            await self._stream_snapshot(message, sent)
+            report = SendReport.SNAPSHOT_DELIVERED
         except (OSError, FrameRefused, RequestRefused):
             self._member.counters.snapshot_failures_total += 1
         finally:
@@ -134,48 +147,48 @@ class Snapshots:
             self._member.report(message.to, report)
         self._member.counters.snapshots_sent_total += 1
 
-    async def _send(self, message: PeerMessage, sent: RaftSnapshot) -> None:
-        """Stream the file, and wait until the receiver has taken it.
+    async def _stream_snapshot(self, message: PeerMessage, sent: RaftSnapshot) -> None:
+        """Stream the state file to a peer, and wait for its acknowledgement.
 
         Raises:
-            OSError, FrameRefused, RequestRefused: it did not arrive.
+            OSError, FrameRefused, RequestRefused: the transfer failed.
         """
         member = self._member
         loop = asyncio.get_running_loop()
-        answer: asyncio.Future[None] = loop.create_future()
+        acknowledged: asyncio.Future[None] = loop.create_future()
 
-        def closed(_link: FrameLink, error: Exception | None) -> None:
-            if not answer.done():
-                answer.set_exception(
+        def on_closed(_link: FramedConnection, error: Exception | None) -> None:
+            if not acknowledged.done():
+                acknowledged.set_exception(
                     error or ConnectionResetError("connection closed before a response arrived")
                 )
 
-        def take(_link: FrameLink, _bodies: list[bytes]) -> None:
-            if not answer.done():
-                answer.set_result(None)
+        def on_response(_link: FramedConnection, _bodies: list[bytes]) -> None:
+            if not acknowledged.done():
+                acknowledged.set_result(None)
 
-        address = member.links.address_of(message.to)
-        hello = member.identity.hello(Purpose.SNAPSHOT, message.to)
-        link = await open_link(address, hello, member.links.tls, closed)
-        link.on_bodies = take
+        address = member.links.get_address(message.to)
+        hello = member.identity.encode_hello(ConnectionPurpose.SNAPSHOT, message.to)
+        link = await open_framed_connection(address, hello, member.links.tls, on_closed)
+        link.on_bodies = on_response
         try:
             link.send(member.codec.encode([message]))
-            with member.data.files.path_of(sent.index, sent.term).open("rb") as file:
+            with member.data.files.get_path(sent.index, sent.term).open("rb") as file:
                 while data := await asyncio.to_thread(file.read, limits.SNAPSHOT_CHUNK_BYTES):
                     link.send(data)
                     link.flush()
-                    await link.drained()
-                    if answer.done():
+                    await link.wait_writable()
+                    if acknowledged.done():
                         break
-            async with asyncio.timeout(_ANSWER_S):
-                await answer
+            async with asyncio.timeout(_RECEIVER_TIMEOUT_S):
+                await acknowledged
         finally:
             link.abort()
-            if answer.done() and not answer.cancelled():
-                answer.exception()
+            if acknowledged.done() and not acknowledged.cancelled():
+                acknowledged.exception()
 
     async def close(self) -> None:
-        """Give up what is under way."""
+        """Cancel the snapshots that are being taken or sent."""
         tasks = [*self._sending.values()]
         if self._taking is not None:
             tasks.append(self._taking)

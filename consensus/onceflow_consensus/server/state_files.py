@@ -1,14 +1,14 @@
-"""What a member has in its directory: its log, its state, and the addresses it knows.
+"""A node's data directory: its log, its state snapshots and its address book.
 
-A directory holds ``log/`` (see ``storage``) and ``state/``. An empty one is given the beginning of
-the group: a snapshot at index 1 that names the founders. All founders make the same one, so that it
-is as if it had been replicated.
+A directory holds ``log/`` (see ``storage``) and ``state/``. A new cluster is bootstrapped with a
+snapshot at index 1 that lists the initial members. All of them create the same snapshot, as if it
+had been replicated.
 
 A snapshot in the log refers to a file with the state, which is also what is streamed. The file is a
-sequence of frames, as in ``transport.connection``: a header, the pieces, an empty frame that tells
-a whole file from one that was cut off. It is written beside, synced, renamed, and its directory
-synced. ``RaftSnapshot.data`` holds size and checksum of the whole file, so that neither the log nor
-a message ever holds a state, however large.
+sequence of frames, as in ``transport.connection``: a header, the pieces, and an empty frame that
+distinguishes a complete file from a truncated one. It is written under a temporary name, synced,
+renamed, and its directory synced. ``RaftSnapshot.data`` holds size and checksum of the whole file,
+so that neither the log nor a message ever holds a state, however large.
 """
 
 from __future__ import annotations
@@ -26,14 +26,18 @@ import msgspec
 from onceflow_consensus import limits
 from onceflow_consensus.errors import FrameRefused, StorageCorrupt, StorageFailed
 from onceflow_consensus.quorum.majority import PeerId
-from onceflow_consensus.raft.confchange import ChangeOp, ConfChange, configuration_of
+from onceflow_consensus.raft.confchange import ChangeOp, ConfChange, create_configuration
 from onceflow_consensus.raft.messages import HardState, RaftSnapshot
 from onceflow_consensus.server.options import ServerOptions, Start
 from onceflow_consensus.sessions import ReplicatedState
 from onceflow_consensus.storage import DurableLog, OsDisk, WriteRequest
 from onceflow_consensus.storage.records import extend_crc32c
-from onceflow_consensus.storage.segments import REJOIN
-from onceflow_consensus.transport.addresses import MemberAddresses, decode_book, encode_book
+from onceflow_consensus.storage.segments import REJOIN_ADVICE
+from onceflow_consensus.transport.addresses import (
+    MemberAddresses,
+    decode_address_book,
+    encode_address_book,
+)
 from onceflow_consensus.transport.connection import FrameReader, encode_frame
 
 _NAME = re.compile(r"state-(\d{20})-(\d{20})\.bin")
@@ -41,16 +45,22 @@ _VERSION = 1
 
 
 class MemberRecord(msgspec.Struct, array_like=True, frozen=True):
-    """Addresses of the members (``addresses.encode_book``), and ids that are never used again."""
+    """The cluster's membership, as stored in the header of a state file.
+
+    ``book`` holds the members' encoded addresses. ``removed`` lists the ids of removed nodes, which
+    must never be reused.
+    """
 
     book: bytes
     removed: list[int]
 
 
 class StateHeader(msgspec.Struct, array_like=True, frozen=True):
-    """First frame of a state file.
+    """The first frame of a state file.
 
-    index, term: the last entry that the state reflects. members: who belongs to the group there.
+    Fields:
+        index, term: the last entry that the state reflects.
+        members: the cluster's members as of that entry.
     """
 
     version: int
@@ -61,26 +71,28 @@ class StateHeader(msgspec.Struct, array_like=True, frozen=True):
 
 
 class StateReference(msgspec.Struct, array_like=True, frozen=True):
-    """What a snapshot in the log says about its file."""
+    """Size and checksum of a state file, as stored in its snapshot."""
 
     size_bytes: int
     checksum: int
 
 
 encode_reference = msgspec.msgpack.Encoder().encode
-"""Returns what ``RaftSnapshot.data`` holds of a ``StateReference``."""
+"""Encode a ``StateReference`` for ``RaftSnapshot.data``."""
 
 _decode_header = msgspec.msgpack.Decoder(StateHeader).decode
 _decode_reference = msgspec.msgpack.Decoder(StateReference).decode
 
 
-def new_header(cluster_id: str, index: int, term: int, members: MemberRecord) -> StateHeader:
-    """Return the header of a state of this version's format."""
+def create_state_header(
+    cluster_id: str, index: int, term: int, members: MemberRecord
+) -> StateHeader:
+    """Create a state file header with the current format version."""
     return StateHeader(_VERSION, cluster_id, index, term, members)
 
 
-def decode_reference(data: bytes) -> StateReference:
-    """Return what a snapshot refers to."""
+def decode_state_reference(data: bytes) -> StateReference:
+    """Decode and validate the ``StateReference`` in a snapshot's data."""
     try:
         reference = _decode_reference(data)
     except msgspec.DecodeError as error:
@@ -94,8 +106,8 @@ def decode_reference(data: bytes) -> StateReference:
 
 
 @dataclass(slots=True)
-class PartialState:
-    """A state file that is being written under a name of its own."""
+class PartialStateFile:
+    """A state file that is being written under a temporary name."""
 
     path: Path
     file: BinaryIO
@@ -115,64 +127,64 @@ class PartialState:
 
     @property
     def reference(self) -> StateReference:
-        """Return size and checksum of what was written."""
+        """The size and checksum of the data written so far."""
         return StateReference(self.size_bytes, self.checksum)
 
     def abandon(self) -> None:
-        """Remove what was written."""
+        """Close and delete the file."""
         self.file.close()
         self.path.unlink(missing_ok=True)
 
 
-class StateFiles:
-    """The state files of one member. Methods block; call them where that is allowed."""
+class StateFileStore:
+    """The state files of one node. All methods do blocking I/O."""
 
     def __init__(self, directory: Path) -> None:
-        """Open the directory and remove what interrupted writes left."""
+        """Open the directory, and delete the temporary files of interrupted writes."""
         self._directory = directory
-        with _doing("open", directory):
+        with _convert_os_errors("open", directory):
             directory.mkdir(parents=True, exist_ok=True)
             for leftover in directory.glob("*.tmp"):
                 leftover.unlink()
 
-    def begin(self, purpose: str) -> PartialState:
-        """Begin a file; ``purpose`` tells apart what may be written at the same time."""
+    def create_partial_file(self, purpose: str) -> PartialStateFile:
+        """Create a temporary state file. ``purpose`` distinguishes concurrent writers."""
         path = self._directory / f"{purpose}.tmp"
-        with _doing("create", path):
-            return PartialState(path, path.open("wb"))
+        with _convert_os_errors("create", path):
+            return PartialStateFile(path, path.open("wb"))
 
-    def finish(self, partial: PartialState, index: int, term: int) -> None:
-        """Make a file durable under its name."""
-        with _doing("finish", partial.path):
+    def finish(self, partial: PartialStateFile, index: int, term: int) -> None:
+        """Sync a temporary file and rename it to its final name, durably."""
+        with _convert_os_errors("finish", partial.path):
             partial.file.flush()
             os.fsync(partial.file.fileno())
             partial.file.close()
-            partial.path.rename(self.path_of(index, term))
+            partial.path.rename(self.get_path(index, term))
             self._sync_directory()
 
     def write(self, header: StateHeader, pieces: Iterable[bytes]) -> StateReference:
-        """Write a whole state; when this returns it is durable."""
-        partial = self.begin("own")
-        with _doing("write", partial.path):
-            for data in encode_state(header, pieces):
+        """Write and sync a complete state file, and return its size and checksum."""
+        partial = self.create_partial_file("own")
+        with _convert_os_errors("write", partial.path):
+            for data in encode_state_file(header, pieces):
                 partial.write(data)
         self.finish(partial, header.index, header.term)
         return partial.reference
 
-    def path_of(self, index: int, term: int) -> Path:
-        """Return where the state of a snapshot is."""
+    def get_path(self, index: int, term: int) -> Path:
+        """Return the path of a snapshot's state file."""
         return self._directory / f"state-{index:020d}-{term:020d}.bin"
 
-    def drop_old(self, newest_index: int) -> None:
-        """Remove what lies below the snapshot of ``newest_index``, but for the last before it.
+    def delete_old_files(self, newest_index: int) -> None:
+        """Delete the state files of snapshots that are older than ``newest_index``.
 
-        That one may still be on its way to a peer. What lies above is about to be made known to
-        the log.
+        The most recent of these files is kept, because it may still be in transfer to a peer. Files
+        of newer snapshots are kept too, because they are about to be recorded in the log.
         """
         names = sorted(path.name for path in self._directory.iterdir())
         found = [match for match in map(_NAME.fullmatch, names) if match is not None]
         older = [match[0] for match in found if int(match[1]) < newest_index]
-        with _doing("remove", self._directory):
+        with _convert_os_errors("remove", self._directory):
             for name in older[:-1]:
                 (self._directory / name).unlink(missing_ok=True)
 
@@ -184,7 +196,7 @@ class StateFiles:
             os.close(directory_fd)
 
 
-def encode_state(header: StateHeader, pieces: Iterable[bytes]) -> Iterator[bytes]:
+def encode_state_file(header: StateHeader, pieces: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the bytes of a state file, about a chunk at a time."""
     yield encode_frame(msgspec.msgpack.encode(header))
     gathered: list[bytes] = []
@@ -200,14 +212,14 @@ def encode_state(header: StateHeader, pieces: Iterable[bytes]) -> Iterator[bytes
     yield encode_frame(b"")
 
 
-def open_state(path: Path) -> tuple[StateHeader, Iterator[bytes]]:
-    """Return header and pieces of a state file; the pieces are read as they are taken."""
-    frames = _frames(path)
+def open_state_file(path: Path) -> tuple[StateHeader, Iterator[bytes]]:
+    """Return a state file's header, and a lazy iterator over its chunks."""
+    frames = _read_frames(path)
     body = next(frames, b"")
     try:
         header = _decode_header(body)
     except msgspec.DecodeError as error:
-        raise StorageCorrupt(f"{path.name} has no header ({error}). {REJOIN}") from error
+        raise StorageCorrupt(f"{path.name} has no header ({error}). {REJOIN_ADVICE}") from error
     if header.version != _VERSION:
         raise StorageCorrupt(
             f"{path.name} has format {header.version}, but this version reads format {_VERSION}; "
@@ -216,8 +228,8 @@ def open_state(path: Path) -> tuple[StateHeader, Iterator[bytes]]:
     return header, frames
 
 
-def _frames(path: Path) -> Iterator[bytes]:
-    """Yield the frames up to the empty one, which has to be there."""
+def _read_frames(path: Path) -> Iterator[bytes]:
+    """Yield a file's frames up to the empty end frame; raise if that frame is missing."""
     reader = FrameReader(limits.MAX_FRAME_BYTES)
     try:
         with path.open("rb") as file:
@@ -227,12 +239,12 @@ def _frames(path: Path) -> Iterator[bytes]:
                 if bodies and not bodies[-1]:
                     return
     except (OSError, FrameRefused) as error:
-        raise StorageCorrupt(f"{path.name} cannot be read: {error}. {REJOIN}") from error
-    raise StorageCorrupt(f"{path.name} is truncated. {REJOIN}")
+        raise StorageCorrupt(f"{path.name} cannot be read: {error}. {REJOIN_ADVICE}") from error
+    raise StorageCorrupt(f"{path.name} is truncated. {REJOIN_ADVICE}")
 
 
 @contextmanager
-def _doing(action: str, path: Path) -> Generator[None]:
+def _convert_os_errors(action: str, path: Path) -> Generator[None]:
     try:
         yield
     except OSError as error:
@@ -243,83 +255,84 @@ def _doing(action: str, path: Path) -> Generator[None]:
 
 
 FIRST_INDEX, FIRST_TERM = 1, 1
-"""Where the log of a group begins: at the snapshot that its founders made."""
+"""The index and term of the initial snapshot of a new cluster."""
 
 
 @dataclass(slots=True)
 class MemberData:
-    """What a member has on its disk and in memory.
+    """A node's data on disk and in memory.
 
-    applied_index: the last log index that ``state`` reflects, membership changes included.
-    book: addresses of the members as of there. removed: ids of members that were removed, which
-        are never given out again.
+    Fields:
+        applied_index: the last log index that ``state`` reflects, membership changes included.
+        book: the members' addresses as of that index.
+        removed: the ids of removed members, which are never reused.
     """
 
     disk: OsDisk
     log: DurableLog
-    files: StateFiles
+    files: StateFileStore
     state: ReplicatedState
     applied_index: int = 0
     book: dict[PeerId, MemberAddresses] = field(default_factory=dict[int, MemberAddresses])
     removed: set[PeerId] = field(default_factory=set[int])
 
-    def load(self, received: RaftSnapshot) -> None:
-        """Replace the state by that of a snapshot whose file is here."""
-        path = self.files.path_of(received.index, received.term)
+    def load_snapshot(self, received: RaftSnapshot) -> None:
+        """Replace the state with a snapshot whose state file is already on disk."""
+        path = self.files.get_path(received.index, received.term)
         try:
-            expected = decode_reference(received.data)
+            expected = decode_state_reference(received.data)
         except FrameRefused as refusal:
-            raise StorageCorrupt(f"{path.name}: {refusal}. {REJOIN}") from refusal
+            raise StorageCorrupt(f"{path.name}: {refusal}. {REJOIN_ADVICE}") from refusal
         if not path.exists() or path.stat().st_size != expected.size_bytes:
-            raise StorageCorrupt(f"{path.name} is missing or has the wrong size. {REJOIN}")
-        header, pieces = open_state(path)
+            raise StorageCorrupt(f"{path.name} is missing or has the wrong size. {REJOIN_ADVICE}")
+        header, pieces = open_state_file(path)
         self.state.restore(pieces)
         self.applied_index = received.index
-        self.book = decode_book(header.members.book)
+        self.book = decode_address_book(header.members.book)
         self.removed = set(header.members.removed)
 
     def encode_members(self) -> MemberRecord:
-        """Return what a state file says about the members."""
-        return MemberRecord(encode_book(self.book), sorted(self.removed))
+        """Return the address book and the removed ids, for the header of a state file."""
+        return MemberRecord(encode_address_book(self.book), sorted(self.removed))
 
-    def apply_change(self, change: ConfChange) -> None:
-        """Keep addresses and removed ids with a membership change that took effect."""
-        self.book.update(decode_book(change.context))
+    def apply_membership_change(self, change: ConfChange) -> None:
+        """Update the address book and the removed ids after a membership change."""
+        self.book.update(decode_address_book(change.context))
         for each in change.changes:
             if each.op is ChangeOp.REMOVE:
                 self.removed.add(each.peer_id)
                 self.book.pop(each.peer_id, None)
 
 
-def open_member(options: ServerOptions, state: ReplicatedState) -> MemberData:
-    """Open a member's directory, or begin one.
+def open_member_directory(options: ServerOptions, state: ReplicatedState) -> MemberData:
+    """Open a node's data directory, or initialise it if it is empty.
 
     Raises:
-        StorageError: it cannot be used; see the kinds of it.
+        StorageError: the directory cannot be used; the subclass gives the reason.
         SnapshotUnreadable: the state machine cannot read its state; do not start.
     """
-    with ExitStack() as undone:
+    with ExitStack() as cleanup:
         disk = OsDisk(options.directory / "log")
-        undone.callback(disk.close)
+        cleanup.callback(disk.close)
         log = DurableLog(disk)
-        data = MemberData(disk, log, StateFiles(options.directory / "state"), state)
+        data = MemberData(disk, log, StateFileStore(options.directory / "state"), state)
         if log.newest_snapshot.index == 0 and options.start is Start.FOUND:
-            found_group(data, options)
+            bootstrap_cluster(data, options)
         if log.newest_snapshot.index > 0:
-            data.load(log.newest_snapshot)
-        undone.pop_all()
+            data.load_snapshot(log.newest_snapshot)
+        cleanup.pop_all()
         return data
 
 
-def found_group(data: MemberData, options: ServerOptions, index: int = FIRST_INDEX) -> None:
-    """Make the snapshot that a group begins with, of the state as it is."""
-    members = MemberRecord(encode_book(options.members), [])
-    header = new_header(options.cluster_id, index, FIRST_TERM, members)
+def bootstrap_cluster(data: MemberData, options: ServerOptions, index: int = FIRST_INDEX) -> None:
+    """Write the initial snapshot of a new cluster from the current state."""
+    members = MemberRecord(encode_address_book(options.members), [])
+    header = create_state_header(options.cluster_id, index, FIRST_TERM, members)
     reference = data.files.write(header, data.state.take_snapshot())
     founding = RaftSnapshot(
         index,
         FIRST_TERM,
-        configuration_of(frozenset(options.members)),
+        create_configuration(frozenset(options.members)),
         encode_reference(reference),
     )
     hard_state = HardState(FIRST_TERM, 0, index)

@@ -1,12 +1,12 @@
-"""Between the engine's loop and the writer's thread: what to deliver once a write is durable.
+"""Passes writes to the writer thread, and releases messages once the writes are durable.
 
-Theory of operation: requests go to the writer in order and come back in order, so that the head of
-``_under_way`` belongs to the next request that comes back. Promises that rest on no write of their
-own wait for the last one under way, because they rest on everything before them.
+Requests are written and completed in order, so the oldest in-flight write belongs to the next
+completed request. Votes and acknowledgements ("promises") without a write of their own wait for the
+last in-flight write, because they depend on all earlier writes.
 
-A small write is made where the loop runs if no other is under way: handing it to a thread and back
-takes about as long as the sync itself. The loop stands still meanwhile, as the member would have to
-wait anyway; when the disk is slow, the thread gets everything for a while.
+A small write runs on the event loop if no other write is in flight, because a round trip to the
+thread takes about as long as the sync. That blocks the loop, but the node would have to wait
+anyway. If the disk is slow, all writes go to the thread for a while.
 """
 
 from __future__ import annotations
@@ -19,38 +19,45 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from onceflow_consensus.errors import StorageFailed
-from onceflow_consensus.limits import DISTRUST_MS, QUICK_WRITE_BYTES, SLOW_WRITE_MS
+from onceflow_consensus.limits import QUICK_WRITE_BYTES, SLOW_DISK_BACKOFF_MS, SLOW_WRITE_MS
 from onceflow_consensus.raft.messages import payload_bytes
 from onceflow_consensus.replica import PeerMessage
-from onceflow_consensus.server.client_connection import DurationCounts
+from onceflow_consensus.server.client_connection import DurationHistogram
 from onceflow_consensus.storage.durable_log import DurableLog, LogWriter, WriteRequest
 
 if TYPE_CHECKING:
     Then = Callable[[], None] | None
 
 
-_AVERAGED = 8
-"""Writes that the average reaches back to, about."""
+_AVERAGE_WINDOW = 8
+"""Approximate number of writes that the moving average covers."""
 
-_ON_TRIAL_S = 0.9 * SLOW_WRITE_MS / 1000
-"""Average that a distrusted disk begins with again: one or two slow writes more, and the thread has
-them for another while, whereas a few quick ones clear it."""
+_AVERAGE_AFTER_SLOW_S = 0.9 * SLOW_WRITE_MS / 1000
+"""The average write duration is reset to this value after the disk was found slow.
+
+The value is just below the threshold. One or two more slow writes thus switch to the writer thread
+again, while a few fast writes lower the average.
+"""
 
 
 @dataclass(slots=True)
-class _UnderWay:
+class _InFlightWrite:
     submitted_s: float
     promises: list[PeerMessage]
     then: Then
 
 
 class WriteQueue:
-    """Writes of a replica that are under way.
+    """The in-flight log writes of a replica.
 
-    on_durable: gets the messages whose writes are durable, in order. run: runs what hands over the
-    writes of one sync.
-    on_failed: gets the error of the disk, once; the member stops.
-    durations: from submitting a write until it is durable.
+    Args:
+        log: the log to write to.
+        on_durable: receives the messages whose writes are durable, in order.
+        run: runs the callback that completes the writes of one sync.
+        on_failed: receives the disk error, once. The node then stops.
+
+    Attributes:
+        durations: the times from submitting a write until it is durable.
     """
 
     def __init__(
@@ -63,77 +70,86 @@ class WriteQueue:
         self._loop = asyncio.get_running_loop()
         self._log = log
         self._on_durable = on_durable
-        self._under_way: deque[_UnderWay] = deque()
+        self._in_flight: deque[_InFlightWrite] = deque()
         self._average_s = 0.0
-        self._distrust_until_s = 0.0
-        self.durations = DurationCounts()
+        self._use_thread_until_s = 0.0
+        self.durations = DurationHistogram()
         self.writes_count = 0
         self.syncs_count = 0
         call = self._loop.call_soon_threadsafe
 
-        def written(batch: list[WriteRequest]) -> None:
-            call(run, partial(self._written, batch))
+        def on_written(batch: list[WriteRequest]) -> None:
+            call(run, partial(self._complete_batch, batch))
 
-        def failed(failure: StorageFailed) -> None:
+        def on_write_failed(failure: StorageFailed) -> None:
             call(on_failed, failure)
 
-        self._writer = LogWriter(log, written, failed)
+        self._writer = LogWriter(log, on_written, on_write_failed)
 
     @property
     def oldest_wait_s(self) -> float:
-        """Return how long the oldest write has been under way; zero if there is none."""
-        if not self._under_way:
+        """The age of the oldest in-flight write, or zero if there is none."""
+        if not self._in_flight:
             return 0.0
-        return self._loop.time() - self._under_way[0].submitted_s
+        return self._loop.time() - self._in_flight[0].submitted_s
 
     def submit(
         self, request: WriteRequest, promises: tuple[PeerMessage, ...], then: Then = None
     ) -> None:
-        """Write a request; deliver ``promises`` when it is durable, then call ``then``."""
+        """Write a request to the log.
+
+        Once the write is durable, ``then`` is called and the messages in ``promises`` (votes and
+        acknowledgements) are delivered.
+        """
         self.writes_count += 1
-        if not self._under_way and self._is_quick(request):
-            self._write_here(request, promises)
+        if not self._in_flight and self._should_write_on_event_loop(request):
+            self._write_on_event_loop(request, promises)
             return
-        self._under_way.append(_UnderWay(self._loop.time(), [*promises], then))
+        self._in_flight.append(_InFlightWrite(self._loop.time(), [*promises], then))
         self._writer.submit(request)
 
-    def _is_quick(self, request: WriteRequest) -> bool:
-        """Whether writing here is likely to cost less than handing over to the writer's thread."""
+    def _should_write_on_event_loop(self, request: WriteRequest) -> bool:
+        """Return whether to write on the event loop instead of the writer thread."""
         is_plain = request.raft_snapshot is None and request.own_snapshot is None
         return (
             is_plain
             and payload_bytes(request.entries) <= QUICK_WRITE_BYTES
-            and self._loop.time() >= self._distrust_until_s
+            and self._loop.time() >= self._use_thread_until_s
         )
 
-    def _write_here(self, request: WriteRequest, promises: tuple[PeerMessage, ...]) -> None:
-        # Nothing is under way, so that the writer's thread does not use the log.
+    def _write_on_event_loop(
+        self, request: WriteRequest, promises: tuple[PeerMessage, ...]
+    ) -> None:
+        # No write is in flight, so the writer thread is not using the log.
         begin_s = self._loop.time()
         self._log.persist([request])
         end_s = self._loop.time()
-        # One pause says little, so that it counts for no more than four times the bound.
+        # Cap outliers at four times the limit, because a single pause means little.
         taken_s = min(end_s - begin_s, 4 * SLOW_WRITE_MS / 1000)
-        self._average_s += (taken_s - self._average_s) / _AVERAGED
+        self._average_s += (taken_s - self._average_s) / _AVERAGE_WINDOW
         if self._average_s > SLOW_WRITE_MS / 1000:
-            self._average_s = _ON_TRIAL_S
-            self._distrust_until_s = end_s + DISTRUST_MS / 1000
+            self._average_s = _AVERAGE_AFTER_SLOW_S
+            self._use_thread_until_s = end_s + SLOW_DISK_BACKOFF_MS / 1000
         self.syncs_count += 1
         self.durations.add(end_s - begin_s)
         self._log.taken(request)
         self._on_durable(promises)
 
-    def deliver_in_order(self, promises: tuple[PeerMessage, ...]) -> None:
-        """Deliver promises that need no write of their own, after all that are under way."""
-        if self._under_way:
-            self._under_way[-1].promises.extend(promises)
+    def deliver_after_pending_writes(self, promises: tuple[PeerMessage, ...]) -> None:
+        """Deliver votes and acknowledgements once all in-flight writes are durable.
+
+        Use this for messages that need no write of their own.
+        """
+        if self._in_flight:
+            self._in_flight[-1].promises.extend(promises)
         else:
             self._on_durable(promises)
 
-    def _written(self, batch: list[WriteRequest]) -> None:
+    def _complete_batch(self, batch: list[WriteRequest]) -> None:
         self.syncs_count += 1
         now_s = self._loop.time()
         for request in batch:
-            item = self._under_way.popleft()
+            item = self._in_flight.popleft()
             self.durations.add(now_s - item.submitted_s)
             self._log.taken(request)
             if item.then is not None:
@@ -141,5 +157,5 @@ class WriteQueue:
             self._on_durable(tuple(item.promises))
 
     async def close(self) -> None:
-        """Write what is under way and mark the log as closed in order."""
+        """Finish the in-flight writes and mark the log as closed cleanly."""
         await asyncio.to_thread(self._writer.close)

@@ -1,4 +1,4 @@
-"""What survives a crash: the segmented log, hard state and snapshots, shared by the engines."""
+"""Durable storage for both engines: the segmented log, hard state and snapshots."""
 
 from onceflow_consensus.storage.disk import OsDisk
 from onceflow_consensus.storage.durable_log import DurableLog, LogWriter, WriteRequest

@@ -1,6 +1,6 @@
 """One directory of files, with syncs made explicit.
 
-``Disk`` is what the log and the snapshots ask of a file system; ``OsDisk`` is the real one, and
+``Disk`` is the file system interface of the log and the snapshots; ``OsDisk`` is the real one, and
 ``onceflow_consensus.testing.memory_disk`` one that loses what was not synced. Rules: a file's data
 is durable after ``sync``, its name after ``sync_directory``; a failed sync is never repeated.
 """
@@ -21,7 +21,7 @@ _FILE_MODE = 0o640
 
 
 class Disk(Protocol):
-    """A directory. Every method may raise ``StorageFailed``: the replica stops then."""
+    """A directory of files. Every method may raise ``StorageFailed``, which stops the replica."""
 
     def names(self) -> list[str]:
         """Return the names of the files, sorted."""
@@ -32,7 +32,7 @@ class Disk(Protocol):
         ...
 
     def create(self, name: str, allocated_bytes: int) -> None:
-        """Create a file of zeros, replacing one of that name."""
+        """Create a zero-filled file, replacing any existing file with that name."""
         ...
 
     def write(self, name: str, offset: int, data: bytes) -> None:
@@ -44,7 +44,7 @@ class Disk(Protocol):
         ...
 
     def rename(self, old: str, new: str) -> None:
-        """Replace ``new`` by ``old`` at once; durable after ``sync_directory``."""
+        """Atomically replace ``new`` with ``old``; durable after ``sync_directory``."""
         ...
 
     def remove(self, name: str) -> None: ...
@@ -54,7 +54,7 @@ class Disk(Protocol):
         ...
 
     def close(self) -> None:
-        """Let go of the directory. Idempotent."""
+        """Release the directory. Idempotent."""
         ...
 
 
@@ -65,7 +65,7 @@ class OsDisk:
         """Open the directory, creating it if needed."""
         self._directory = directory
         self._files: dict[str, int] = {}
-        with _doing("open", str(directory)):
+        with _convert_os_errors("open", str(directory)):
             directory.mkdir(parents=True, exist_ok=True)
             self._directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
             self._lock_fd = os.open(directory / _LOCK_NAME, os.O_RDWR | os.O_CREAT, _FILE_MODE)
@@ -84,13 +84,13 @@ class OsDisk:
         return sorted(path.name for path in self._directory.iterdir() if path.name != _LOCK_NAME)
 
     def read(self, name: str) -> bytes:
-        with _doing("read", name):
+        with _convert_os_errors("read", name):
             return (self._directory / name).read_bytes()
 
     def create(self, name: str, allocated_bytes: int) -> None:
-        self._forget(name)
+        self._close_file(name)
         flags = os.O_RDWR | os.O_CREAT | os.O_TRUNC
-        with _doing("create", name):
+        with _convert_os_errors("create", name):
             fd = os.open(name, flags, _FILE_MODE, dir_fd=self._directory_fd)
             self._files[name] = fd
             if allocated_bytes:
@@ -98,31 +98,31 @@ class OsDisk:
 
     def write(self, name: str, offset: int, data: bytes) -> None:
         view = memoryview(data)
-        with _doing("write", name):
-            fd = self._fd(name)
+        with _convert_os_errors("write", name):
+            fd = self._get_descriptor(name)
             while view:
                 written = os.pwrite(fd, view, offset)
                 offset += written
                 view = view[written:]
 
     def sync(self, name: str) -> None:
-        with _doing("sync", name):
-            os.fdatasync(self._fd(name))
+        with _convert_os_errors("sync", name):
+            os.fdatasync(self._get_descriptor(name))
 
     def rename(self, old: str, new: str) -> None:
-        self._forget(new)
-        self._forget(old)
+        self._close_file(new)
+        self._close_file(old)
         directory = self._directory_fd
-        with _doing("rename", old):
+        with _convert_os_errors("rename", old):
             os.rename(old, new, src_dir_fd=directory, dst_dir_fd=directory)
 
     def remove(self, name: str) -> None:
-        self._forget(name)
-        with _doing("remove", name), suppress(FileNotFoundError):
+        self._close_file(name)
+        with _convert_os_errors("remove", name), suppress(FileNotFoundError):
             os.unlink(name, dir_fd=self._directory_fd)
 
     def sync_directory(self) -> None:
-        with _doing("sync", str(self._directory)):
+        with _convert_os_errors("sync", str(self._directory)):
             os.fsync(self._directory_fd)
 
     def close(self) -> None:
@@ -133,19 +133,19 @@ class OsDisk:
             os.close(fd)
         self._files = {}
 
-    def _fd(self, name: str) -> int:
+    def _get_descriptor(self, name: str) -> int:
         if name not in self._files:
             self._files[name] = os.open(name, os.O_RDWR, dir_fd=self._directory_fd)
         return self._files[name]
 
-    def _forget(self, name: str) -> None:
+    def _close_file(self, name: str) -> None:
         fd = self._files.pop(name, None)
         if fd is not None:
             os.close(fd)
 
 
 @contextmanager
-def _doing(action: str, name: str) -> Generator[None]:
+def _convert_os_errors(action: str, name: str) -> Generator[None]:
     try:
         yield
     except OSError as error:

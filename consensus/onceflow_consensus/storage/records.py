@@ -1,6 +1,6 @@
-"""The binary form of what the log holds: records, and batches of records.
+"""The on-disk format of log records and record batches.
 
-A batch is what one sync covers::
+A batch is the unit of one sync::
 
     magic (4) | CRC32C (4) | payload length (4) | zero (4) | sequence (8) | payload
 
@@ -9,11 +9,11 @@ A record within it::
     CRC32C (4) | length (4) | kind (1) | body (length)
 
 All numbers are little-endian. The batch's checksum begins with the log's salt, so that bytes of
-another log, or of a user's data, are never taken for a batch of this one. Sequence numbers grow by
-one per batch over all segments: a missing batch is seen. The format has a version, kept in each
+another log, or of a user's data, are never mistaken for a batch of this log. Sequence numbers are
+consecutive across segments, so a missing batch is detected. The format has a version, kept in each
 segment's header.
 
-The only importer of google-crc32c.
+No other module of this package imports google-crc32c.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from onceflow_consensus.raft.messages import Entry, EntryKind, HardState
 
 # The library's functions carry no types.
 extend_crc32c = cast("Callable[[int, bytes], int]", google_crc32c.extend)  # pyright: ignore[reportUnknownMemberType]
-"""Returns the checksum of what the first argument is the checksum of, followed by the second."""
+"""Extend the checksum in the first argument with the bytes in the second."""
 
 
 def crc32c(*parts: bytes) -> int:
-    """Return the checksum of the parts one after the other."""
+    """Return the CRC32C checksum of the concatenated parts."""
     checksum = 0
     for part in parts:
         checksum = extend_crc32c(checksum, part)
@@ -67,12 +67,12 @@ _KIND_NUMBERS = {kind: number for number, kind in enumerate(_KINDS)}
 BATCH_HEADER_BYTES = _BATCH.size
 
 
-class BaseKind(Enum):
-    """What a position does to the entries that are read before it.
+class LogBaseKind(Enum):
+    """How a ``LogBase`` record affects the earlier entries when the log is recovered.
 
-    DROPPED: those up to it are dropped. RESET: those above it too, a snapshot has replaced the
-    log. FLOOR: none; it says where the log stood when a segment was begun, and is used if the
-    segments before were removed.
+    DROPPED: entries up to its position are compacted. RESET: all entries are dropped, because a
+    snapshot has replaced the log. FLOOR: none; it records where the log ended when the segment was
+    started, and is used if the earlier segments were deleted.
     """
 
     DROPPED = 0
@@ -80,23 +80,23 @@ class BaseKind(Enum):
     FLOOR = 2
 
 
-class Base(msgspec.Struct, frozen=True, gc=False):
-    """The position below the first entry that is kept."""
+class LogBase(msgspec.Struct, frozen=True, gc=False):
+    """The log position just before the first retained entry."""
 
     index: int
     term: int
-    kind: BaseKind = BaseKind.DROPPED
+    kind: LogBaseKind = LogBaseKind.DROPPED
 
 
-class Closed(msgspec.Struct, frozen=True, gc=False):
-    """The log was closed in order: everything before it was acknowledged."""
+class CleanCloseRecord(msgspec.Struct, frozen=True, gc=False):
+    """Marks a clean shutdown: everything before it was acknowledged."""
 
 
-Record = Entry | HardState | Base | Closed
+Record = Entry | HardState | LogBase | CleanCloseRecord
 
 
-class DamagedError(Exception):
-    """Bytes are not what was written. The reader decides what that means."""
+class CorruptDataError(Exception):
+    """Stored bytes are truncated or corrupt. The caller decides whether that is a torn write."""
 
 
 def encode_record(record: Record) -> bytes:
@@ -106,7 +106,7 @@ def encode_record(record: Record) -> bytes:
     elif isinstance(record, HardState):
         kind = _HARD_STATE_KIND
         body = _HARD_STATE.pack(record.term, record.vote, record.commit_index)
-    elif isinstance(record, Base):
+    elif isinstance(record, LogBase):
         kind = _BASE_KIND
         body = _BASE.pack(record.index, record.term, record.kind.value)
     else:
@@ -116,25 +116,25 @@ def encode_record(record: Record) -> bytes:
 
 
 def encode_batch(salt: bytes, sequence: int, payload: bytes) -> bytes:
-    """Return a batch: what is written at once and made durable by one sync."""
+    """Encode a batch, the unit that is written and synced at once."""
     checked = _CHECKED_OF_BATCH.pack(len(payload), 0, sequence)
     checksum = crc32c(salt, checked, payload).to_bytes(4, "little")
     return BATCH_MAGIC + checksum + checked + payload
 
 
-def read_batch(salt: bytes, data: bytes, offset: int) -> tuple[int, bytes]:
-    """Return sequence and payload of the batch at ``offset``."""
+def read_record_batch(salt: bytes, data: bytes, offset: int) -> tuple[int, bytes]:
+    """Return the sequence number and the payload of the batch at ``offset``."""
     if offset + _BATCH.size > len(data):
-        raise DamagedError("a batch's header is truncated")
+        raise CorruptDataError("a batch's header is truncated")
     magic, checksum, length, _, sequence = cast(
         "tuple[bytes, int, int, int, int]", _BATCH.unpack_from(data, offset)
     )
     start = offset + _BATCH.size
     if magic != BATCH_MAGIC or start + length > len(data):
-        raise DamagedError("no batch begins here, or it is truncated")
+        raise CorruptDataError("no batch begins here, or it is truncated")
     payload = data[start : start + length]
     if checksum != crc32c(salt, data[offset + 8 : start], payload):
-        raise DamagedError(f"batch {sequence} failed its checksum")
+        raise CorruptDataError(f"batch {sequence} failed its checksum")
     return sequence, payload
 
 
@@ -142,13 +142,13 @@ def read_records(payload: bytes) -> Iterator[Record]:
     offset = 0
     while offset < len(payload):
         if offset + _RECORD.size > len(payload):
-            raise DamagedError("a record's header is truncated")
+            raise CorruptDataError("a record's header is truncated")
         checksum, length, kind = cast("tuple[int, int, int]", _RECORD.unpack_from(payload, offset))
         end = offset + _RECORD.size + length
         if length > MAX_RECORD_BYTES or end > len(payload):
-            raise DamagedError("a record is truncated")
+            raise CorruptDataError("a record is truncated")
         if checksum != crc32c(payload[offset + 4 : end]):
-            raise DamagedError("a record failed its checksum")
+            raise CorruptDataError("a record failed its checksum")
         yield _decode_record(kind, payload[offset + _RECORD.size : end])
         offset = end
 
@@ -162,16 +162,16 @@ def _decode_record(kind: int, body: bytes) -> Record:
             return HardState(*cast("tuple[int, int, int]", _HARD_STATE.unpack(body)))
         if kind == _BASE_KIND:
             index, term, number = cast("tuple[int, int, int]", _BASE.unpack(body))
-            return Base(index, term, BaseKind(number))
+            return LogBase(index, term, LogBaseKind(number))
     except (struct.error, IndexError, ValueError) as error:
-        raise DamagedError(f"a record of kind {kind} is malformed") from error
+        raise CorruptDataError(f"a record of kind {kind} is malformed") from error
     if kind == _CLOSED_KIND and not body:
-        return Closed()
-    raise DamagedError(f"a record has the unknown kind {kind}")
+        return CleanCloseRecord()
+    raise CorruptDataError(f"a record has the unknown kind {kind}")
 
 
 def encode_configuration(configuration: Configuration) -> bytes:
-    """Return a configuration as JSON: small, rare, and readable when a disk is examined."""
+    """Encode a configuration as JSON, which is readable when a disk is examined."""
     return json.dumps(
         {
             "incoming": sorted(configuration.voters.incoming),
@@ -195,4 +195,4 @@ def decode_configuration(data: bytes) -> Configuration:
             bool(fields["auto_leave"]),
         )
     except (ValueError, KeyError, TypeError) as error:
-        raise DamagedError("a configuration is malformed") from error
+        raise CorruptDataError("a configuration is malformed") from error

@@ -1,1 +1,1 @@
-"""Tools to prove the engines: runners of text cases and in-memory stand-ins."""
+"""Tools for testing the engines: test case runners, checkers, a simulator and in-memory fakes."""

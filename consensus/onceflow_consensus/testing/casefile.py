@@ -1,4 +1,4 @@
-"""Text cases: directives with their expected output, and the command that runs them.
+"""Parses and runs data-driven test cases: directives with their expected output.
 
 The format is the one of etcd-raft's data-driven tests::
 
@@ -8,8 +8,8 @@ The format is the one of etcd-raft's data-driven tests::
     ----
     expected output, up to an empty line
 
-Expected output that holds empty lines stands between doubled ``----`` lines. This module reads
-files, compares and reports; what a directive does is decided by the runner that is handed in.
+Expected output that contains empty lines is enclosed in doubled ``----`` lines. This module reads
+files, compares and reports; the caller supplies the runner that executes directives.
 An unknown directive or argument is never ignored: it makes the file unreadable.
 """
 
@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from onceflow_consensus.errors import ConsensusError, InvariantViolation
-from onceflow_consensus.text_decoding import EncodingError, text_of
+from onceflow_consensus.text_decoding import EncodingError, decode_text
 
 EXIT_PASS = 0
 EXIT_DIFFERENCE = 1
@@ -36,11 +36,11 @@ _ARGUMENT = re.compile(
 
 
 class CaseUnreadable(Exception):  # noqa: N818 - named by what is wrong with the case
-    """A file cannot be read or asks for something unknown. Reaction: correct the file."""
+    """A case file is malformed or uses an unknown directive. Reaction: correct the file."""
 
 
 @dataclass(frozen=True, slots=True)
-class Argument:
+class DirectiveArgument:
     """``key``, ``key=value`` or ``key=(v1,v2)``; a bare key has no values."""
 
     key: str
@@ -50,24 +50,24 @@ class Argument:
 
 @dataclass(frozen=True, slots=True)
 class Directive:
-    """One step of a case. ``line`` is where it stands, counted from one."""
+    """One step of a test case. ``line`` is its line number, counted from one."""
 
     line: int
     command: str
-    arguments: tuple[Argument, ...]
+    arguments: tuple[DirectiveArgument, ...]
     input_text: str
     expected: str
 
     @property
     def words(self) -> list[str]:
-        """Return the arguments that are bare keys, in order."""
+        """The arguments that are bare keys, in order."""
         return [argument.key for argument in self.arguments if argument.is_bare]
 
-    def options(self, allowed: Iterable[str]) -> dict[str, tuple[str, ...]]:
-        """Return the ``key=`` arguments."""
-        given = [item for item in self.arguments if not item.is_bare]
-        found = {item.key: item.values for item in given}
-        if len(found) < len(given):
+    def parse_options(self, allowed: Iterable[str]) -> dict[str, tuple[str, ...]]:
+        """Return the ``key=value`` arguments; raise if a key is repeated or not allowed."""
+        options = [item for item in self.arguments if not item.is_bare]
+        found = {item.key: item.values for item in options}
+        if len(found) < len(options):
             raise CaseUnreadable(f"line {self.line}: {self.command} has an argument twice")
         unknown = sorted(set(found) - set(allowed))
         if unknown:
@@ -75,11 +75,11 @@ class Directive:
         return found
 
 
-Runner = Callable[[Directive], str]
+DirectiveRunner = Callable[[Directive], str]
 """Performs a directive and returns its output."""
 
 
-def parse(text: str) -> list[Directive]:
+def parse_directives(text: str) -> list[Directive]:
     lines = text.splitlines()
     directives: list[Directive] = []
     position = 0
@@ -107,12 +107,12 @@ def _parse_directive(lines: Sequence[str], start: int) -> tuple[Directive, int]:
         position += 1
     if position == len(lines):
         raise CaseUnreadable(f"line {start + 1}: {command} has no line {_SEPARATOR!r}")
-    expected, position = _parse_expected(lines, position + 1)
+    expected, position = _parse_expected_output(lines, position + 1)
     arguments = _parse_arguments(rest, start + 1)
     return Directive(start + 1, command, arguments, "\n".join(body).strip(), expected), position
 
 
-def _parse_expected(lines: Sequence[str], start: int) -> tuple[str, int]:
+def _parse_expected_output(lines: Sequence[str], start: int) -> tuple[str, int]:
     if start < len(lines) and lines[start].rstrip() == _SEPARATOR:
         for end in range(start + 1, len(lines) - 1):
             if lines[end].rstrip() == _SEPARATOR == lines[end + 1].rstrip():
@@ -124,65 +124,65 @@ def _parse_expected(lines: Sequence[str], start: int) -> tuple[str, int]:
     return "\n".join(lines[start:end]), end
 
 
-def _parse_arguments(text: str, line: int) -> tuple[Argument, ...]:
-    arguments: list[Argument] = []
+def _parse_arguments(text: str, line: int) -> tuple[DirectiveArgument, ...]:
+    arguments: list[DirectiveArgument] = []
     position = 0
     text = text.strip()
     while position < len(text):
         match = _ARGUMENT.match(text, position)
         if match is None:
             raise CaseUnreadable(f"line {line}: cannot read the arguments at {text[position:]!r}")
-        arguments.append(_argument_of(match))
+        arguments.append(_build_argument(match))
         position = match.end()
         while position < len(text) and text[position].isspace():
             position += 1
     return tuple(arguments)
 
 
-def _argument_of(match: re.Match[str]) -> Argument:
+def _build_argument(match: re.Match[str]) -> DirectiveArgument:
     listed, single = match["list"], match["value"]
     if listed is not None:
-        return Argument(match["key"], tuple(re.findall(r"[^\s,]+", listed)), is_bare=False)
+        return DirectiveArgument(match["key"], tuple(re.findall(r"[^\s,]+", listed)), is_bare=False)
     if single is not None:
-        return Argument(match["key"], (single,), is_bare=False)
-    return Argument(match["key"])
+        return DirectiveArgument(match["key"], (single,), is_bare=False)
+    return DirectiveArgument(match["key"])
 
 
-def exact(output: str) -> str:
-    """Return all of an output but for space at the ends of lines and empty lines around it."""
+def normalize_whitespace(output: str) -> str:
+    """Strip trailing whitespace from each line, and empty lines from both ends."""
     return "\n".join(line.rstrip() for line in output.strip("\n").splitlines())
 
 
 @dataclass(frozen=True, slots=True)
-class CaseKind:
-    """A family of case files.
+class CaseFileType:
+    """A type of test case file, with its runner.
 
-    ``new_runner`` gives a fresh runner per file; ``project`` turns an output into what is
-    compared, so that parts outside the comparison are left out on both sides alike.
+    ``new_runner`` creates a runner for each file. ``project`` normalizes both the expected and the
+    actual output before they are compared.
     """
 
     name: str
-    new_runner: Callable[[], Runner]
-    project: Callable[[str], str] = exact
+    new_runner: Callable[[], DirectiveRunner]
+    project: Callable[[str], str] = normalize_whitespace
 
 
-def run_text(kind: CaseKind, text: str) -> list[tuple[Directive, str]]:
-    """Run the directives of one file in order; return those that differ, with the difference."""
+def run_case_directives(kind: CaseFileType, text: str) -> list[tuple[Directive, str]]:
+    """Run the directives of one file, and return each failing directive with its diff."""
     runner = kind.new_runner()
     differences: list[tuple[Directive, str]] = []
-    for directive in parse(text):
+    for directive in parse_directives(text):
         try:
             got = runner(directive)
         except (InvariantViolation, ConsensusError) as stopped:
             differences.append((directive, f"the engine stopped: {stopped}"))
             break
-        difference = _difference(kind.project(directive.expected), kind.project(got))
+        difference = _format_diff(kind.project(directive.expected), kind.project(got))
         if difference:
             differences.append((directive, difference))
     return differences
 
 
-def _difference(expected: str, got: str) -> str:
+def _format_diff(expected: str, got: str) -> str:
     if expected == got:
         return ""
     lines = difflib.unified_diff(
@@ -191,24 +191,24 @@ def _difference(expected: str, got: str) -> str:
     return "\n".join(lines)
 
 
-def main(kind: CaseKind, arguments: Sequence[str]) -> int:
+def main(kind: CaseFileType, arguments: Sequence[str]) -> int:
     """Run the files named in ``arguments`` and print a line per directive.
 
     Returns:
-        0 if all pass, 1 if a directive differs, 2 if a file is unreadable or asks for something
-        unknown (whatever the other files gave).
+        0 if all pass, 1 if a directive differs, 2 if a file is unreadable or uses an unknown
+        directive, regardless of the other files.
     """
     if not arguments:
         sys.stderr.write(f"usage: python -m onceflow_consensus.testing.{kind.name} FILE...\n")
         return EXIT_UNREADABLE
-    return max(_run_file(kind, Path(name)) for name in arguments)
+    return max(_run_case_file(kind, Path(name)) for name in arguments)
 
 
-def _run_file(kind: CaseKind, path: Path) -> int:
+def _run_case_file(kind: CaseFileType, path: Path) -> int:
     try:
-        text = text_of(path.read_bytes())
-        directives = parse(text)
-        differences = run_text(kind, text)
+        text = decode_text(path.read_bytes())
+        directives = parse_directives(text)
+        differences = run_case_directives(kind, text)
     except (OSError, EncodingError, CaseUnreadable) as error:
         sys.stderr.write(f"unreadable {path}: {error}\n")
         return EXIT_UNREADABLE

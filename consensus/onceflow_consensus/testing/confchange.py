@@ -2,75 +2,77 @@
 
 ``python -m onceflow_consensus.testing.confchange FILE...`` compares exactly.
 
-Directives: ``simple``, ``enter-joint [autoleave=true|false]`` and ``leave-joint``, with changes
-such as ``v1 l2 r3 u4`` as input. The log's last index grows by one per directive, so that the
-cases show where the progress of a newcomer starts.
+Directives: ``simple``, ``enter-joint [autoleave=true|false]`` and ``leave-joint``,
+with changes such as ``v1 l2 r3 u4`` as input. The log's last index grows by one per directive, so
+that the cases show where the progress of a newcomer starts.
 """
 
 from __future__ import annotations
 
 import sys
 
-from onceflow_consensus.errors import ConfChangeRefusal, ConfChangeRefused
+from onceflow_consensus.errors import ConfChangeRefusalReason, ConfChangeRefused
 from onceflow_consensus.raft.confchange import (
     ChangeOp,
-    ConfOutcome,
-    SingleChange,
+    ConfChangeResult,
+    SinglePeerChange,
+    apply_simple_change,
     enter_joint,
     leave_joint,
-    simple,
 )
-from onceflow_consensus.raft.tracker import Tracker
-from onceflow_consensus.testing.casefile import CaseKind, CaseUnreadable, Directive, main
-from onceflow_consensus.testing.rendering import configuration_text, members_text
+from onceflow_consensus.raft.tracker import ProgressTracker
+from onceflow_consensus.testing.casefile import CaseFileType, CaseUnreadable, Directive, main
+from onceflow_consensus.testing.rendering import format_configuration, format_members_progress
 
 REFUSALS = {
-    ConfChangeRefusal.ALREADY_JOINT: "config is already joint",
-    ConfChangeRefusal.ZERO_VOTERS: "can't make a zero-voter config joint",
-    ConfChangeRefusal.NOT_JOINT: "can't leave a non-joint config",
-    ConfChangeRefusal.SIMPLE_WHILE_JOINT: "can't apply simple config change in joint config",
-    ConfChangeRefusal.NO_VOTERS_LEFT: "removed all voters",
-    ConfChangeRefusal.TOO_MANY_VOTERS: (
+    ConfChangeRefusalReason.ALREADY_JOINT: "config is already joint",
+    ConfChangeRefusalReason.ZERO_VOTERS: "can't make a zero-voter config joint",
+    ConfChangeRefusalReason.NOT_JOINT: "can't leave a non-joint config",
+    ConfChangeRefusalReason.SIMPLE_WHILE_JOINT: "can't apply simple config change in joint config",
+    ConfChangeRefusalReason.NO_VOTERS_LEFT: "removed all voters",
+    ConfChangeRefusalReason.TOO_MANY_VOTERS: (
         "more than one voter changed without entering joint config"
     ),
 }
-"""The wording of the cases for each refusal."""
+"""etcd-raft's error message for each reason to reject a change."""
 
 _BOOLEANS = {"true": True, "false": False}
 _MAX_INFLIGHT = 10
 _UNBOUNDED_BYTES = 2**64
 
 
-class ConfChangeRunner:
-    """The configuration that the directives of one file change."""
+class ConfChangeCaseRunner:
+    """Applies the directives of one file to a configuration."""
 
     def __init__(self) -> None:
-        self._tracker = Tracker(_MAX_INFLIGHT, _UNBOUNDED_BYTES)
+        self._tracker = ProgressTracker(_MAX_INFLIGHT, _UNBOUNDED_BYTES)
         self._last_index = 0
 
     def __call__(self, directive: Directive) -> str:
         try:
-            outcome = self._outcome(directive)
+            outcome = self._apply_directive(directive)
         except ConfChangeRefused as error:
             return REFUSALS[error.refusal] + "\n"
         else:
             self._tracker.install(outcome, self._last_index)
             configuration = self._tracker.configuration
-            members = members_text(self._tracker.progress, configuration.learners)
-            return f"{configuration_text(configuration)}\n{members}"
+            members = format_members_progress(self._tracker.progress, configuration.learners)
+            return f"{format_configuration(configuration)}\n{members}"
         finally:
             self._last_index += 1
 
-    def _outcome(self, directive: Directive) -> ConfOutcome:
+    def _apply_directive(self, directive: Directive) -> ConfChangeResult:
         before = self._tracker.configuration
-        changes = parse_changes(directive)
-        given = directive.options({"autoleave"} if directive.command == "enter-joint" else ())
+        changes = parse_membership_changes(directive)
+        options = directive.parse_options(
+            {"autoleave"} if directive.command == "enter-joint" else ()
+        )
         if directive.words:
             raise CaseUnreadable(f"line {directive.line}: cannot use {directive.words[0]!r}")
         if directive.command == "simple":
-            return simple(before, changes)
+            return apply_simple_change(before, changes)
         if directive.command == "enter-joint":
-            value = given.get("autoleave", ("false",))
+            value = options.get("autoleave", ("false",))
             if len(value) != 1 or value[0] not in _BOOLEANS:
                 raise CaseUnreadable(f"line {directive.line}: autoleave is true or false")
             return enter_joint(before, changes, auto_leave=_BOOLEANS[value[0]])
@@ -79,19 +81,19 @@ class ConfChangeRunner:
         raise CaseUnreadable(f"line {directive.line}: unknown directive {directive.command!r}")
 
 
-def parse_changes(directive: Directive) -> tuple[SingleChange, ...]:
-    """Return the changes that stand in a directive's input, such as ``v1 l2 r3 u4``."""
+def parse_membership_changes(directive: Directive) -> tuple[SinglePeerChange, ...]:
+    """Parse the changes in a directive's input, such as ``v1 l2 r3 u4``."""
     ops = {op.value: op for op in ChangeOp}
-    changes: list[SingleChange] = []
+    changes: list[SinglePeerChange] = []
     for word in directive.input_text.split():
         if word[0] not in ops or not word[1:].isdecimal():
             raise CaseUnreadable(f"line {directive.line}: unknown change {word!r}")
-        changes.append(SingleChange(ops[word[0]], int(word[1:])))
+        changes.append(SinglePeerChange(ops[word[0]], int(word[1:])))
     return tuple(changes)
 
 
-KIND = CaseKind("confchange", ConfChangeRunner)
-"""Configuration-change cases: one configuration per file, compared exactly."""
+KIND = CaseFileType("confchange", ConfChangeCaseRunner)
+"""The test case format for membership changes. Output must match exactly."""
 
 
 if __name__ == "__main__":

@@ -1,13 +1,12 @@
-"""Checker of convergence, and the command ``... .convergence FILE`` around it.
+"""The convergence checker, and its command ``... .convergence FILE``.
 
-Replicas converge if, once nobody writes any more, all of them come to show the same value of every
-key, and one that was written. Judged are the *settled* reads: those that name the ``replica`` that
-answered and began after everything that was written had ended, or had begun, where nobody knows
-its end. Of each replica and key the last one counts, so that replicas have as long to agree as the
-history goes on.
+Replicas converge if, after writes have stopped, they all return the same written value for every
+key. Only *settled* reads are checked: reads that identify their ``replica`` and began after every
+write had ended (or had begun, if its outcome is unknown). The last such read per replica and key
+counts, so replicas have until the end of the history to agree.
 
-A history without settled reads of two replicas proves nothing and cannot be judged, nor one in
-which a replica has none of a key that another one has.
+A history cannot be checked unless it has settled reads from at least two replicas, and of every key
+from each of them.
 """
 
 from __future__ import annotations
@@ -17,17 +16,22 @@ from collections.abc import Sequence
 
 from onceflow_consensus.testing.casefile import EXIT_DIFFERENCE, EXIT_PASS
 from onceflow_consensus.testing.history import (
-    NOTHING,
+    INITIAL_VALUE,
+    ClientOperation,
     HistoryUnreadable,
-    Op,
-    Operation,
-    by_key,
-    run_checker,
+    OperationKind,
+    group_operations_by_key,
+    run_history_checker,
 )
 
 
-def settled_reads(operations: Sequence[Operation]) -> dict[str, dict[str, Operation]]:
-    """Return, by key and replica, the last read after everything was written."""
+def find_reads_after_last_write(
+    operations: Sequence[ClientOperation],
+) -> dict[str, dict[str, ClientOperation]]:
+    """Return the last read of each key from each replica.
+
+    Only reads that began after the last write of the history count.
+    """
     written = max(
         (
             item.invoked if item.returned is None else item.returned
@@ -36,9 +40,11 @@ def settled_reads(operations: Sequence[Operation]) -> dict[str, dict[str, Operat
         ),
         default=-1,
     )
-    found: dict[str, dict[str, Operation]] = {}
+    found: dict[str, dict[str, ClientOperation]] = {}
     for item in operations:
-        is_settled = item.op is Op.READ and item.returned is not None and item.invoked > written
+        is_settled = (
+            item.op is OperationKind.READ and item.returned is not None and item.invoked > written
+        )
         if is_settled and item.replica is not None:
             found.setdefault(item.key, {})[item.replica] = item
     replicas = {replica for reads in found.values() for replica in reads}
@@ -57,34 +63,35 @@ def settled_reads(operations: Sequence[Operation]) -> dict[str, dict[str, Operat
     return found
 
 
-def check_convergence(operations: Sequence[Operation]) -> list[Operation]:
-    """Return the settled reads of the first key that disagree, nothing if all agree.
+def find_diverging_reads(operations: Sequence[ClientOperation]) -> list[ClientOperation]:
+    """Return reads which show that the replicas did not converge, or an empty list.
 
-    A single read is returned if it shows what nobody can have written.
+    The result holds the final reads of the first key on which replicas disagree. If the replicas
+    agree on a value that was never written, it holds a single read.
     """
-    of_key = by_key(operations)
-    for key, reads in sorted(settled_reads(operations).items()):
+    of_key = group_operations_by_key(operations)
+    for key, reads in sorted(find_reads_after_last_write(operations).items()):
         differing = {item.value: item for item in reads.values()}
         if len(differing) > 1:
             return [differing[value] for value in sorted(differing)]
-        known = {NOTHING, *(item.value for item in of_key[key] if item.is_update)}
+        known = {INITIAL_VALUE, *(item.value for item in of_key[key] if item.is_update)}
         unwritten = [item for item in reads.values() if item.value not in known]
         if unwritten:
             return unwritten[:1]
     return []
 
 
-def judge(operations: list[Operation]) -> tuple[int, str]:
-    """Return the exit code and the verdict in words."""
-    differing = check_convergence(operations)
+def report_convergence(operations: list[ClientOperation]) -> tuple[int, str]:
+    """Check convergence, and return the exit code and the message to print."""
+    differing = find_diverging_reads(operations)
     if not differing:
-        reads = settled_reads(operations)
+        reads = find_reads_after_last_write(operations)
         replicas = {replica for by_replica in reads.values() for replica in by_replica}
         return EXIT_PASS, f"valid: {len(replicas)} replicas agree on {len(reads)} keys"
-    lines = [f"replica {item.replica}: {item.text()}" for item in differing]
+    lines = [f"replica {item.replica}: {item.describe()}" for item in differing]
     head = "invalid: replicas differ" if len(lines) > 1 else "invalid: nobody wrote this"
     return EXIT_DIFFERENCE, "\n".join([head, *lines])
 
 
 if __name__ == "__main__":
-    sys.exit(run_checker("convergence", judge, sys.argv[1:]))
+    sys.exit(run_history_checker("convergence", report_convergence, sys.argv[1:]))

@@ -1,8 +1,8 @@
-"""A group of replicas in one place: in-memory logs, one list of messages, nothing by itself.
+"""An in-memory Raft cluster that a test advances step by step.
 
-What happens, and in which order, is decided by whoever calls: deliver these messages, perform that
-replica's work. Each step is told to a ``Transcript`` in the notation of the cases. The state
-machine appends the data of every entry to a string; its every state is kept as a snapshot.
+Nothing happens on its own: the caller delivers messages and processes each replica's work. Every
+step is recorded in a ``Transcript`` in the notation of the test cases. The state machine appends
+the data of each entry to a string, and every state is kept as a snapshot.
 """
 
 from __future__ import annotations
@@ -13,7 +13,12 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from onceflow_consensus.errors import MessageRefused, ProposalDropped, ReadDropped, RefusalReason
+from onceflow_consensus.errors import (
+    MessageRefusalReason,
+    MessageRefused,
+    ProposalDropped,
+    ReadDropped,
+)
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.confchange import Configuration, decode_conf_change
 from onceflow_consensus.raft.messages import (
@@ -29,17 +34,17 @@ from onceflow_consensus.raft.messages import (
 from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions, StorageMode
 from onceflow_consensus.testing.memory_disk import MemoryLog
-from onceflow_consensus.testing.rendering import message_text, ready_text
+from onceflow_consensus.testing.rendering import format_message, format_ready
 
 _REFUSALS = {
-    RefusalReason.LOCAL_KIND: "raft: cannot step raft local message",
-    RefusalReason.UNKNOWN_PEER: "raft: cannot step as peer not found",
-    RefusalReason.NOT_CONTIGUOUS: "raft: entries do not follow one another",
+    MessageRefusalReason.LOCAL_KIND: "raft: cannot step raft local message",
+    MessageRefusalReason.UNKNOWN_PEER: "raft: cannot step as peer not found",
+    MessageRefusalReason.NOT_CONTIGUOUS: "raft: entries do not follow one another",
 }
 
 
-def refused_text(action: Callable[[], None]) -> str:
-    """Perform an action; return how the cases word its refusal, nothing if it was taken."""
+def run_and_describe_error(action: Callable[[], None]) -> str:
+    """Run an action and return its rejection in the wording of the test cases, or "" on success."""
     try:
         action()
     except ProposalDropped:
@@ -52,7 +57,7 @@ def refused_text(action: Callable[[], None]) -> str:
 
 
 class Transcript:
-    """What the steps tell. While ``is_quiet`` it keeps nothing."""
+    """Collects the output of test steps. Output is discarded while ``is_quiet`` is set."""
 
     def __init__(self) -> None:
         self.is_quiet = False
@@ -60,13 +65,13 @@ class Transcript:
         self._indent = ""
 
     def write(self, text: str) -> None:
-        """Add text, indented as the present step is."""
+        """Add text at the current indentation."""
         if not self.is_quiet:
             self._parts.extend(self._indent + line for line in text.splitlines())
 
     @contextmanager
-    def step(self, header: str, *, is_named: bool) -> Generator[None]:
-        """Tell a step under a header, unless it is the only one and needs no name."""
+    def section(self, header: str, *, is_named: bool) -> Generator[None]:
+        """Indent the block's output under ``header`` if ``is_named`` is set."""
         if is_named:
             self.write(header)
             self._indent += "  "
@@ -76,16 +81,16 @@ class Transcript:
             if is_named:
                 self._indent = self._indent[:-2]
 
-    def take(self) -> str:
-        """Return what was told and begin anew."""
+    def drain(self) -> str:
+        """Return the collected output and clear it."""
         text = "\n".join(self._parts)
         self._parts = []
         return text
 
 
 @dataclass(slots=True)
-class Member:
-    """A replica with its log, the work of its two local threads, and its past states."""
+class ScriptedReplica:
+    """One replica in a scripted test, with its log, queued storage work and past states."""
 
     node: RaftNode
     log: MemoryLog
@@ -96,21 +101,21 @@ class Member:
 
     @property
     def uses_threads(self) -> bool:
-        """Whether its writes are messages to local threads."""
+        """Whether the replica sends its storage work to local threads as messages."""
         return self.options.storage is StorageMode.MESSAGES
 
     def persist(
         self, hard_state: HardState, entries: tuple[Entry, ...], received: RaftSnapshot | None
     ) -> None:
-        """Make durable what a ``Ready`` or a writer's message asks for."""
+        """Persist the hard state, snapshot and entries of a ``Ready`` or a storage message."""
         if hard_state != EMPTY_HARD_STATE:
             self.log.hard_state = hard_state
         if received is not None:
-            self.log.install(received)
+            self.log.install_snapshot(received)
         self.log.put(entries)
 
     def apply(self, entries: tuple[Entry, ...]) -> None:
-        """Apply committed entries; each leaves a snapshot behind."""
+        """Apply committed entries, and record a snapshot after each."""
         for entry in entries:
             data = entry.data
             configuration: Configuration = self.history[-1].configuration
@@ -124,11 +129,11 @@ class Member:
             self.history.append(RaftSnapshot(entry.index, entry.term, configuration, state))
 
 
-class Group:
-    """The replicas, numbered from one, and the messages between them that are under way."""
+class ScriptedCluster:
+    """The replicas of a test case, numbered from one, and their in-flight messages."""
 
     def __init__(self) -> None:
-        self.members: dict[PeerId, Member] = {}
+        self.members: dict[PeerId, ScriptedReplica] = {}
         self.messages: list[Message] = []
         self.transcript = Transcript()
 
@@ -136,15 +141,15 @@ class Group:
         """Add a replica that starts from a snapshot, which may be empty."""
         log = MemoryLog(begun_with)
         node = RaftNode(options, log, applied_index=begun_with.index)
-        member = Member(node, log, options, [begun_with])
+        member = ScriptedReplica(node, log, options, [begun_with])
         log.newest_snapshot = lambda: member.history[-1]
         self.members[options.peer_id] = member
 
     def process_ready(self, peer_id: PeerId) -> None:
-        """Do what a replica wants done, or hand it to its threads."""
+        """Execute a replica's ``Ready``, or queue it for the replica's storage threads."""
         member = self.members[peer_id]
         ready = member.node.ready()
-        self.transcript.write(ready_text(ready))
+        self.transcript.write(format_ready(ready))
         if member.uses_threads:
             self.messages.extend(ready.messages)
             if ready.storage_append is not None:
@@ -159,50 +164,54 @@ class Group:
         member.node.advance()
 
     def process_append_thread(self, peer_id: PeerId) -> None:
-        """Let a replica's writer perform its oldest message."""
+        """Execute the oldest request of a replica's append thread."""
         member = self.members[peer_id]
         if not member.append_work:
             self.transcript.write("no append work to perform")
             return
         work = member.append_work.pop(0)
-        self._tell_work(work)
+        self._record_work_in_transcript(work)
         hard_state = HardState(work.term, work.vote, work.commit_index)
         member.persist(hard_state, work.entries, work.raft_snapshot)
-        self._respond(work.responses)
+        self._queue_responses(work.responses)
 
     def process_apply_thread(self, peer_id: PeerId) -> None:
-        """Let a replica's state machine perform its oldest message."""
+        """Execute the oldest request of a replica's apply thread."""
         member = self.members[peer_id]
         if not member.apply_work:
             self.transcript.write("no apply work to perform")
             return
         work = member.apply_work.pop(0)
-        self._tell_work(work)
+        self._record_work_in_transcript(work)
         member.apply(work.entries)
-        self._respond(work.responses)
+        self._queue_responses(work.responses)
 
-    def _tell_work(self, work: Message) -> None:
+    def _record_work_in_transcript(self, work: Message) -> None:
         self.transcript.write("Processing:")
-        self.transcript.write(message_text(replace(work, responses=())))
+        self.transcript.write(format_message(replace(work, responses=())))
 
-    def _respond(self, responses: tuple[Message, ...]) -> None:
+    def _queue_responses(self, responses: tuple[Message, ...]) -> None:
         self.transcript.write("Responses:")
         for response in responses:
-            self.transcript.write(message_text(response))
+            self.transcript.write(format_message(response))
         self.messages.extend(responses)
 
-    def deliver(self, peer_id: PeerId, kind: MessageKind | None = None) -> int:
-        """Deliver the messages to a replica that are under way; return their number."""
-        taken = self._take(lambda message: message.to == peer_id and kind in (None, message.kind))
+    def deliver_messages(self, peer_id: PeerId, kind: MessageKind | None = None) -> int:
+        """Deliver the in-flight messages to a replica, and return their number."""
+        taken = self._take_messages(
+            lambda message: message.to == peer_id and kind in (None, message.kind)
+        )
         for message in taken:
-            self.transcript.write(message_text(message))
+            self.transcript.write(format_message(message))
             member = self.members[peer_id]
-            self.transcript.write(refused_text(lambda m=message, n=member.node: n.step(m)))
+            self.transcript.write(
+                run_and_describe_error(lambda m=message, n=member.node: n.step(m))
+            )
         return len(taken)
 
-    def drop(self, peer_id: PeerId, kind: MessageKind | None = None) -> int:
-        """Lose the messages to a replica; those of its own threads cannot be lost."""
-        taken = self._take(
+    def drop_messages(self, peer_id: PeerId, kind: MessageKind | None = None) -> int:
+        """Drop messages to a replica and return their number. Local messages are never dropped."""
+        taken = self._take_messages(
             lambda message: (
                 message.to == peer_id
                 and kind in (None, message.kind)
@@ -211,27 +220,32 @@ class Group:
             )
         )
         for message in taken:
-            self.transcript.write("dropped: " + message_text(message))
+            self.transcript.write("dropped: " + format_message(message))
         return len(taken)
 
-    def _take(self, is_wanted: Callable[[Message], bool]) -> list[Message]:
+    def _take_messages(self, is_wanted: Callable[[Message], bool]) -> list[Message]:
         taken = [message for message in self.messages if is_wanted(message)]
         self.messages = [message for message in self.messages if not is_wanted(message)]
         return taken
 
     def stabilize(self, peer_ids: Sequence[PeerId]) -> None:
-        """Let some replicas work and receive until nothing is left to do for them."""
-        while self._stabilize_once(peer_ids):
+        """Process the work and messages of the given replicas until none is left."""
+        while self._run_one_round_of_work(peer_ids):
             pass
 
-    def _stabilize_once(self, peer_ids: Sequence[PeerId]) -> bool:
-        """Give every replica one turn of each kind of work; return whether there was any."""
-        turns: tuple[tuple[str, Callable[[Member], bool], Callable[[PeerId], object]], ...] = (
+    def _run_one_round_of_work(self, peer_ids: Sequence[PeerId]) -> bool:
+        """Let each replica process its ``Ready``, its messages and its storage work once.
+
+        Return whether any replica had work.
+        """
+        turns: tuple[
+            tuple[str, Callable[[ScriptedReplica], bool], Callable[[PeerId], object]], ...
+        ] = (
             ("handling Ready", lambda member: member.node.has_ready(), self.process_ready),
             (
                 "receiving messages",
                 lambda member: any(each.to == member.options.peer_id for each in self.messages),
-                self.deliver,
+                self.deliver_messages,
             ),
             (
                 "processing append thread",
@@ -249,7 +263,7 @@ class Group:
             for peer_id in peer_ids:
                 if has_work(self.members[peer_id]):
                     had_work = True
-                    with self.transcript.step(f"> {peer_id} {name}", is_named=True):
+                    with self.transcript.section(f"> {peer_id} {name}", is_named=True):
                         work(peer_id)
         return had_work
 

@@ -1,16 +1,17 @@
-"""Recorded histories: what clients asked a replicated store for, and what they were told.
+"""Parses recorded histories: the requests of a store's clients, and their responses.
 
 A history is a file of JSON lines ``{process, type, op, key, value, time}``:
 
 - ``type``: ``invoke`` begins an operation, ``ok`` ends it with success, ``fail`` says that it had
-  no effect and never will, ``info`` that nobody knows: it may take effect at any later time, or
-  never. An operation without an end counts as ``info``.
-- ``op``: ``read``, ``write`` or ``cas``. The value of a write is what it writes; that of a ``cas``
-  is ``[expected, new]``; that of a read stands where it ends. What was never written is null.
-- ``time`` orders the lines; lines of equal time are in the file's order. Further fields are kept
-  out of it, but ``replica`` names who answered (see ``convergence``).
+  no effect and never will, ``info`` that its outcome is unknown: it may take effect at any later
+  time, or never. An operation without an end counts as ``info``.
+- ``op``: ``read``, ``write`` or ``cas``. ``value`` is the written value of a write,
+  ``[expected, new]`` for a ``cas``, and the result on the ``ok`` line of a read. An unwritten key
+  has the value null.
+- ``time`` orders the lines; lines of equal time are in the file's order. Other fields are ignored,
+  except ``replica``, which identifies the replica that responded (see ``convergence``).
 
-Anything else is never ignored: it makes the file unreadable, with the line that is wrong.
+A malformed line is never skipped: it makes the file unreadable, and the error gives its number.
 """
 
 from __future__ import annotations
@@ -25,18 +26,18 @@ from pathlib import Path
 from typing import cast
 
 from onceflow_consensus.testing.casefile import EXIT_UNREADABLE
-from onceflow_consensus.text_decoding import EncodingError, text_of
+from onceflow_consensus.text_decoding import EncodingError, decode_text
 
-NOTHING = "null"
-"""The value of a key that nobody has written."""
+INITIAL_VALUE = "null"
+"""The value of a key that was never written."""
 
 
 class HistoryUnreadable(Exception):  # noqa: N818 - named by what is wrong with the history
-    """A history cannot be judged as it stands. Reaction: correct the file, or its recorder."""
+    """A history cannot be checked. Reaction: correct the file, or the program that recorded it."""
 
 
-class Op(Enum):
-    """What an operation does."""
+class OperationKind(Enum):
+    """The type of a client operation."""
 
     READ = "read"
     WRITE = "write"
@@ -44,59 +45,60 @@ class Op(Enum):
 
 
 class OpResult(Enum):
-    """What is known of an operation. One that failed had no effect, and is not kept."""
+    """The known outcome of an operation. Failed operations had no effect and are discarded."""
 
     OK = "ok"
     UNKNOWN = "info"
 
 
 @dataclass(frozen=True, slots=True)
-class Operation:
+class ClientOperation:
     """One operation on one key.
 
-    Values are texts of canonical JSON, so that equal values are equal texts and can be hashed.
+    Values are canonical JSON strings, so that they can be compared and hashed.
 
-    value: what was read or written; of a read of unknown outcome it means nothing.
-    expected: what a compare-and-set found. NOTHING for all others.
-    invoked, returned: positions among all lines in order of time. Without an end ``returned`` is
-        None.
-    began, ended: the times as they stand in the file, for people.
-    replica: who answered, as far as it was recorded.
+    Fields:
+        value: the value read or written. It is meaningless for a read of unknown outcome.
+        expected: the expected value of a compare-and-set; ``INITIAL_VALUE`` for other operations.
+        invoked, returned: the positions of the start and end lines in time order. ``returned`` is
+            None if the outcome is unknown.
+        began, ended: the times from the file, for display.
+        replica: the replica that responded, if recorded.
     """
 
     process: str
-    op: Op
+    op: OperationKind
     key: str
     value: str
     outcome: OpResult
     invoked: int
     returned: int | None = None
-    expected: str = NOTHING
+    expected: str = INITIAL_VALUE
     began: float = 0
     ended: float | None = None
     replica: str | None = None
 
     @property
     def is_update(self) -> bool:
-        return self.op is not Op.READ
+        return self.op is not OperationKind.READ
 
-    def text(self) -> str:
-        """Return the operation in one line, for people."""
+    def describe(self) -> str:
+        """Return a one-line description of the operation."""
         what = {
-            Op.READ: f"read {self.value}",
-            Op.WRITE: f"write {self.value}",
-            Op.CAS: f"cas {self.expected} to {self.value}",
+            OperationKind.READ: f"read {self.value}",
+            OperationKind.WRITE: f"write {self.value}",
+            OperationKind.CAS: f"cas {self.expected} to {self.value}",
         }[self.op]
         end = "outcome unknown" if self.ended is None else f"to {self.ended:g}"
         return f"process {self.process}: {what}, key {self.key}, from {self.began:g} {end}"
 
 
 @dataclass(frozen=True, slots=True)
-class _Line:
+class _HistoryLine:
     number: int
     process: str
     type: str
-    op: Op
+    op: OperationKind
     key: str
     value: object
     time: float
@@ -108,91 +110,97 @@ _OPS = ("read", "write", "cas")
 _FIELDS = ("process", "type", "op", "key", "time")
 
 
-def parse_history(text: str) -> list[Operation]:
+def parse_history(text: str) -> list[ClientOperation]:
     """Return the operations that may have had an effect, in the order in which they began."""
     lines = [
-        _parse_line(number, line) for number, line in enumerate(text.split("\n"), 1) if line.strip()
+        _parse_history_line(number, line)
+        for number, line in enumerate(text.split("\n"), 1)
+        if line.strip()
     ]
     lines.sort(key=lambda line: line.time)
-    running: dict[str, Operation] = {}
-    operations: list[Operation] = []
+    running: dict[str, ClientOperation] = {}
+    operations: list[ClientOperation] = []
     for position, line in enumerate(lines):
         if line.type == "invoke":
             if line.process in running:
-                raise _wrong(line.number, f"process {line.process} has not ended the one before")
-            running[line.process] = _begun(line, position)
+                raise _create_line_error(
+                    line.number, f"process {line.process} has not ended the one before"
+                )
+            running[line.process] = _begin_operation(line, position)
             continue
         begun = running.pop(line.process, None)
         if begun is None:
-            raise _wrong(line.number, f"process {line.process} ends what it has not begun")
-        ended = _ended(begun, line, position)
+            raise _create_line_error(
+                line.number, f"process {line.process} ends what it has not begun"
+            )
+        ended = _complete_operation(begun, line, position)
         if ended is not None:
             operations.append(ended)
     operations.extend(running.values())
     return sorted(operations, key=lambda operation: operation.invoked)
 
 
-def _wrong(number: int, what: str) -> HistoryUnreadable:
-    return HistoryUnreadable(f"line {number}: {what}")
+def _create_line_error(number: int, problem: str) -> HistoryUnreadable:
+    return HistoryUnreadable(f"line {number}: {problem}")
 
 
-def canonical(value: object) -> str:
-    """Return the text that stands for a JSON value: equal texts for equal values only."""
+def encode_canonical_json(value: object) -> str:
+    """Encode a JSON value so that equal values, and only those, give equal strings."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
 
 
-def _number(text: str) -> float:
-    """Return one value for one number, however it is written: 1.0 is 1."""
+def _parse_json_number(text: str) -> float:
+    """Parse a JSON float, converting whole numbers to int so that 1.0 equals 1."""
     value = float(text)
     return int(value) if value.is_integer() else value
 
 
-def _is_finite(time: float) -> bool:
-    """Return whether a time orders lines; whole numbers do, also beyond what a float can hold."""
+def _is_finite_time(time: float) -> bool:
+    """Return whether a time is finite. Integers always are, even beyond the range of a float."""
     return isinstance(time, int) or math.isfinite(time)
 
 
-def _parse_line(number: int, text: str) -> _Line:
+def _parse_history_line(number: int, text: str) -> _HistoryLine:
     try:
-        parsed = cast("object", json.loads(text, parse_float=_number))
+        parsed = cast("object", json.loads(text, parse_float=_parse_json_number))
     except (ValueError, RecursionError) as error:
-        raise _wrong(number, f"not JSON: {error}") from error
+        raise _create_line_error(number, f"not JSON: {error}") from error
     if not isinstance(parsed, dict):
-        raise _wrong(number, "not a JSON object")
+        raise _create_line_error(number, "not a JSON object")
     fields = cast("dict[str, object]", parsed)
     missing = [name for name in _FIELDS if name not in fields]
     if missing:
-        raise _wrong(number, f"the field {missing[0]!r} is missing")
+        raise _create_line_error(number, f"the field {missing[0]!r} is missing")
     kind, op, time = fields["type"], fields["op"], fields["time"]
     if kind not in _TYPES:
-        raise _wrong(number, f"unknown type {kind!r}")
+        raise _create_line_error(number, f"unknown type {kind!r}")
     if op not in _OPS:
-        raise _wrong(number, f"unknown op {op!r}")
-    if isinstance(time, bool) or not isinstance(time, int | float) or not _is_finite(time):
-        raise _wrong(number, "the time is not a number")
-    is_told = (kind, op) in {("invoke", "write"), ("invoke", "cas"), ("ok", "read")}
-    if is_told and "value" not in fields:
-        raise _wrong(number, "the field 'value' is missing")
+        raise _create_line_error(number, f"unknown op {op!r}")
+    if isinstance(time, bool) or not isinstance(time, int | float) or not _is_finite_time(time):
+        raise _create_line_error(number, "the time is not a number")
+    needs_value = (kind, op) in {("invoke", "write"), ("invoke", "cas"), ("ok", "read")}
+    if needs_value and "value" not in fields:
+        raise _create_line_error(number, "the field 'value' is missing")
     replica = fields.get("replica")
-    return _Line(
+    return _HistoryLine(
         number,
-        canonical(fields["process"]),
+        encode_canonical_json(fields["process"]),
         str(kind),
-        Op(op),
-        canonical(fields["key"]),
+        OperationKind(op),
+        encode_canonical_json(fields["key"]),
         fields.get("value"),
         time,
-        None if replica is None else canonical(replica),
+        None if replica is None else encode_canonical_json(replica),
     )
 
 
-def _begun(line: _Line, position: int) -> Operation:
-    value, expected = NOTHING, NOTHING
-    if line.op is Op.CAS:
-        expected, value = _pair(line)
-    elif line.op is Op.WRITE:
-        value = canonical(line.value)
-    return Operation(
+def _begin_operation(line: _HistoryLine, position: int) -> ClientOperation:
+    value, expected = INITIAL_VALUE, INITIAL_VALUE
+    if line.op is OperationKind.CAS:
+        expected, value = _parse_cas_values(line)
+    elif line.op is OperationKind.WRITE:
+        value = encode_canonical_json(line.value)
+    return ClientOperation(
         process=line.process,
         op=line.op,
         key=line.key,
@@ -204,28 +212,38 @@ def _begun(line: _Line, position: int) -> Operation:
     )
 
 
-def _pair(line: _Line) -> tuple[str, str]:
+def _parse_cas_values(line: _HistoryLine) -> tuple[str, str]:
     pair = cast("list[object]", line.value) if isinstance(line.value, list) else []
-    if len(pair) != 2:  # noqa: PLR2004 - what is expected, and what is written
-        raise _wrong(line.number, "the value of a cas is [expected, new]")
-    return canonical(pair[0]), canonical(pair[1])
+    if len(pair) != 2:  # noqa: PLR2004 - expected and new value
+        raise _create_line_error(line.number, "the value of a cas is [expected, new]")
+    return encode_canonical_json(pair[0]), encode_canonical_json(pair[1])
 
 
-def _ended(begun: Operation, line: _Line, position: int) -> Operation | None:
-    """Return the operation with its end; None if it had no effect."""
+def _complete_operation(
+    begun: ClientOperation, line: _HistoryLine, position: int
+) -> ClientOperation | None:
+    """Return the operation with its result, or None if it failed without effect."""
     if (line.op, line.key) != (begun.op, begun.key):
-        raise _wrong(line.number, f"process {line.process} ends another operation than it began")
+        raise _create_line_error(
+            line.number, f"process {line.process} ends another operation than it began"
+        )
     if line.type == "fail":
         return None
     if line.type == "info":
         return begun
     if begun.is_update and line.value is not None:
-        told = _pair(line) if line.op is Op.CAS else (NOTHING, canonical(line.value))
-        if told != (begun.expected, begun.value):
-            raise _wrong(line.number, f"process {line.process} ends it with another value")
+        reported = (
+            _parse_cas_values(line)
+            if line.op is OperationKind.CAS
+            else (INITIAL_VALUE, encode_canonical_json(line.value))
+        )
+        if reported != (begun.expected, begun.value):
+            raise _create_line_error(
+                line.number, f"process {line.process} ends it with another value"
+            )
     return replace(
         begun,
-        value=begun.value if begun.is_update else canonical(line.value),
+        value=begun.value if begun.is_update else encode_canonical_json(line.value),
         outcome=OpResult.OK,
         returned=position,
         ended=line.time,
@@ -233,28 +251,30 @@ def _ended(begun: Operation, line: _Line, position: int) -> Operation | None:
     )
 
 
-def by_key(operations: Sequence[Operation]) -> dict[str, list[Operation]]:
+def group_operations_by_key(
+    operations: Sequence[ClientOperation],
+) -> dict[str, list[ClientOperation]]:
     """Return the operations of each key, in the order in which they began."""
-    keys: dict[str, list[Operation]] = {}
+    keys: dict[str, list[ClientOperation]] = {}
     for operation in operations:
         keys.setdefault(operation.key, []).append(operation)
     return keys
 
 
-def run_checker(
-    name: str, check: Callable[[list[Operation]], tuple[int, str]], arguments: Sequence[str]
+def run_history_checker(
+    name: str, check: Callable[[list[ClientOperation]], tuple[int, str]], arguments: Sequence[str]
 ) -> int:
-    """Judge the file named in ``arguments`` and print the verdict.
+    """Check the history file in ``arguments`` and print the verdict.
 
     Returns:
-        0 if the history is valid, 1 if not, 2 if it cannot be judged.
+        0 if the history is valid, 1 if not, 2 if it cannot be checked.
     """
     if len(arguments) != 1:
         sys.stderr.write(f"usage: python -m onceflow_consensus.testing.{name} FILE\n")
         return EXIT_UNREADABLE
     path = Path(arguments[0])
     try:
-        code, verdict = check(parse_history(text_of(path.read_bytes())))
+        code, verdict = check(parse_history(decode_text(path.read_bytes())))
     except (OSError, EncodingError, HistoryUnreadable) as error:
         sys.stderr.write(f"unreadable {path}: {error}\n")
         return EXIT_UNREADABLE

@@ -1,12 +1,12 @@
-"""Runner of interaction cases: stories of whole groups in the notation of etcd-raft.
+"""Runs interaction cases: scenarios for a whole cluster, in etcd-raft's notation.
 
 ``python -m onceflow_consensus.testing.interaction FILE...`` compares by meaning: every message
 with all its fields, entries, hard and soft states, snapshots, configurations and progress, after
-every directive. Left out on both sides are log lines and ``MustSync``; messages that follow one
-another are compared as a multiset, because a network keeps no order.
+every directive. Log lines and ``MustSync`` are ignored on both sides. Consecutive messages are
+compared as a multiset, because a network does not preserve order.
 
-Rules of this file: ``DIRECTIVES`` lists every directive; one that it does not hold, and any
-argument a directive does not know, makes the file unreadable. No file is treated specially.
+``DIRECTIVES`` lists every directive. An unknown directive or argument makes the file unreadable. No
+file is treated specially.
 """
 
 from __future__ import annotations
@@ -20,14 +20,18 @@ from functools import partial
 from msgspec import structs
 
 from onceflow_consensus.quorum.majority import JointVoters, PeerId
-from onceflow_consensus.raft.confchange import ConfChange, Configuration, Transition
+from onceflow_consensus.raft.confchange import ConfChange, ConfChangeTransition, Configuration
 from onceflow_consensus.raft.messages import Message, MessageKind, RaftSnapshot
 from onceflow_consensus.raft.options import RaftOptions, ReadMode, StorageMode
-from onceflow_consensus.raft.ready import Report
-from onceflow_consensus.testing.casefile import CaseKind, CaseUnreadable, Directive, main
-from onceflow_consensus.testing.confchange import parse_changes
-from onceflow_consensus.testing.group import Group, refused_text
-from onceflow_consensus.testing.rendering import entries_text, members_text, message_text
+from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.testing.casefile import CaseFileType, CaseUnreadable, Directive, main
+from onceflow_consensus.testing.confchange import parse_membership_changes
+from onceflow_consensus.testing.group import ScriptedCluster, run_and_describe_error
+from onceflow_consensus.testing.rendering import (
+    format_entries,
+    format_members_progress,
+    format_message,
+)
 
 ELECTION_TICKS = 3
 HEARTBEAT_TICKS = 1
@@ -39,9 +43,9 @@ _BOOLEANS = {
 _LEVELS = ("debug", "info", "warn", "error", "fatal", "none")
 _READ_MODES = {mode.value: mode for mode in ReadMode}
 _TRANSITIONS = {
-    "auto": Transition.AUTO,
-    "implicit": Transition.IMPLICIT,
-    "explicit": Transition.EXPLICIT,
+    "auto": ConfChangeTransition.AUTO,
+    "implicit": ConfChangeTransition.IMPLICIT,
+    "explicit": ConfChangeTransition.EXPLICIT,
 }
 _BOOLEAN_OPTIONS = {
     "prevote": "pre_vote",
@@ -63,90 +67,95 @@ CASE_OPTIONS = RaftOptions(
     max_uncommitted_bytes=_UNBOUNDED,
     max_applying_bytes=_UNBOUNDED,
 )
-"""What the cases begin with: no bounds, and none of the optional features."""
+"""The default options of the test cases: no limits and no optional features."""
 
 
-class InteractionRunner:
-    """The group that the directives of one file act on."""
+class InteractionCaseRunner:
+    """Executes the directives of one file on an in-memory cluster."""
 
     def __init__(self) -> None:
-        self._group = Group()
+        self._group = ScriptedCluster()
 
     def __call__(self, directive: Directive) -> str:
-        """Return the output of one directive, ``ok`` if it tells nothing."""
+        """Execute a directive and return its output, or ``ok`` if there is none."""
         handler = DIRECTIVES.get(directive.command)
         if handler is None:
             raise CaseUnreadable(f"line {directive.line}: unknown directive {directive.command!r}")
         refusal = handler(self._group, directive)
-        # Refusals are told even while the rest is quiet.
+        # Rejections are reported even when other output is suppressed.
         if refusal and self._group.transcript.is_quiet:
             return refusal
         self._group.transcript.write(refusal)
-        return self._group.transcript.take() or "ok"
+        return self._group.transcript.drain() or "ok"
 
 
-def _bad(directive: Directive, what: str) -> CaseUnreadable:
-    return CaseUnreadable(f"line {directive.line}: {directive.command}: {what}")
+def _create_directive_error(directive: Directive, problem: str) -> CaseUnreadable:
+    return CaseUnreadable(f"line {directive.line}: {directive.command}: {problem}")
 
 
-def _number(directive: Directive, text: str) -> int:
+def _parse_number(directive: Directive, text: str) -> int:
     if not text.isdecimal():
-        raise _bad(directive, f"{text!r} is not a number")
+        raise _create_directive_error(directive, f"{text!r} is not a number")
     return int(text)
 
 
-def _boolean(directive: Directive, text: str) -> bool:
+def _parse_boolean(directive: Directive, text: str) -> bool:
     if text not in _BOOLEANS:
-        raise _bad(directive, f"{text!r} is neither true nor false")
+        raise _create_directive_error(directive, f"{text!r} is neither true nor false")
     return _BOOLEANS[text]
 
 
-def _single(directive: Directive, key: str, values: tuple[str, ...]) -> str:
+def _require_single_value(directive: Directive, key: str, values: tuple[str, ...]) -> str:
     if len(values) != 1:
-        raise _bad(directive, f"{key} takes one value")
+        raise _create_directive_error(directive, f"{key} takes one value")
     return values[0]
 
 
-def _words(directive: Directive, count: int) -> list[str]:
+def _require_positional_arguments(directive: Directive, count: int) -> list[str]:
     if len(directive.words) != count:
-        raise _bad(directive, f"takes {count} words, not {len(directive.words)}")
+        raise _create_directive_error(directive, f"takes {count} words, not {len(directive.words)}")
     return directive.words
 
 
-def _member(group: Group, directive: Directive, text: str) -> PeerId:
-    peer_id = _number(directive, text)
+def _parse_replica_id(group: ScriptedCluster, directive: Directive, text: str) -> PeerId:
+    peer_id = _parse_number(directive, text)
     if peer_id not in group.members:
-        raise _bad(directive, f"there is no replica {peer_id}")
+        raise _create_directive_error(directive, f"there is no replica {peer_id}")
     return peer_id
 
 
-def _only_member(group: Group, directive: Directive) -> PeerId:
-    directive.options(())
-    return _member(group, directive, _words(directive, 1)[0])
+def _parse_single_replica_argument(group: ScriptedCluster, directive: Directive) -> PeerId:
+    directive.parse_options(())
+    return _parse_replica_id(group, directive, _require_positional_arguments(directive, 1)[0])
 
 
-def _two_members(group: Group, directive: Directive) -> tuple[PeerId, PeerId]:
-    directive.options(())
-    first, second = (_member(group, directive, word) for word in _words(directive, 2))
+def _parse_two_replica_arguments(
+    group: ScriptedCluster, directive: Directive
+) -> tuple[PeerId, PeerId]:
+    directive.parse_options(())
+    first, second = (
+        _parse_replica_id(group, directive, word)
+        for word in _require_positional_arguments(directive, 2)
+    )
     return first, second
 
 
-def _log_level(group: Group, directive: Directive) -> str:
-    directive.options(())
-    _set_level(group, directive, _words(directive, 1)[0])
+def _run_log_level_directive(group: ScriptedCluster, directive: Directive) -> str:
+    directive.parse_options(())
+    _set_transcript_log_level(group, directive, _require_positional_arguments(directive, 1)[0])
     return ""
 
 
-def _set_level(group: Group, directive: Directive, level: str) -> None:
+def _set_transcript_log_level(group: ScriptedCluster, directive: Directive, level: str) -> None:
     # Log lines are left out in any case; only the level that silences everything matters.
     if level.lower() not in _LEVELS:
-        raise _bad(directive, f"unknown level {level!r}")
+        raise _create_directive_error(directive, f"unknown level {level!r}")
     group.transcript.is_quiet = level.lower() == _LEVELS[-1]
 
 
-def _add_nodes(group: Group, directive: Directive) -> str:
-    count = _number(directive, _words(directive, 1)[0])
-    given = directive.options(
+def _add_nodes(group: ScriptedCluster, directive: Directive) -> str:
+    count = _parse_number(directive, _require_positional_arguments(directive, 1)[0])
+    arguments = directive.parse_options(
         {
             *_BOOLEAN_OPTIONS,
             "voters",
@@ -160,14 +169,16 @@ def _add_nodes(group: Group, directive: Directive) -> str:
             "disable-conf-change-validation",
         }
     )
-    lists = {key: given.pop(key, ()) for key in ("voters", "learners")}
-    single = {key: _single(directive, key, values) for key, values in given.items()}
+    lists = {key: arguments.pop(key, ()) for key in ("voters", "learners")}
+    single = {
+        key: _require_single_value(directive, key, values) for key, values in arguments.items()
+    }
     peers = {
-        key: frozenset(_number(directive, value) for value in values)
+        key: frozenset(_parse_number(directive, value) for value in values)
         for key, values in lists.items()
     }
     begun_with = RaftSnapshot(
-        index=_number(directive, single.pop("index", "0")),
+        index=_parse_number(directive, single.pop("index", "0")),
         configuration=Configuration(JointVoters(peers["voters"]), peers["learners"]),
         data=single.pop("content", "").encode(),
     )
@@ -175,141 +186,153 @@ def _add_nodes(group: Group, directive: Directive) -> str:
         if begun_with.index <= 1:
             return "index must be specified as > 1 due to bootstrap"
         begun_with = structs.replace(begun_with, term=1)
-    options = _options(directive, single)
+    options = _build_raft_options(directive, single)
     for _ in range(count):
         group.add_member(replace(options, peer_id=len(group.members) + 1), begun_with)
     return ""
 
 
-def _options(directive: Directive, given: dict[str, str]) -> RaftOptions:
+def _build_raft_options(directive: Directive, arguments: dict[str, str]) -> RaftOptions:
     changed: dict[str, object] = {
-        field: _boolean(directive, given[key])
+        field: _parse_boolean(directive, arguments[key])
         for key, field in _BOOLEAN_OPTIONS.items()
-        if key in given
+        if key in arguments
     }
-    if "inflight" in given:
-        changed["max_inflight_messages"] = _number(directive, given["inflight"])
-    if "max-committed-size-per-ready" in given:
-        size = _number(directive, given["max-committed-size-per-ready"])
+    if "inflight" in arguments:
+        changed["max_inflight_messages"] = _parse_number(directive, arguments["inflight"])
+    if "max-committed-size-per-ready" in arguments:
+        size = _parse_number(directive, arguments["max-committed-size-per-ready"])
         changed["max_applying_bytes"] = size or _UNBOUNDED
-    if "disable-conf-change-validation" in given:
-        is_disabled = _boolean(directive, given["disable-conf-change-validation"])
+    if "disable-conf-change-validation" in arguments:
+        is_disabled = _parse_boolean(directive, arguments["disable-conf-change-validation"])
         changed["validate_conf_changes"] = not is_disabled
-    if "async-storage-writes" in given:
-        is_async = _boolean(directive, given["async-storage-writes"])
+    if "async-storage-writes" in arguments:
+        is_async = _parse_boolean(directive, arguments["async-storage-writes"])
         changed["storage"] = StorageMode.MESSAGES if is_async else StorageMode.READY
-    if "read-only" in given:
-        if given["read-only"] not in _READ_MODES:
-            raise _bad(directive, f"unknown way to read {given['read-only']!r}")
-        changed["read_mode"] = _READ_MODES[given["read-only"]]
+    if "read-only" in arguments:
+        if arguments["read-only"] not in _READ_MODES:
+            raise _create_directive_error(
+                directive, f"unknown way to read {arguments['read-only']!r}"
+            )
+        changed["read_mode"] = _READ_MODES[arguments["read-only"]]
     return replace(CASE_OPTIONS, **changed)
 
 
-def _campaign(group: Group, directive: Directive) -> str:
-    group.members[_only_member(group, directive)].node.campaign()
+def _run_campaign_directive(group: ScriptedCluster, directive: Directive) -> str:
+    group.members[_parse_single_replica_argument(group, directive)].node.campaign()
     return ""
 
 
-def _propose(group: Group, directive: Directive) -> str:
-    directive.options(())
-    peer, data = _words(directive, 2)
-    node = group.members[_member(group, directive, peer)].node
-    return refused_text(lambda: node.propose(data.encode()))
+def _run_propose_directive(group: ScriptedCluster, directive: Directive) -> str:
+    directive.parse_options(())
+    peer, data = _require_positional_arguments(directive, 2)
+    node = group.members[_parse_replica_id(group, directive, peer)].node
+    return run_and_describe_error(lambda: node.propose(data.encode()))
 
 
-def _propose_conf_change(group: Group, directive: Directive) -> str:
-    given = directive.options({"v1", "transition"})
-    node = group.members[_member(group, directive, _words(directive, 1)[0])].node
-    as_v1 = _boolean(directive, _single(directive, "v1", given.get("v1", ("false",))))
-    name = _single(directive, "transition", given.get("transition", ("auto",)))
+def _propose_conf_change(group: ScriptedCluster, directive: Directive) -> str:
+    options = directive.parse_options({"v1", "transition"})
+    node = group.members[
+        _parse_replica_id(group, directive, _require_positional_arguments(directive, 1)[0])
+    ].node
+    as_v1 = _parse_boolean(
+        directive, _require_single_value(directive, "v1", options.get("v1", ("false",)))
+    )
+    name = _require_single_value(directive, "transition", options.get("transition", ("auto",)))
     if name not in _TRANSITIONS:
-        raise _bad(directive, f"unknown transition {name!r}")
-    change = ConfChange(parse_changes(directive), _TRANSITIONS[name])
-    if as_v1 and (len(change.changes) > 1 or change.transition is not Transition.AUTO):
+        raise _create_directive_error(directive, f"unknown transition {name!r}")
+    change = ConfChange(parse_membership_changes(directive), _TRANSITIONS[name])
+    if as_v1 and (len(change.changes) > 1 or change.transition is not ConfChangeTransition.AUTO):
         return "v1 conf change can only have one operation and no transition"
-    return refused_text(lambda: node.propose_conf_change(change, as_v1=as_v1))
+    return run_and_describe_error(lambda: node.propose_conf_change(change, as_v1=as_v1))
 
 
-def _compact(group: Group, directive: Directive) -> str:
-    directive.options(())
-    peer, index = _words(directive, 2)
-    member = group.members[_member(group, directive, peer)]
-    if _number(directive, index) < member.log.first_index:
+def _compact_log(group: ScriptedCluster, directive: Directive) -> str:
+    directive.parse_options(())
+    peer, index = _require_positional_arguments(directive, 2)
+    member = group.members[_parse_replica_id(group, directive, peer)]
+    if _parse_number(directive, index) < member.log.first_index:
         return "requested index is unavailable due to compaction"
-    member.log.compact(_number(directive, index))
-    return _tell_log(group, _member(group, directive, peer))
+    member.log.compact(_parse_number(directive, index))
+    return _print_log_entries(group, _parse_replica_id(group, directive, peer))
 
 
-def _tell_log(group: Group, peer_id: PeerId) -> str:
+def _print_log_entries(group: ScriptedCluster, peer_id: PeerId) -> str:
     log = group.members[peer_id].log
     first, last = log.first_index, log.last_index
     if last < first:
         group.transcript.write(f"log is empty: first index={first}, last index={last}")
     else:
-        group.transcript.write(entries_text(log.entries(first, last + 1, _UNBOUNDED)))
+        group.transcript.write(format_entries(log.entries(first, last + 1, _UNBOUNDED)))
     return ""
 
 
-def _raft_state(group: Group, directive: Directive) -> str:
-    directive.options(())
-    _words(directive, 0)
+def _print_raft_state(group: ScriptedCluster, directive: Directive) -> str:
+    directive.parse_options(())
+    _require_positional_arguments(directive, 0)
     for peer_id, member in group.members.items():
         status = member.node.status
         is_voter = peer_id in status.configuration.voters.peer_ids
-        standing = "(Voter)" if is_voter else "(Non-Voter)"
+        voter_label = "(Voter)" if is_voter else "(Non-Voter)"
         group.transcript.write(
-            f"{peer_id}: {status.role.value} {standing} "
+            f"{peer_id}: {status.role.value} {voter_label} "
             f"Term:{status.term} Lead:{status.raft_leader}"
         )
     return ""
 
 
-def _status(group: Group, directive: Directive) -> str:
-    status = group.members[_only_member(group, directive)].node.status
-    group.transcript.write(members_text(status.progress, status.configuration.learners))
+def _print_replication_progress(group: ScriptedCluster, directive: Directive) -> str:
+    status = group.members[_parse_single_replica_argument(group, directive)].node.status
+    group.transcript.write(format_members_progress(status.progress, status.configuration.learners))
     return ""
 
 
-def _tick(group: Group, directive: Directive, ticks: int) -> str:
-    node = group.members[_only_member(group, directive)].node
+def _tick_node(group: ScriptedCluster, directive: Directive, ticks: int) -> str:
+    node = group.members[_parse_single_replica_argument(group, directive)].node
     for _ in range(ticks):
         # The longest timeout: a case that depends on it sets it.
         node.tick(2 * ELECTION_TICKS - 1)
     return ""
 
 
-def _set_election_timeout(group: Group, directive: Directive) -> str:
-    given = directive.options({"timeout"})
-    node = group.members[_member(group, directive, _words(directive, 1)[0])].node
-    timeout = _number(directive, _single(directive, "timeout", given.get("timeout", ())))
+def _set_election_timeout(group: ScriptedCluster, directive: Directive) -> str:
+    options = directive.parse_options({"timeout"})
+    node = group.members[
+        _parse_replica_id(group, directive, _require_positional_arguments(directive, 1)[0])
+    ].node
+    timeout = _parse_number(
+        directive, _require_single_value(directive, "timeout", options.get("timeout", ()))
+    )
     node.set_election_timeout(timeout)
     return ""
 
 
-def _transfer_leadership(group: Group, directive: Directive) -> str:
-    given = directive.options({"from", "to"})
-    _words(directive, 0)
+def _transfer_leadership(group: ScriptedCluster, directive: Directive) -> str:
+    options = directive.parse_options({"from", "to"})
+    _require_positional_arguments(directive, 0)
     source, target = (
-        _member(group, directive, _single(directive, key, given.get(key, ())))
+        _parse_replica_id(
+            group, directive, _require_single_value(directive, key, options.get(key, ()))
+        )
         for key in ("from", "to")
     )
     group.members[source].node.transfer_leadership(target)
     return ""
 
 
-def _forget_leader(group: Group, directive: Directive) -> str:
-    group.members[_only_member(group, directive)].node.forget_leader()
+def _forget_leader(group: ScriptedCluster, directive: Directive) -> str:
+    group.members[_parse_single_replica_argument(group, directive)].node.forget_leader()
     return ""
 
 
-def _report_unreachable(group: Group, directive: Directive) -> str:
-    reporter, peer_id = _two_members(group, directive)
-    group.members[reporter].node.report(peer_id, Report.UNREACHABLE)
+def _report_unreachable(group: ScriptedCluster, directive: Directive) -> str:
+    reporter, peer_id = _parse_two_replica_arguments(group, directive)
+    group.members[reporter].node.report(peer_id, SendReport.UNREACHABLE)
     return ""
 
 
-def _send_snapshot(group: Group, directive: Directive) -> str:
-    sender, receiver = _two_members(group, directive)
+def _send_snapshot(group: ScriptedCluster, directive: Directive) -> str:
+    sender, receiver = _parse_two_replica_arguments(group, directive)
     member = group.members[sender]
     message = Message(
         MessageKind.SNAP,
@@ -319,90 +342,106 @@ def _send_snapshot(group: Group, directive: Directive) -> str:
         raft_snapshot=member.history[-1],
     )
     group.messages.append(message)
-    group.transcript.write(message_text(message))
+    group.transcript.write(format_message(message))
     return ""
 
 
-def _deliver(group: Group, directive: Directive) -> str:
-    given = directive.options({"type", "drop"})
+def _deliver_messages(group: ScriptedCluster, directive: Directive) -> str:
+    options = directive.parse_options({"type", "drop"})
     kind = None
-    if "type" in given:
-        name = _single(directive, "type", given["type"])
+    if "type" in options:
+        name = _require_single_value(directive, "type", options["type"])
         kinds = {item.value: item for item in MessageKind}
         if name not in kinds:
-            raise _bad(directive, f"unknown kind of message {name!r}")
+            raise _create_directive_error(directive, f"unknown kind of message {name!r}")
         kind = kinds[name]
-    receivers = [_member(group, directive, word) for word in directive.words]
-    dropped = [_number(directive, value) for value in given.get("drop", ())]
+    receivers = [_parse_replica_id(group, directive, word) for word in directive.words]
+    dropped = [_parse_number(directive, value) for value in options.get("drop", ())]
     if set(receivers) & set(dropped):
-        raise _bad(directive, "cannot deliver and drop the same messages")
-    handled = sum(group.deliver(peer_id, kind) for peer_id in receivers)
-    handled += sum(group.drop(peer_id, kind) for peer_id in dropped)
+        raise _create_directive_error(directive, "cannot deliver and drop the same messages")
+    handled = sum(group.deliver_messages(peer_id, kind) for peer_id in receivers)
+    handled += sum(group.drop_messages(peer_id, kind) for peer_id in dropped)
     if not handled:
         group.transcript.write("no messages")
     return ""
 
 
-def _each(
-    group: Group, directive: Directive, what: str, work: Callable[[Group, PeerId], None]
+def _run_on_each_member(
+    group: ScriptedCluster,
+    directive: Directive,
+    what: str,
+    work: Callable[[ScriptedCluster, PeerId], None],
 ) -> str:
-    directive.options(())
-    peer_ids = [_member(group, directive, word) for word in directive.words]
+    directive.parse_options(())
+    peer_ids = [_parse_replica_id(group, directive, word) for word in directive.words]
     if not peer_ids:
-        raise _bad(directive, "names no replica")
+        raise _create_directive_error(directive, "names no replica")
     for peer_id in peer_ids:
-        with group.transcript.step(f"> {peer_id} {what}", is_named=len(peer_ids) > 1):
+        with group.transcript.section(f"> {peer_id} {what}", is_named=len(peer_ids) > 1):
             work(group, peer_id)
     return ""
 
 
-def _stabilize(group: Group, directive: Directive) -> str:
-    given = directive.options({"log-level"})
-    peer_ids = [_member(group, directive, word) for word in directive.words]
+def _run_stabilize_directive(group: ScriptedCluster, directive: Directive) -> str:
+    options = directive.parse_options({"log-level"})
+    peer_ids = [_parse_replica_id(group, directive, word) for word in directive.words]
     was_quiet = group.transcript.is_quiet
-    if "log-level" in given:
-        _set_level(group, directive, _single(directive, "log-level", given["log-level"]))
+    if "log-level" in options:
+        _set_transcript_log_level(
+            group, directive, _require_single_value(directive, "log-level", options["log-level"])
+        )
     group.stabilize(peer_ids or list(group.members))
     group.transcript.is_quiet = was_quiet
     return ""
 
 
-DIRECTIVES: dict[str, Callable[[Group, Directive], str]] = {
+DIRECTIVES: dict[str, Callable[[ScriptedCluster, Directive], str]] = {
     "add-nodes": _add_nodes,
-    "campaign": _campaign,
-    "compact": _compact,
-    "deliver-msgs": _deliver,
+    "campaign": _run_campaign_directive,
+    "compact": _compact_log,
+    "deliver-msgs": _deliver_messages,
     "forget-leader": _forget_leader,
-    "log-level": _log_level,
+    "log-level": _run_log_level_directive,
     "process-append-thread": partial(
-        _each, what="processing append thread", work=Group.process_append_thread
+        _run_on_each_member,
+        what="processing append thread",
+        work=ScriptedCluster.process_append_thread,
     ),
     "process-apply-thread": partial(
-        _each, what="processing apply thread", work=Group.process_apply_thread
+        _run_on_each_member,
+        what="processing apply thread",
+        work=ScriptedCluster.process_apply_thread,
     ),
-    "process-ready": partial(_each, what="handling Ready", work=Group.process_ready),
-    "propose": _propose,
+    "process-ready": partial(
+        _run_on_each_member, what="handling Ready", work=ScriptedCluster.process_ready
+    ),
+    "propose": _run_propose_directive,
     "propose-conf-change": _propose_conf_change,
-    "raft-log": lambda group, directive: _tell_log(group, _only_member(group, directive)),
-    "raft-state": _raft_state,
+    "raft-log": lambda group, directive: _print_log_entries(
+        group, _parse_single_replica_argument(group, directive)
+    ),
+    "raft-state": _print_raft_state,
     "report-unreachable": _report_unreachable,
     "send-snapshot": _send_snapshot,
     "set-randomized-election-timeout": _set_election_timeout,
-    "stabilize": _stabilize,
-    "status": _status,
-    "tick-election": partial(_tick, ticks=ELECTION_TICKS),
-    "tick-heartbeat": partial(_tick, ticks=HEARTBEAT_TICKS),
+    "stabilize": _run_stabilize_directive,
+    "status": _print_replication_progress,
+    "tick-election": partial(_tick_node, ticks=ELECTION_TICKS),
+    "tick-heartbeat": partial(_tick_node, ticks=HEARTBEAT_TICKS),
     "transfer-leadership": _transfer_leadership,
 }
-"""Every directive; each performs its step and returns the wording of a refusal, if any."""
+"""The handler of each directive. It returns an error message, or "" on success."""
 
 _LOG_LINE = re.compile(r"\s*(DEBUG|INFO|WARN|ERROR|FATAL) ")
 _MUST_SYNC = re.compile(r"^(\s*Ready) MustSync=(?:true|false):$")
 _MESSAGE_LINE = re.compile(r"(?P<indent> *)(dropped: )?\w+->\w+ Msg\w+ ")
 
 
-def project(output: str) -> str:
-    """Return what is compared of an output: see the module's description."""
+def normalize_case_output(output: str) -> str:
+    """Reduce a directive's output to the part that test cases compare.
+
+    Log lines and ``MustSync`` are removed, and consecutive messages are sorted.
+    """
     if output.strip() == "ok":
         return ""
     lines = [
@@ -414,7 +453,7 @@ def project(output: str) -> str:
     messages: list[str] = []
     position = 0
     while position < len(lines):
-        end = _message_end(lines, position)
+        end = _find_message_end(lines, position)
         if end == position:
             projected.extend(sorted(messages))
             messages = []
@@ -426,8 +465,8 @@ def project(output: str) -> str:
     return "\n".join([*projected, *sorted(messages)])
 
 
-def _message_end(lines: list[str], start: int) -> int:
-    """Return the end of the message that begins at ``start``; ``start`` if none does."""
+def _find_message_end(lines: list[str], start: int) -> int:
+    """Return the index after the message at line ``start``, or ``start`` if there is none."""
     match = _MESSAGE_LINE.match(lines[start])
     if match is None:
         return start
@@ -438,8 +477,8 @@ def _message_end(lines: list[str], start: int) -> int:
     return end
 
 
-KIND = CaseKind("interaction", InteractionRunner, project)
-"""Interaction cases: one group per file, compared by meaning."""
+KIND = CaseFileType("interaction", InteractionCaseRunner, normalize_case_output)
+"""The test case format for scenarios of a whole cluster. Each file gets a new cluster."""
 
 
 if __name__ == "__main__":

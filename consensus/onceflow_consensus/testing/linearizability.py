@@ -1,25 +1,27 @@
-"""Checker of linearizability, and the command ``... .linearizability FILE`` around it.
+"""The linearizability checker, and its command ``... .linearizability FILE``.
 
-A history is linearizable if its operations can be put in one order, each within its own time, so
-that everybody saw what a single copy would have shown (Herlihy and Wing, 1990). It is if and only
-if the history of each key is, so that keys are searched one by one (Herlihy and Wing's locality).
+A history is linearizable if its operations can be ordered, each within its own time interval, so
+that every result is what a single copy would have returned (Herlihy and Wing, 1990).
+Linearizability is local, so each key is checked separately.
 
-If there is no such order, the reason is told as briefly as possible: the shortest beginning of the
-history that has none, without any operation that can be left out. An operation can be left out if
-it could not have helped either: a read, or a value with all who wrote and read it.
+If there is no such order, the checker reports a minimal counterexample: the shortest prefix without
+an order, with all unnecessary operations removed. Only operations that could not have made an order
+possible are removed: a read, or a value together with all its writes and reads.
 
-The search is Wing and Gong's with Lowe's memory of configurations ("Testing for linearizability",
-2017), and these prunings, each of which loses no order:
+The search is Wing and Gong's, with Lowe's memoization of configurations ("Testing for
+linearizability", 2017) and the following prunings, none of which loses an order:
 
-- A read that fits is taken at once: it changes nothing, so that taking it earlier never harms.
-- A value is not left while somebody is still to see it, unless it will be written once more.
-- A write that nobody sees is put directly before another write, together with all its like.
-- An operation of unknown outcome is taken only if somebody who can come next needs what it writes:
-  otherwise the order is as good without it. Of several alike the first is tried, and of two
-  configurations that differ only in them the one with fewer taken.
+- A read of the current value is linearized immediately, because it changes nothing.
+- A value is not overwritten while an operation must still observe it, unless it will be written
+  again.
+- Writes that no operation observes are all placed directly before another write.
+- An operation of unknown outcome is linearized only if an enabled operation needs its value. Of
+  several identical ones only the first is tried, and of two configurations that differ only in such
+  operations, the one with fewer of them linearized.
 
-A configuration is the operations that were taken, and the value they left. The operations that
-ended are counted from the first that was not taken, so that a long history needs no long sets.
+A configuration (`_SearchState`) is the set of linearized operations and the resulting value.
+Completed operations are stored relative to the first one that is not linearized, so the sets stay
+small.
 """
 
 from __future__ import annotations
@@ -33,30 +35,37 @@ from typing import NamedTuple, TypeVar
 
 from onceflow_consensus.testing.casefile import EXIT_DIFFERENCE, EXIT_PASS
 from onceflow_consensus.testing.history import (
-    NOTHING,
+    INITIAL_VALUE,
+    ClientOperation,
     HistoryUnreadable,
-    Op,
-    Operation,
+    OperationKind,
     OpResult,
-    by_key,
-    run_checker,
+    group_operations_by_key,
+    run_history_checker,
 )
 
 MAX_CONFIGURATIONS = 2_000_000
-"""Configurations that are searched per key: about a gigabyte. The question is NP-complete, so that
-a history of many concurrent writes of few values can exceed any bound."""
+"""Maximum number of search states per key, which take about a gigabyte.
+
+Checking linearizability is NP-complete. A history with many concurrent writes of few values can
+therefore exceed any limit.
+"""
 
 _UNSEEN = "(a value that nobody sees)"
-"""Stands for every value that no operation needs; not JSON, so that it equals no value."""
+"""Placeholder for any written value that no operation has read.
+
+It is not valid JSON, so it cannot equal a real value.
+"""
 
 
-class _Configuration(NamedTuple):
-    """What was taken so far.
+class _SearchState(NamedTuple):
+    """The operations that have been linearized so far, and the resulting value.
 
-    base: all required operations below are taken.
-    taken: a set of bits; bit n says that the required operation ``base + n`` is taken.
-    optional_taken: likewise for the operations of unknown outcome, from the first.
-    value: what the key holds.
+    Fields:
+        base: all required operations below this index are linearized.
+        taken: a bit set; bit n means that the required operation ``base + n`` is linearized.
+        optional_taken: the same for operations of unknown outcome, counted from the first.
+        value: the key's current value.
     """
 
     base: int
@@ -65,61 +74,63 @@ class _Configuration(NamedTuple):
     value: str
 
 
-def is_linearizable(operations: Sequence[Operation]) -> bool:
-    """Whether operations on one key have an order in their time in which each saw what it saw."""
-    return _Search(operations).succeeds()
+def is_linearizable(operations: Sequence[ClientOperation]) -> bool:
+    """Return whether the operations on one key are linearizable."""
+    return _LinearizationSearch(operations).has_valid_order()
 
 
-def _relevant(operations: Sequence[Operation]) -> tuple[list[Operation], list[Operation]]:
-    """Return the required operations, and those of unknown outcome that can matter."""
+def _select_relevant_operations(
+    operations: Sequence[ClientOperation],
+) -> tuple[list[ClientOperation], list[ClientOperation]]:
+    """Return the completed operations, and the relevant operations of unknown outcome."""
     required = [item for item in operations if item.outcome is OpResult.OK]
     optional = [item for item in operations if item.outcome is OpResult.UNKNOWN and item.is_update]
     while True:
-        needed = _needed_values([*required, *optional])
-        kept = [item for item in optional if item.value in needed]
-        if len(kept) == len(optional):
-            return required, kept
-        optional = kept
+        needed = _collect_observed_values([*required, *optional])
+        relevant = [item for item in optional if item.value in needed]
+        if len(relevant) == len(optional):
+            return required, relevant
+        optional = relevant
 
 
-def _needed_values(operations: Sequence[Operation]) -> set[str]:
+def _collect_observed_values(operations: Sequence[ClientOperation]) -> set[str]:
     return {
-        item.value if item.op is Op.READ else item.expected
+        item.value if item.op is OperationKind.READ else item.expected
         for item in operations
-        if item.op is not Op.WRITE
+        if item.op is not OperationKind.WRITE
     }
 
 
-class _Search:
-    def __init__(self, operations: Sequence[Operation]) -> None:
-        self._required, self._optional = _relevant(operations)
+class _LinearizationSearch:
+    def __init__(self, operations: Sequence[ClientOperation]) -> None:
+        self._required, self._optional = _select_relevant_operations(operations)
         self._invoked = [item.invoked for item in self._required]
         self._optional_invoked = [item.invoked for item in self._optional]
-        needed = _needed_values([*self._required, *self._optional])
+        needed = _collect_observed_values([*self._required, *self._optional])
         self._is_unseen = [
-            item.op is Op.WRITE and item.value not in needed for item in self._required
+            item.op is OperationKind.WRITE and item.value not in needed for item in self._required
         ]
-        self._seers: dict[str, list[int]] = {}
+        self._observers: dict[str, list[int]] = {}
         self._writers: dict[str, list[int]] = {}
         self._optional_writers: dict[str, list[int]] = {}
-        self._met: dict[tuple[int, int, str], list[int]] = {}
+        self._visited: dict[tuple[int, int, str], list[int]] = {}
         for index, item in enumerate(self._required):
-            if item.op is not Op.WRITE:
-                seen = item.value if item.op is Op.READ else item.expected
-                self._seers.setdefault(seen, []).append(index)
+            if item.op is not OperationKind.WRITE:
+                seen = item.value if item.op is OperationKind.READ else item.expected
+                self._observers.setdefault(seen, []).append(index)
             if item.is_update:
                 self._writers.setdefault(item.value, []).append(index)
         for index, item in enumerate(self._optional):
             self._optional_writers.setdefault(item.value, []).append(index)
 
-        self._known_values = {NOTHING, *self._writers, *self._optional_writers}
+        self._known_values = {INITIAL_VALUE, *self._writers, *self._optional_writers}
 
-    def succeeds(self) -> bool:
-        """Search depth first, and nowhere twice."""
-        if any(value not in self._known_values for value in self._seers):
+    def has_valid_order(self) -> bool:
+        """Search depth-first for a valid order, skipping states that were already visited."""
+        if any(value not in self._known_values for value in self._observers):
             return False
-        first = self._with_reads(_Configuration(0, 0, 0, NOTHING))
-        stack = [self._next_configurations(first)]
+        first = self._linearize_matching_reads(_SearchState(0, 0, 0, INITIAL_VALUE))
+        stack = [self._iter_next_states(first)]
         configurations = 0
         while stack:
             following = next(stack[-1], None)
@@ -128,7 +139,7 @@ class _Search:
                 continue
             if following.base == len(self._required):
                 return True
-            if self._is_met(following):
+            if self._visit_state(following):
                 continue
             configurations += 1
             if configurations > MAX_CONFIGURATIONS:
@@ -136,21 +147,25 @@ class _Search:
                     f"undecided after {MAX_CONFIGURATIONS} configurations; record fewer "
                     "concurrent operations per key, or write distinct values"
                 )
-            stack.append(self._next_configurations(following))
+            stack.append(self._iter_next_states(following))
         return first.base == len(self._required)
 
-    def _is_met(self, at: _Configuration) -> bool:
-        """Whether this was met before, or the same with more of the unknown left; remember it."""
-        met = self._met.setdefault((at.base, at.taken, at.value), [])
+    def _visit_state(self, at: _SearchState) -> bool:
+        """Mark a search state as visited, and return whether the search can skip it.
+
+        A state can be skipped if it was visited before. The same holds if an earlier state differed
+        only by using a subset of its operations of unknown outcome.
+        """
+        met = self._visited.setdefault((at.base, at.taken, at.value), [])
         if any(taken & ~at.optional_taken == 0 for taken in met):
             return True
         met.append(at.optional_taken)
         return False
 
-    def _enabled(self, at: _Configuration) -> tuple[list[int], int]:
-        """Return the required operations that can come next, and when the first of them ends.
+    def _find_possible_next_operations(self, at: _SearchState) -> tuple[list[int], int]:
+        """Return the required operations that can come next, and their earliest end.
 
-        An operation can come next unless another that is not taken ended before it began.
+        An operation can come next unless another remaining operation ended before it began.
         """
         enabled: list[int] = []
         first_end = -1
@@ -165,54 +180,65 @@ class _Search:
             first_end = end if first_end < 0 else min(first_end, end)
             left ^= bit
 
-    def _with_reads(self, at: _Configuration) -> _Configuration:
-        """Take every read that fits, until none is left that can come next."""
+    def _linearize_matching_reads(self, at: _SearchState) -> _SearchState:
+        """Linearize all reads that can come next and that returned the key's current value."""
         while True:
-            enabled, _ = self._enabled(at)
+            enabled, _ = self._find_possible_next_operations(at)
             fitting = [
                 index
                 for index in enabled
-                if self._required[index].op is Op.READ and self._required[index].value == at.value
+                if self._required[index].op is OperationKind.READ
+                and self._required[index].value == at.value
             ]
             if not fitting:
                 return at
-            at = _take(at, fitting, at.value)
+            at = _linearize_operations(at, fitting, at.value)
 
-    def _next_configurations(self, at: _Configuration) -> Iterator[_Configuration]:
-        enabled, first_end = self._enabled(at)
-        awaiting = self._awaiting(at)
+    def _iter_next_states(self, at: _SearchState) -> Iterator[_SearchState]:
+        enabled, first_end = self._find_possible_next_operations(at)
+        awaiting = self._find_pending_observers(at)
         updates = [index for index in enabled if self._required[index].is_update]
         updates.sort(key=lambda index: self._required[index].returned or 0)
         for index in updates:
             item = self._required[index]
             is_possible = item.expected == at.value and not awaiting - {index}
-            if item.op is Op.CAS and is_possible:
-                yield self._with_reads(_take(at, [index], item.value))
+            if item.op is OperationKind.CAS and is_possible:
+                yield self._linearize_matching_reads(_linearize_operations(at, [index], item.value))
         if awaiting:
             return
         unseen = [index for index in updates if self._is_unseen[index]]
         for index in updates:
             item = self._required[index]
-            if item.op is Op.WRITE and not self._is_unseen[index]:
-                yield self._with_reads(_take(at, [*unseen, index], item.value))
+            if item.op is OperationKind.WRITE and not self._is_unseen[index]:
+                yield self._linearize_matching_reads(
+                    _linearize_operations(at, [*unseen, index], item.value)
+                )
         if unseen:
-            yield _take(at, unseen, _UNSEEN)
-        for index in self._wanted_optional(at, enabled, first_end):
+            yield _linearize_operations(at, unseen, _UNSEEN)
+        for index in self._iter_needed_unknown_operations(at, enabled, first_end):
             taken = at.optional_taken | 1 << index
             value = self._optional[index].value
-            yield self._with_reads(at._replace(optional_taken=taken, value=value))
+            yield self._linearize_matching_reads(at._replace(optional_taken=taken, value=value))
 
-    def _awaiting(self, at: _Configuration) -> set[int]:
-        """Return two of those that must still see the value, none if it can be written again."""
-        if self._left(at, self._writers.get(at.value, ()), 1):
+    def _find_pending_observers(self, at: _SearchState) -> set[int]:
+        """Return up to two operations that must still see the key's current value.
+
+        Return an empty set if a remaining write can set that value again.
+        """
+        if self._find_unlinearized_operations(at, self._writers.get(at.value, ()), 1):
             return set()
         for index in self._optional_writers.get(at.value, ()):
             if not at.optional_taken >> index & 1:
                 return set()
-        return set(self._left(at, self._seers.get(at.value, ()), 2))
+        return set(self._find_unlinearized_operations(at, self._observers.get(at.value, ()), 2))
 
-    def _left(self, at: _Configuration, indices: Sequence[int], count: int) -> list[int]:
-        """Return up to ``count`` of the required operations that are not taken, the latest."""
+    def _find_unlinearized_operations(
+        self, at: _SearchState, indices: Sequence[int], count: int
+    ) -> list[int]:
+        """Return the operations among ``indices`` that are not yet linearized.
+
+        At most ``count`` operations are returned, starting from the end.
+        """
         left: list[int] = []
         for index in reversed(indices):
             if index < at.base or len(left) == count:
@@ -221,16 +247,19 @@ class _Search:
                 left.append(index)
         return left
 
-    def _wanted_optional(
-        self, at: _Configuration, enabled: list[int], first_end: int
+    def _iter_needed_unknown_operations(
+        self, at: _SearchState, enabled: list[int], first_end: int
     ) -> Iterator[int]:
-        """Yield the operations of unknown outcome that somebody who can come next needs."""
+        """Yield the writes of unknown outcome that are worth linearizing next.
+
+        A write qualifies if an operation that can come next needs its value.
+        """
         count = bisect_left(self._optional_invoked, first_end)
         open_ones = [index for index in range(count) if not at.optional_taken >> index & 1]
         if not open_ones:
             return
-        wanted = _needed_values([self._required[index] for index in enabled])
-        tried: set[tuple[Op, str, str]] = set()
+        wanted = _collect_observed_values([self._required[index] for index in enabled])
+        tried: set[tuple[OperationKind, str, str]] = set()
         # A compare-and-set of unknown outcome can itself need another one before it.
         found = True
         while found:
@@ -242,43 +271,58 @@ class _Search:
                     continue
                 tried.add(alike)
                 found = True
-                if item.op is Op.CAS:
+                if item.op is OperationKind.CAS:
                     wanted.add(item.expected)
-                if item.op is Op.WRITE or item.expected == at.value:
+                if item.op is OperationKind.WRITE or item.expected == at.value:
                     yield index
 
 
-def _take(at: _Configuration, indices: Sequence[int], value: str) -> _Configuration:
+def _linearize_operations(at: _SearchState, indices: Sequence[int], value: str) -> _SearchState:
     taken = at.taken
     for index in indices:
         taken |= 1 << (index - at.base)
     ones = (~taken & (taken + 1)).bit_length() - 1
-    return _Configuration(at.base + ones, taken >> ones, at.optional_taken, value)
+    return _SearchState(at.base + ones, taken >> ones, at.optional_taken, value)
 
 
 _T = TypeVar("_T")
 
 MAX_EXPLAINED_KEYS = 8
-"""Keys whose counterexample is made small, to show the smallest of them."""
+"""Number of failing keys whose counterexamples are shrunk. The smallest one is reported."""
 
 SHRUNK_OPERATIONS_MAX = 300_000
-"""Operations that are looked at, over all tries, to make the counterexample of one key small: some
-ten seconds. The verdict is certain before, and does not wait."""
+"""Maximum number of operations to examine while shrinking one key's counterexample.
+
+That takes about ten seconds. The limit does not affect the verdict.
+"""
 
 RELAXED = ", whatever it found"
-"""Said of a compare-and-set: there is no order even if its condition counts for nothing."""
+"""Text that marks a compare-and-set in a printed counterexample.
+
+It means that the counterexample holds even if the operation's condition is ignored.
+"""
 
 
-def check_linearizability(operations: Sequence[Operation]) -> list[Operation]:
-    """Return the smallest counterexample, nothing if the history is linearizable."""
-    wrong = [items for items in by_key(operations).values() if not is_linearizable(items)]
-    explained = [_Shrinking(items).operations for items in wrong[:MAX_EXPLAINED_KEYS]]
-    return min(explained, key=len, default=list[Operation]())
+def find_linearizability_violation(operations: Sequence[ClientOperation]) -> list[ClientOperation]:
+    """Return the smallest counterexample, or an empty list if the history is linearizable."""
+    wrong = [
+        items
+        for items in group_operations_by_key(operations).values()
+        if not is_linearizable(items)
+    ]
+    explained = [_CounterexampleShrinker(items).operations for items in wrong[:MAX_EXPLAINED_KEYS]]
+    return min(explained, key=len, default=list[ClientOperation]())
 
 
-def _up_to(operations: Sequence[Operation], position: int) -> list[Operation]:
-    """Return what was known at a position: later ends had not happened."""
-    known: list[Operation] = []
+def _truncate_history(
+    operations: Sequence[ClientOperation], position: int
+) -> list[ClientOperation]:
+    """Return the history as it was known at ``position``.
+
+    Writes that were still running at that point get an unknown outcome. Reads that were still
+    running are dropped.
+    """
+    known: list[ClientOperation] = []
     for item in operations:
         if item.invoked > position:
             break
@@ -289,83 +333,95 @@ def _up_to(operations: Sequence[Operation], position: int) -> list[Operation]:
     return known
 
 
-class _Shrinking:
-    """Makes the history of one key that has no order as short as a bounded search can."""
+class _CounterexampleShrinker:
+    """Shrinks the non-linearizable history of one key, within a fixed search budget."""
 
-    def __init__(self, operations: Sequence[Operation]) -> None:
-        self._left = SHRUNK_OPERATIONS_MAX
-        self.operations = self._shortest_beginning(operations)
+    def __init__(self, operations: Sequence[ClientOperation]) -> None:
+        self._budget = SHRUNK_OPERATIONS_MAX
+        self.operations = self._find_shortest_failing_prefix(operations)
         size = len(self.operations) + 1
         while len(self.operations) < size:
             size = len(self.operations)
-            self._leave_out({item.value for item in self.operations} - {NOTHING}, without_values)
-            reads = {item for item in self.operations if item.op is Op.READ}
-            self._leave_out(reads, _without)
+            self._remove_unneeded_operations(
+                {item.value for item in self.operations} - {INITIAL_VALUE},
+                remove_operations_on_values,
+            )
+            reads = {item for item in self.operations if item.op is OperationKind.READ}
+            self._remove_unneeded_operations(reads, _remove_operations)
 
-    def _shortest_beginning(self, operations: Sequence[Operation]) -> list[Operation]:
-        """Return the shortest beginning without an order; no longer one has any either."""
+    def _find_shortest_failing_prefix(
+        self, operations: Sequence[ClientOperation]
+    ) -> list[ClientOperation]:
+        """Find the shortest non-linearizable prefix by binary search."""
         ends = sorted(item.returned for item in operations if item.returned is not None)
         low, high = 0, len(ends) - 1
         while low < high:
             middle = (low + high) // 2
-            if self._is_wrong(_up_to(operations, ends[middle])):
+            if self._is_counterexample(_truncate_history(operations, ends[middle])):
                 high = middle
             else:
                 low = middle + 1
-        return _up_to(operations, ends[low])
+        return _truncate_history(operations, ends[low])
 
-    def _is_wrong(self, operations: Sequence[Operation]) -> bool:
-        """Whether the operations certainly have no order; unknown once enough was tried."""
-        self._left -= len(operations)
-        if self._left < 0:
+    def _is_counterexample(self, operations: Sequence[ClientOperation]) -> bool:
+        """Return whether the operations are not linearizable; False if over budget."""
+        self._budget -= len(operations)
+        if self._budget < 0:
             return False
         try:
             return not is_linearizable(operations)
         except HistoryUnreadable:
             return False
 
-    def _leave_out(
+    def _remove_unneeded_operations(
         self,
-        what: AbstractSet[_T],
-        without: Callable[[Sequence[Operation], AbstractSet[_T]], list[Operation]],
+        candidates: AbstractSet[_T],
+        without: Callable[[Sequence[ClientOperation], AbstractSet[_T]], list[ClientOperation]],
     ) -> None:
-        """Leave out as many of these as can be spared, many at once first."""
-        left = sorted(what, key=str)
+        """Remove as many of the items as the counterexample allows, trying large chunks first."""
+        left = sorted(candidates, key=str)
         size = max(1, len(left) // 2)
         while size:
             for start in range(0, len(left), size):
                 smaller = without(self.operations, frozenset(left[start : start + size]))
-                if len(smaller) < len(self.operations) and self._is_wrong(smaller):
+                if len(smaller) < len(self.operations) and self._is_counterexample(smaller):
                     self.operations = smaller
             size //= 2
 
 
-def _without(operations: Sequence[Operation], out: AbstractSet[Operation]) -> list[Operation]:
+def _remove_operations(
+    operations: Sequence[ClientOperation], out: AbstractSet[ClientOperation]
+) -> list[ClientOperation]:
     return [item for item in operations if item not in out]
 
 
-def without_values(operations: Sequence[Operation], out: AbstractSet[str]) -> list[Operation]:
-    """Leave values out, with all who wrote and read them.
+def remove_operations_on_values(
+    operations: Sequence[ClientOperation], out: AbstractSet[str]
+) -> list[ClientOperation]:
+    """Remove all operations that wrote or read the given values.
 
-    If the whole has an order, the rest has one too: nobody else stood between them. A
-    compare-and-set that found such a value becomes a write, which asks for less.
+    If the full history is linearizable, so is the result. A compare-and-set that expected a removed
+    value becomes a plain write, which is a weaker constraint.
     """
     return [
-        replace(item, op=Op.WRITE, expected=NOTHING) if item.expected in out else item
+        replace(item, op=OperationKind.WRITE, expected=INITIAL_VALUE)
+        if item.expected in out
+        else item
         for item in operations
         if item.value not in out
     ]
 
 
-def judge(operations: list[Operation]) -> tuple[int, str]:
-    """Return the exit code and the verdict in words."""
-    counterexample = check_linearizability(operations)
+def report_linearizability(operations: list[ClientOperation]) -> tuple[int, str]:
+    """Check linearizability, and return the exit code and the message to print."""
+    counterexample = find_linearizability_violation(operations)
     if not counterexample:
-        keys = len(by_key(operations))
+        keys = len(group_operations_by_key(operations))
         return EXIT_PASS, f"valid: {len(operations)} operations on {keys} keys"
-    told = {item.invoked: item for item in operations}
+    originals = {item.invoked: item for item in operations}
     lines = [
-        told[item.invoked].text() + (RELAXED if item.op is not told[item.invoked].op else "")
+        originals[item.invoked].describe()
+        + (RELAXED if item.op is not originals[item.invoked].op else "")
         for item in counterexample
     ]
     return EXIT_DIFFERENCE, "\n".join(
@@ -374,4 +430,4 @@ def judge(operations: list[Operation]) -> tuple[int, str]:
 
 
 if __name__ == "__main__":
-    sys.exit(run_checker("linearizability", judge, sys.argv[1:]))
+    sys.exit(run_history_checker("linearizability", report_linearizability, sys.argv[1:]))

@@ -1,11 +1,11 @@
 """A disk and a durable log in memory, for tests and simulation.
 
 The directory behaves like a disk in a crash: writes that were not synced may be lost. ``crash``
-keeps of each un-synced write any of its sectors, in no particular order, and of the un-synced
-creations, renames and removals any prefix; the caller's seed decides. ``fail_next`` lets an
-operation fail. A sync that fails has lost what it should have written, as with a kernel that drops
-the pages: the file reads as before, and a second sync makes nothing of it durable.
-``cut_power_after`` ends everything at a later operation, which is not performed.
+keeps a random subset of the sectors of each unsynced write, and a random prefix of the unsynced
+creations, renames and removals; the caller's seed decides. ``fail_next`` makes an operation fail. A
+failed sync loses the unsynced data, as with a kernel that drops the pages: the file reads as
+before, and a second sync makes nothing of it durable. ``cut_power_after`` simulates a power cut
+after that many further operations.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from random import Random
 
 from onceflow_consensus.errors import StorageFailed, invariant
 from onceflow_consensus.raft.confchange import Configuration
-from onceflow_consensus.raft.log import HeldEntries
+from onceflow_consensus.raft.log import InMemoryEntries
 from onceflow_consensus.raft.messages import (
     EMPTY_HARD_STATE,
     EntryId,
@@ -26,14 +26,13 @@ from onceflow_consensus.raft.messages import (
 )
 
 NO_SNAPSHOT = RaftSnapshot()
-"""What a log begins with that was given nothing."""
+"""The initial snapshot of an empty log."""
 
 
-class MemoryLog(HeldEntries):
-    """Entries above a base position, hard state, and the snapshot the log began with.
+class MemoryLog(InMemoryEntries):
+    """A ``StableLog`` in memory: entries, hard state and the initial snapshot.
 
-    ``newest_snapshot`` replaces what is sent to followers: a state machine knows a newer state
-    than the one the log began with.
+    Replace ``newest_snapshot`` to send followers a newer snapshot than the initial one.
     """
 
     def __init__(self, begun_with: RaftSnapshot = NO_SNAPSHOT) -> None:
@@ -48,11 +47,11 @@ class MemoryLog(HeldEntries):
     def latest_snapshot(self) -> RaftSnapshot | None:
         return self.newest_snapshot()
 
-    def install(self, received: RaftSnapshot) -> None:
-        """Begin anew from a snapshot; an older one than the present is ignored."""
+    def install_snapshot(self, received: RaftSnapshot) -> None:
+        """Reset the log to a snapshot, unless it is not newer than the current one."""
         if received.index > self._begun_with.index:
             self._begun_with = received
-            self.begin_at(EntryId(received.term, received.index))
+            self.reset_to(EntryId(received.term, received.index))
 
     def compact(self, index: LogIndex) -> None:
         """Drop the entries up to ``index``, which must be stored."""
@@ -64,7 +63,7 @@ class MemoryLog(HeldEntries):
             first_index=self.first_index,
             last_index=self.last_index,
         )
-        self.drop_to(EntryId(term or 0, index))
+        self.compact_to(EntryId(term or 0, index))
 
 
 SECTOR_BYTES = 512
@@ -72,12 +71,12 @@ _KEPT_SHARE = 0.5
 
 
 class PowerCutError(Exception):
-    """The machine stopped in the middle of an operation. Reaction: ``crash``, then start anew."""
+    """A simulated power cut during a disk operation. Call ``crash`` next, then restart."""
 
 
 @dataclass(slots=True)
-class _File:
-    """A file as it is read, as it is durable, and the writes between the two."""
+class _MemoryFile:
+    """A file's visible content, its durable content, and the unsynced writes between them."""
 
     content: bytearray
     durable: bytearray
@@ -85,18 +84,18 @@ class _File:
 
 
 class MemoryDisk:
-    """A ``Disk`` whose crashes are decided by the caller."""
+    """An in-memory ``Disk`` with simulated crashes and I/O errors."""
 
     def __init__(
         self, files: dict[str, bytes] | None = None, sector_bytes: int = SECTOR_BYTES
     ) -> None:
         self._files = {
-            name: _File(bytearray(content), bytearray(content))
+            name: _MemoryFile(bytearray(content), bytearray(content))
             for name, content in (files or {}).items()
         }
         self._durable_names = dict(self._files)
         # The directory after each change of a name that is not durable.
-        self._later_names: list[dict[str, _File]] = []
+        self._later_names: list[dict[str, _MemoryFile]] = []
         self._sector_bytes = sector_bytes
         self.sync_count = 0
         self.fail_next: str | None = None
@@ -106,63 +105,65 @@ class MemoryDisk:
         return sorted(self._files)
 
     def read(self, name: str) -> bytes:
-        self._may_fail("read")
+        self._inject_fault("read")
         return bytes(self._files[name].content)
 
     def create(self, name: str, allocated_bytes: int) -> None:
-        self._may_fail("create")
-        self._files[name] = _File(bytearray(allocated_bytes), bytearray(allocated_bytes))
+        self._inject_fault("create")
+        self._files[name] = _MemoryFile(bytearray(allocated_bytes), bytearray(allocated_bytes))
         self._later_names.append(dict(self._files))
 
     def write(self, name: str, offset: int, data: bytes) -> None:
-        self._may_fail("write")
+        self._inject_fault("write")
         file = self._files[name]
-        _put(file.content, offset, data)
+        _write_bytes_at_offset(file.content, offset, data)
         file.unsynced.append((offset, data))
 
     def sync(self, name: str) -> None:
         file = self._files[name]
         if self.fail_next == "sync":
             file.unsynced = []
-        self._may_fail("sync")
+        self._inject_fault("sync")
         self.sync_count += 1
         for offset, data in file.unsynced:
-            _put(file.durable, offset, data)
+            _write_bytes_at_offset(file.durable, offset, data)
         file.unsynced = []
 
     def rename(self, old: str, new: str) -> None:
-        self._may_fail("rename")
+        self._inject_fault("rename")
         self._files[new] = self._files.pop(old)
         self._later_names.append(dict(self._files))
 
     def remove(self, name: str) -> None:
-        self._may_fail("remove")
+        self._inject_fault("remove")
         self._files.pop(name, None)
         self._later_names.append(dict(self._files))
 
     def sync_directory(self) -> None:
-        self._may_fail("sync_directory")
+        self._inject_fault("sync_directory")
         self._durable_names = dict(self._files)
         self._later_names = []
 
     def close(self) -> None:
-        """See ``Disk``."""
+        """Do nothing: there are no resources to release."""
 
-    def damage(self, name: str, offset: int) -> None:
+    def corrupt_byte(self, name: str, offset: int) -> None:
         """Flip the bits of a byte on the disk."""
         file = self._files[name]
         file.content[offset] ^= 0xFF
         file.durable = bytearray(file.content)
 
-    def crash(self, choice: Random) -> MemoryDisk:
-        """Return the disk as it is found after a crash."""
-        kept = choice.randint(0, len(self._later_names))
+    def crash(self, rng: Random) -> MemoryDisk:
+        """Return a new disk with the content that survives a crash."""
+        kept = rng.randint(0, len(self._later_names))
         names = self._later_names[kept - 1] if kept else self._durable_names
         size = self._sector_bytes
-        kept_files = {name: _survivor(file, size, choice) for name, file in names.items()}
+        kept_files = {
+            name: _draw_content_after_crash(file, size, rng) for name, file in names.items()
+        }
         return MemoryDisk(kept_files, size)
 
-    def _may_fail(self, operation: str) -> None:
+    def _inject_fault(self, operation: str) -> None:
         if self.cut_power_after is not None:
             if self.cut_power_after == 0:
                 raise PowerCutError(f"the power is cut before {operation}")
@@ -171,18 +172,18 @@ class MemoryDisk:
             raise StorageFailed(f"the test lets {operation} fail")
 
 
-def _put(content: bytearray, offset: int, data: bytes) -> None:
+def _write_bytes_at_offset(content: bytearray, offset: int, data: bytes) -> None:
     content.extend(bytes(max(0, offset - len(content))))
     content[offset : offset + len(data)] = data
 
 
-def _survivor(file: _File, sector_bytes: int, choice: Random) -> bytes:
+def _draw_content_after_crash(file: _MemoryFile, sector_bytes: int, rng: Random) -> bytes:
     survived = bytearray(file.durable)
     for offset, data in file.unsynced:
         start, end = offset, offset + len(data)
         while start < end:
             stop = min(end, (start // sector_bytes + 1) * sector_bytes)
-            if choice.random() < _KEPT_SHARE:
-                _put(survived, start, data[start - offset : stop - offset])
+            if rng.random() < _KEPT_SHARE:
+                _write_bytes_at_offset(survived, start, data[start - offset : stop - offset])
             start = stop
     return bytes(survived)

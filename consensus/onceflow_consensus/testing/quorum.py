@@ -4,7 +4,7 @@
 
 Directives: ``committed cfg=(ids) [cfgj=(ids)|zero] idx=(...)`` and
 ``vote cfg=(ids) [cfgj=(ids)|zero] votes=(y|n|_ ...)``. Indices and votes are listed for the
-distinct voters in the order in which the two configurations name them; ``_`` is none given.
+distinct voters in the order in which the two configurations name them; ``_`` marks a missing value.
 """
 
 from __future__ import annotations
@@ -19,55 +19,55 @@ from onceflow_consensus.quorum.majority import (
     committed_index,
     vote_result,
 )
-from onceflow_consensus.testing.casefile import CaseKind, CaseUnreadable, Directive, main
+from onceflow_consensus.testing.casefile import CaseFileType, CaseUnreadable, Directive, main
 
 _NOT_GIVEN = "_"
 _VOTES = {"y": True, "n": False}
 
 
-def run_directive(directive: Directive) -> str:
-    given = directive.options({"cfg", "cfgj", "idx", "votes"})
+def run_quorum_directive(directive: Directive) -> str:
+    options = directive.parse_options({"cfg", "cfgj", "idx", "votes"})
     if directive.words:
         raise CaseUnreadable(f"line {directive.line}: cannot use {directive.words[0]!r}")
-    incoming = _peer_ids(directive, given.get("cfg", ()))
-    second = given.get("cfgj")
-    outgoing = [] if second is None or second == ("zero",) else _peer_ids(directive, second)
+    incoming = _parse_peer_ids(directive, options.get("cfg", ()))
+    second = options.get("cfgj")
+    outgoing = [] if second is None or second == ("zero",) else _parse_peer_ids(directive, second)
     ordered = list(dict.fromkeys([*incoming, *outgoing]))
     voters = JointVoters(frozenset(incoming), frozenset(outgoing))
     if directive.command == "committed":
-        return _committed(directive, voters, ordered, given.get("idx", ()))
+        return _run_committed_directive(directive, voters, ordered, options.get("idx", ()))
     if directive.command == "vote":
-        return _vote(directive, voters, ordered, given.get("votes", ()))
+        return _run_vote_directive(directive, voters, ordered, options.get("votes", ()))
     raise CaseUnreadable(f"line {directive.line}: unknown directive {directive.command!r}")
 
 
-def _committed(
+def _run_committed_directive(
     directive: Directive, voters: JointVoters, ordered: Sequence[PeerId], values: Sequence[str]
 ) -> str:
     if len(values) != len(ordered):
-        return _mismatch(ordered, values)
+        return _format_count_mismatch_error(ordered, values)
     acked = {
-        peer: _number(directive, value)
+        peer: _parse_number(directive, value)
         for peer, value in zip(ordered, values, strict=True)
         if value != _NOT_GIVEN
     }
     if 0 in acked.values():
         raise CaseUnreadable(f"line {directive.line}: 0 is not an index; write {_NOT_GIVEN}")
     index = voters.committed_index(acked)
-    lines = [describe(voters.peer_ids, acked), f"{_index_text(index)}\n"]
+    lines = [render_acked_indices(voters.peer_ids, acked), f"{_format_index(index)}\n"]
     mirrored = JointVoters(voters.outgoing, voters.incoming).committed_index(acked)
     if mirrored != index:
-        lines.insert(1, f"{_index_text(mirrored)} <-- via symmetry\n")
+        lines.insert(1, f"{_format_index(mirrored)} <-- via symmetry\n")
     if not voters.is_joint and committed_index(voters.incoming, acked) != index:
         lines.insert(1, "<-- the simple majority decides otherwise\n")
     return "".join(lines)
 
 
-def _vote(
+def _run_vote_directive(
     directive: Directive, voters: JointVoters, ordered: Sequence[PeerId], values: Sequence[str]
 ) -> str:
     if len(values) != len(ordered):
-        return _mismatch(ordered, values)
+        return _format_count_mismatch_error(ordered, values)
     votes: dict[PeerId, bool] = {}
     for peer, value in zip(ordered, values, strict=True):
         if value in _VOTES:
@@ -84,8 +84,11 @@ def _vote(
     return "".join(lines)
 
 
-def describe(voters: frozenset[PeerId], acked: dict[PeerId, int]) -> str:
-    """Draw who has acknowledged how far: the longer the bar, the more voters are behind."""
+def render_acked_indices(voters: frozenset[PeerId], acked: dict[PeerId, int]) -> str:
+    """Draw a text bar chart of the index that each voter has acknowledged.
+
+    The length of a voter's bar is the number of voters with a lower index.
+    """
     if not voters:
         return "<empty majority quorum>"
     count = len(voters)
@@ -98,32 +101,35 @@ def describe(voters: frozenset[PeerId], acked: dict[PeerId, int]) -> str:
     return "".join(lines)
 
 
-def _index_text(index: int) -> str:
+def _format_index(index: int) -> str:
     return "∞" if index == EVERY_INDEX else str(index)
 
 
-def _mismatch(ordered: Sequence[PeerId], values: Sequence[str]) -> str:
+def _format_count_mismatch_error(ordered: Sequence[PeerId], values: Sequence[str]) -> str:
     voters = " ".join(f"{peer}:{{}}" for peer in sorted(ordered))
-    shown = " ".join(_SHOWN.get(value, value) for value in values)
-    return f"error: mismatched input (explicit or _) for voters map[{voters}]: [{shown}]"
+    formatted = " ".join(_MISMATCH_CODES.get(value, value) for value in values)
+    return f"error: mismatched input (explicit or _) for voters map[{voters}]: [{formatted}]"
 
 
-_SHOWN = {_NOT_GIVEN: "0", "n": "1", "y": "2"}
-"""How the format tells of values that do not match the voters."""
+_MISMATCH_CODES = {_NOT_GIVEN: "0", "n": "1", "y": "2"}
+"""The numbers that etcd-raft prints for input values in one of its error messages.
+
+That error is reported if the number of values differs from the number of voters.
+"""
 
 
-def _peer_ids(directive: Directive, values: Sequence[str]) -> list[PeerId]:
-    return [_number(directive, value) for value in values]
+def _parse_peer_ids(directive: Directive, values: Sequence[str]) -> list[PeerId]:
+    return [_parse_number(directive, value) for value in values]
 
 
-def _number(directive: Directive, value: str) -> int:
+def _parse_number(directive: Directive, value: str) -> int:
     if not value.isdecimal():
         raise CaseUnreadable(f"line {directive.line}: {value!r} is not a number")
     return int(value)
 
 
-KIND = CaseKind("quorum", lambda: run_directive)
-"""Quorum cases: no state between directives, compared exactly."""
+KIND = CaseFileType("quorum", lambda: run_quorum_directive)
+"""The test case format for quorum calculations. Output must match exactly."""
 
 
 if __name__ == "__main__":

@@ -21,30 +21,30 @@ from onceflow_consensus.raft.ready import Ready
 from onceflow_consensus.raft.tracker import Progress
 
 
-def majority_text(peer_ids: Iterable[PeerId]) -> str:
+def format_voter_set(peer_ids: Iterable[PeerId]) -> str:
     return "(" + " ".join(f"{peer_id:x}" for peer_id in sorted(peer_ids)) + ")"
 
 
-def voters_text(voters: JointVoters) -> str:
+def format_voters(voters: JointVoters) -> str:
     """Return ``(1 2)``, or ``(1 2)&&(3)`` for a joint quorum."""
-    text = majority_text(voters.incoming)
-    return f"{text}&&{majority_text(voters.outgoing)}" if voters.is_joint else text
+    text = format_voter_set(voters.incoming)
+    return f"{text}&&{format_voter_set(voters.outgoing)}" if voters.is_joint else text
 
 
-def configuration_text(configuration: Configuration) -> str:
-    """Return the configuration in one line, leaving out what is empty."""
-    parts = [f"voters={voters_text(configuration.voters)}"]
+def format_configuration(configuration: Configuration) -> str:
+    """Format a configuration on one line, omitting empty fields."""
+    parts = [f"voters={format_voters(configuration.voters)}"]
     if configuration.learners:
-        parts.append(f"learners={majority_text(configuration.learners)}")
+        parts.append(f"learners={format_voter_set(configuration.learners)}")
     if configuration.learners_next:
-        parts.append(f"learners_next={majority_text(configuration.learners_next)}")
+        parts.append(f"learners_next={format_voter_set(configuration.learners_next)}")
     if configuration.auto_leave:
         parts.append("autoleave")
     return " ".join(parts)
 
 
-def progress_text(progress: Progress, *, is_learner: bool) -> str:
-    """Return what the leader knows of one member, leaving out what is ordinary."""
+def format_progress(progress: Progress, *, is_learner: bool) -> str:
+    """Format a member's replication progress, omitting default values."""
     inflight_count = len(progress.inflights)
     parts = [
         progress.state.value,
@@ -61,15 +61,17 @@ def progress_text(progress: Progress, *, is_learner: bool) -> str:
     return " ".join(part for part in parts if part)
 
 
-def members_text(progress: Mapping[PeerId, Progress], learners: AbstractSet[PeerId]) -> str:
+def format_members_progress(
+    progress: Mapping[PeerId, Progress], learners: AbstractSet[PeerId]
+) -> str:
     return "".join(
-        f"{peer_id}: {progress_text(item, is_learner=peer_id in learners)}\n"
+        f"{peer_id}: {format_progress(item, is_learner=peer_id in learners)}\n"
         for peer_id, item in sorted(progress.items())
     )
 
 
-def data_text(data: bytes) -> str:
-    """Return data in double quotes, with escapes for what cannot be printed."""
+def format_quoted_bytes(data: bytes) -> str:
+    """Return data in double quotes, with unprintable characters escaped."""
     escapes = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t"}
     characters = (
         escapes.get(char) or (char if char.isprintable() else f"\\x{ord(char):02x}")
@@ -78,21 +80,24 @@ def data_text(data: bytes) -> str:
     return '"' + "".join(characters) + '"'
 
 
-def entry_text(entry: Entry) -> str:
-    """Return ``term/index kind data``; a configuration change as its operations."""
+def format_entry(entry: Entry) -> str:
+    """Format a log entry as ``term/index kind data``.
+
+    For a membership change, the data is the list of its operations.
+    """
     if entry.kind is EntryKind.NORMAL:
-        content = data_text(entry.data)
+        content = format_quoted_bytes(entry.data)
     else:
         changes = decode_conf_change(entry.data).changes
         content = " ".join(f"{change.op.value}{change.peer_id}" for change in changes)
     return f"{entry.term}/{entry.index} {entry.kind.value} {content}".rstrip()
 
 
-def entries_text(entries: Iterable[Entry]) -> str:
-    return "".join(entry_text(entry) + "\n" for entry in entries)
+def format_entries(entries: Iterable[Entry]) -> str:
+    return "".join(format_entry(entry) + "\n" for entry in entries)
 
 
-def snapshot_text(raft_snapshot: RaftSnapshot) -> str:
+def format_snapshot(raft_snapshot: RaftSnapshot) -> str:
     """Return position and configuration of a snapshot."""
     configuration = raft_snapshot.configuration
     sets = {
@@ -114,14 +119,14 @@ def snapshot_text(raft_snapshot: RaftSnapshot) -> str:
 _ADDRESSES = {NO_PEER: "None", APPEND_THREAD: "AppendThread", APPLY_THREAD: "ApplyThread"}
 
 
-def _address_text(peer_id: PeerId) -> str:
+def _format_address(peer_id: PeerId) -> str:
     return _ADDRESSES.get(peer_id) or f"{peer_id:x}"
 
 
-def message_text(message: Message, indent: str = "") -> str:
+def format_message(message: Message, indent: str = "") -> str:
     """Return a message, in several lines if it holds entries, a snapshot or responses."""
     parts = [
-        f"{indent}{_address_text(message.sender)}->{_address_text(message.to)}",
+        f"{indent}{_format_address(message.sender)}->{_format_address(message.to)}",
         f"{message.kind.value} Term:{message.term} Log:{message.log_term}/{message.index}",
     ]
     if message.rejected:
@@ -131,27 +136,29 @@ def message_text(message: Message, indent: str = "") -> str:
     if message.vote:
         parts.append(f"Vote:{message.vote}")
     if len(message.entries) == 1:
-        parts.append(f"Entries:[{entry_text(message.entries[0])}]")
+        parts.append(f"Entries:[{format_entry(message.entries[0])}]")
     elif message.entries:
-        lines = "".join(f"\n{indent}  {entry_text(entry)}" for entry in message.entries)
+        lines = "".join(f"\n{indent}  {format_entry(entry)}" for entry in message.entries)
         parts.append(f"Entries:[{lines}\n{indent}]")
     text = " ".join(parts)
     if message.raft_snapshot is not None and message.raft_snapshot.index:
-        text += f"\n{indent}  Snapshot: {snapshot_text(message.raft_snapshot)}"
+        text += f"\n{indent}  Snapshot: {format_snapshot(message.raft_snapshot)}"
     if message.responses:
-        responses = "".join("\n" + message_text(item, indent + "  ") for item in message.responses)
+        responses = "".join(
+            "\n" + format_message(item, indent + "  ") for item in message.responses
+        )
         text += f" Responses:[{responses}\n{indent}]"
     return text
 
 
-def hard_state_text(hard_state: HardState) -> str:
+def format_hard_state(hard_state: HardState) -> str:
     """Return term, vote if one was given, and commit index."""
     vote = f" Vote:{hard_state.vote}" if hard_state.vote else ""
     return f"Term:{hard_state.term}{vote} Commit:{hard_state.commit_index}"
 
 
-def ready_text(ready: Ready[Message]) -> str:
-    """Return what a ``Ready`` asks for, leaving out what is empty."""
+def format_ready(ready: Ready[Message]) -> str:
+    """Format a ``Ready``, omitting empty fields."""
     storage_work = (ready.storage_append, ready.storage_apply)
     messages = (
         *ready.messages,
@@ -164,18 +171,21 @@ def ready_text(ready: Ready[Message]) -> str:
         soft_state = ready.soft_state
         lines.append(f"Lead:{soft_state.raft_leader} State:{soft_state.role.value}")
     if ready.hard_state is not None:
-        lines.append(f"HardState {hard_state_text(ready.hard_state)}")
+        lines.append(f"HardState {format_hard_state(ready.hard_state)}")
     if ready.read_states:
-        reads = (f"{read.index}:{data_text(read.request_context)}" for read in ready.read_states)
+        reads = (
+            f"{read.index}:{format_quoted_bytes(read.request_context)}"
+            for read in ready.read_states
+        )
         lines.append(f"ReadStates [{' '.join(reads)}]")
     if ready.entries:
-        lines.extend(["Entries:", *map(entry_text, ready.entries)])
+        lines.extend(["Entries:", *map(format_entry, ready.entries)])
     if ready.raft_snapshot is not None:
-        lines.append(f"Snapshot {snapshot_text(ready.raft_snapshot)}")
+        lines.append(f"Snapshot {format_snapshot(ready.raft_snapshot)}")
     if ready.committed_entries:
-        lines.extend(["CommittedEntries:", *map(entry_text, ready.committed_entries)])
+        lines.extend(["CommittedEntries:", *map(format_entry, ready.committed_entries)])
     if messages:
-        lines.extend(["Messages:", *map(message_text, messages)])
+        lines.extend(["Messages:", *map(format_message, messages)])
     if not lines:
         return "<empty Ready>"
     return "\n".join([f"Ready MustSync={str(ready.must_sync).lower()}:", *lines]) + "\n"

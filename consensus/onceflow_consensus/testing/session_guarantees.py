@@ -1,18 +1,19 @@
-"""Checker of the session guarantees, and the command ``... .session_guarantees FILE`` around it.
+"""The checker of session guarantees, and its command ``... .session_guarantees FILE``.
 
-The four of Terry and others ("Session guarantees for weakly consistent replicated data", 1994); a
-process of the history is a session:
+It checks the four guarantees of Terry and others ("Session guarantees for weakly consistent
+replicated data", 1994). Each process of the history is a session:
 
-- read your writes: a read shows what the session wrote before, or something newer;
-- monotonic reads: a read shows what the session saw before, or something newer;
-- monotonic writes: what a session writes is newer than what it wrote before;
-- writes follow reads: what a session writes is newer than what it saw before.
+- read your writes: a read returns the session's earlier write, or a newer value;
+- monotonic reads: a read returns what the session read before, or a newer value;
+- monotonic writes: a write is newer than the session's earlier writes;
+- writes follow reads: a write is newer than the values that the session has read.
 
-The history tells values, not which is newer. Each guarantee therefore says of two values of a key
-that one is not newer than the other, and a history keeps all four exactly if these statements go
-round in no circle; a circle is the counterexample. What a session saw includes what stood before
-it: who sees a write has seen all that its writer had written and seen, of other keys too.
-So that a value tells its write, no key may be given the same value twice, nor null.
+A history contains values but not their order. Each guarantee therefore yields ordering constraints
+between two values of a key. The history satisfies all four exactly if these constraints have no
+cycle, and a cycle is the counterexample. Observation is transitive: a session that reads a write
+has also observed everything that its writer had written and read, on any key.
+
+A value must identify its write, so no key may be written twice with the same value, or with null.
 """
 
 from __future__ import annotations
@@ -26,17 +27,17 @@ from enum import Enum
 
 from onceflow_consensus.testing.casefile import EXIT_DIFFERENCE, EXIT_PASS
 from onceflow_consensus.testing.history import (
-    NOTHING,
+    INITIAL_VALUE,
+    ClientOperation,
     HistoryUnreadable,
-    Op,
-    Operation,
+    OperationKind,
     OpResult,
-    run_checker,
+    run_history_checker,
 )
 
 
-class Guarantee(Enum):
-    """Why one value is not newer than another."""
+class SessionGuarantee(Enum):
+    """The rule from which an ordering constraint follows."""
 
     READ_YOUR_WRITES = "read your writes"
     MONOTONIC_READS = "monotonic reads"
@@ -47,162 +48,191 @@ class Guarantee(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Statement:
-    """``older`` is not newer than ``newer``, because ``operation`` came when ``older`` was known.
+class OrderConstraint:
+    """A requirement that one value of a key was written before another value.
 
-    ``operation`` is None for what a key begins with, which is older than everything.
+    The value ``older`` must precede ``newer``. ``operation`` is the operation from which this
+    follows. It is None if ``older`` is the key's initial value, which precedes all others.
     """
 
     older: str
     newer: str
-    guarantee: Guarantee
-    operation: Operation | None
+    guarantee: SessionGuarantee
+    operation: ClientOperation | None
 
-    def text(self) -> str:
-        """Return the statement in one line, for people."""
-        because = "it begins with it" if self.operation is None else self.operation.text()
+    def describe(self) -> str:
+        """Return a one-line description of the constraint."""
+        because = "it begins with it" if self.operation is None else self.operation.describe()
         return f"{self.older} before {self.newer} ({self.guarantee.value}): {because}"
 
 
 _Author = tuple[str, int]
-"""Who wrote a value: a session and the number of its write. One of unknown outcome has no place in
-its session's order, and counts as a session of its own."""
+"""Identifies a write by its session and its number within that session.
+
+A write of unknown outcome has no position in its session's order. It therefore counts as a session
+of its own.
+"""
 
 
 @dataclass(slots=True)
-class _Session:
-    """What a session knows: of each author, how many of its writes."""
+class _WritesSeenBySession:
+    """Records how many of each session's writes one session has observed."""
 
     writes: int = 0
     known: dict[str, int] = field(default_factory=dict[str, int])
 
-    def learn(self, others: dict[str, int]) -> None:
+    def merge_known_writes(self, others: dict[str, int]) -> None:
         for author, count in others.items():
             if self.known.get(author, 0) < count:
                 self.known[author] = count
 
 
-class _Judge:
-    """Reads a history in order of time and collects its statements, key by key."""
+class _OrderConstraintCollector:
+    """Reads a history in time order and collects the ordering constraints of each key."""
 
     def __init__(self) -> None:
-        self.statements: defaultdict[str, list[Statement]] = defaultdict(list)
-        self._sessions: dict[str, _Session] = {}
-        self._past: dict[tuple[str, str], dict[str, int]] = {}
+        self.constraints: defaultdict[str, list[OrderConstraint]] = defaultdict(list)
+        self._sessions: dict[str, _WritesSeenBySession] = {}
+        self._dependencies: dict[tuple[str, str], dict[str, int]] = {}
         self._written: dict[str, dict[str, tuple[list[int], list[str]]]] = {}
 
-    def take_write(self, item: Operation) -> None:
-        """Take the beginning of an update: whatever its session knows is older."""
-        session = self._sessions.setdefault(item.process, _Session())
+    def add_write(self, item: ClientOperation) -> None:
+        """Add the ordering constraints that follow from the start of a write.
+
+        The written value must be newer than every value of the key that the session has observed.
+        """
+        session = self._sessions.setdefault(item.process, _WritesSeenBySession())
         name = (item.key, item.value)
-        if name in self._past or item.value == NOTHING:
+        if name in self._dependencies or item.value == INITIAL_VALUE:
             raise HistoryUnreadable(
                 f"{item.value} is written to key {item.key} twice, or is null: a read of it does "
                 "not tell whose it is"
             )
-        if item.op is Op.CAS and item.outcome is OpResult.OK:
-            self._see(session, item, item.expected)
-        for author, value in self._known_values(session, item.key):
+        if item.op is OperationKind.CAS and item.outcome is OpResult.OK:
+            self._observe_value(session, item, item.expected)
+        for author, value in self._iter_known_values(session, item.key):
             guarantee = (
-                Guarantee.MONOTONIC_WRITES
+                SessionGuarantee.MONOTONIC_WRITES
                 if author == item.process
-                else Guarantee.WRITES_FOLLOW_READS
+                else SessionGuarantee.WRITES_FOLLOW_READS
             )
-            self._state(item, value, item.value, guarantee)
-        if item.op is Op.CAS:
-            # Also of one whose outcome nobody knows: if it happened, it found this.
-            self._state(item, item.expected, item.value, Guarantee.WRITES_FOLLOW_READS)
-        self.statements[item.key].append(Statement(NOTHING, item.value, Guarantee.BEGINNING, None))
-        author, number = self._author(session, item)
-        self._past[name] = {**session.known, author: number}
+            self._add_constraint(item, value, item.value, guarantee)
+        if item.op is OperationKind.CAS:
+            # This holds even if the outcome is unknown: if it succeeded, it saw this value.
+            self._add_constraint(
+                item, item.expected, item.value, SessionGuarantee.WRITES_FOLLOW_READS
+            )
+        self.constraints[item.key].append(
+            OrderConstraint(INITIAL_VALUE, item.value, SessionGuarantee.BEGINNING, None)
+        )
+        author, number = self._assign_write_id(session, item)
+        self._dependencies[name] = {**session.known, author: number}
         numbers, values = self._written.setdefault(item.key, {}).setdefault(author, ([], []))
         numbers.append(number)
         values.append(item.value)
         if item.outcome is OpResult.OK:
             session.known[author] = number
 
-    def take_read(self, item: Operation) -> None:
-        """Take the end of a read: whatever its session knows is not newer than what it shows."""
-        session = self._sessions.setdefault(item.process, _Session())
-        self._see(session, item, item.value)
+    def add_read(self, item: ClientOperation) -> None:
+        """Add the ordering constraints that follow from a completed read.
 
-    def _see(self, session: _Session, item: Operation, seen: str) -> None:
-        for author, value in self._known_values(session, item.key):
+        The result must be at least as new as every value of the key that the session has observed.
+        """
+        session = self._sessions.setdefault(item.process, _WritesSeenBySession())
+        self._observe_value(session, item, item.value)
+
+    def _observe_value(
+        self, session: _WritesSeenBySession, item: ClientOperation, seen: str
+    ) -> None:
+        for author, value in self._iter_known_values(session, item.key):
             guarantee = (
-                Guarantee.READ_YOUR_WRITES if author == item.process else Guarantee.MONOTONIC_READS
+                SessionGuarantee.READ_YOUR_WRITES
+                if author == item.process
+                else SessionGuarantee.MONOTONIC_READS
             )
-            self._state(item, value, seen, guarantee)
-        past = self._past.get((item.key, seen))
-        if past is not None:
-            session.learn(past)
-        elif seen != NOTHING and item.op is Op.READ:
-            # A circle of one. A compare-and-set in turn may have found what was written after it
-            # had begun.
-            self.statements[item.key].append(Statement(seen, seen, Guarantee.ONLY_WRITTEN, item))
+            self._add_constraint(item, value, seen, guarantee)
+        dependencies = self._dependencies.get((item.key, seen))
+        if dependencies is not None:
+            session.merge_known_writes(dependencies)
+        elif seen != INITIAL_VALUE and item.op is OperationKind.READ:
+            # Report it as a cycle of length one. A compare-and-set is exempt, because it may have
+            # seen a value that was written after it began.
+            self.constraints[item.key].append(
+                OrderConstraint(seen, seen, SessionGuarantee.ONLY_WRITTEN, item)
+            )
 
-    def _author(self, session: _Session, item: Operation) -> _Author:
+    def _assign_write_id(self, session: _WritesSeenBySession, item: ClientOperation) -> _Author:
         if item.outcome is OpResult.UNKNOWN:
             return f"{item.process} at {item.invoked}", 1
         session.writes += 1
         return item.process, session.writes
 
-    def _known_values(self, session: _Session, key: str) -> Iterator[tuple[str, str]]:
-        """Yield the newest value of the key that is known of each author."""
+    def _iter_known_values(
+        self, session: _WritesSeenBySession, key: str
+    ) -> Iterator[tuple[str, str]]:
+        """For each writer of a key, yield its newest value that ``session`` has observed."""
         for author, (numbers, values) in self._written.get(key, {}).items():
             count = bisect_right(numbers, session.known.get(author, 0))
             if count:
                 yield author, values[count - 1]
 
-    def _state(self, item: Operation, older: str, newer: str, guarantee: Guarantee) -> None:
+    def _add_constraint(
+        self, item: ClientOperation, older: str, newer: str, guarantee: SessionGuarantee
+    ) -> None:
         if older != newer:
-            self.statements[item.key].append(Statement(older, newer, guarantee, item))
+            self.constraints[item.key].append(OrderConstraint(older, newer, guarantee, item))
 
 
-def check_sessions(operations: Sequence[Operation]) -> list[Statement]:
-    """Return the shortest circle of statements, nothing if all four guarantees are kept."""
-    judge_ = _Judge()
+def find_session_violation(operations: Sequence[ClientOperation]) -> list[OrderConstraint]:
+    """Return a violation of the session guarantees, or an empty list if all four hold.
+
+    The violation is the shortest cycle of ordering constraints.
+    """
+    collector = _OrderConstraintCollector()
     writes = [(item.invoked, item) for item in operations if item.is_update]
     reads = [
         (item.returned, item)
         for item in operations
-        if item.op is Op.READ and item.returned is not None
+        if item.op is OperationKind.READ and item.returned is not None
     ]
     for _, item in sorted(writes + reads, key=lambda pair: pair[0]):
         if item.is_update:
-            judge_.take_write(item)
+            collector.add_write(item)
         else:
-            judge_.take_read(item)
-    circles = [_shortest_circle(statements) for statements in judge_.statements.values()]
-    return min((circle for circle in circles if circle), key=len, default=list[Statement]())
+            collector.add_read(item)
+    cycles = [_find_shortest_cycle(constraints) for constraints in collector.constraints.values()]
+    return min((cycle for cycle in cycles if cycle), key=len, default=list[OrderConstraint]())
 
 
-def _shortest_circle(statements: Sequence[Statement]) -> list[Statement]:
-    following: dict[str, dict[str, Statement]] = {}
-    for statement in statements:
-        following.setdefault(statement.older, {}).setdefault(statement.newer, statement)
-    shortest: list[Statement] = []
-    for start in _on_circles(following):
-        circle = _circle_from(start, following)
-        if circle and (not shortest or len(circle) < len(shortest)):
-            shortest = circle
+def _find_shortest_cycle(constraints: Sequence[OrderConstraint]) -> list[OrderConstraint]:
+    following: dict[str, dict[str, OrderConstraint]] = {}
+    for constraint in constraints:
+        following.setdefault(constraint.older, {}).setdefault(constraint.newer, constraint)
+    shortest: list[OrderConstraint] = []
+    for start in _find_cycle_candidates(following):
+        cycle = _find_cycle_through(start, following)
+        if cycle and (not shortest or len(cycle) < len(shortest)):
+            shortest = cycle
     return shortest
 
 
-def _on_circles(following: dict[str, dict[str, Statement]]) -> set[str]:
-    """Return values among which all circles are: few, unless there are circles."""
+def _find_cycle_candidates(following: dict[str, dict[str, OrderConstraint]]) -> set[str]:
+    """Return a set of values that contains all cycles. It is empty if there is no cycle."""
     forwards = {older: set(edges) for older, edges in following.items()}
     backwards: dict[str, set[str]] = {}
     for older, edges in forwards.items():
         for newer in edges:
             backwards.setdefault(newer, set()).add(older)
     values = set(forwards) | set(backwards)
-    return _led_to(_led_to(values, forwards, backwards), backwards, forwards)
+    return _prune_nodes_without_predecessor(
+        _prune_nodes_without_predecessor(values, forwards, backwards), backwards, forwards
+    )
 
 
-def _led_to(
+def _prune_nodes_without_predecessor(
     values: set[str], forwards: dict[str, set[str]], backwards: dict[str, set[str]]
 ) -> set[str]:
-    """Return the values without those to which nothing leads, and so on."""
+    """Repeatedly remove the values that have no incoming edge, and return the remainder."""
     none: set[str] = set()
     left = set(values)
     sources = {value: len(backwards.get(value, none) & left) for value in left}
@@ -217,34 +247,36 @@ def _led_to(
     return left
 
 
-def _circle_from(start: str, following: dict[str, dict[str, Statement]]) -> list[Statement]:
-    """Return the shortest circle through a value, nothing if there is none."""
-    came_by: dict[str, Statement] = {}
-    ahead = deque([start])
-    while ahead and start not in came_by:
-        value = ahead.popleft()
-        for newer, statement in following.get(value, {}).items():
+def _find_cycle_through(
+    start: str, following: dict[str, dict[str, OrderConstraint]]
+) -> list[OrderConstraint]:
+    """Return the shortest cycle through a value, or an empty list if there is none."""
+    came_by: dict[str, OrderConstraint] = {}
+    frontier = deque([start])
+    while frontier and start not in came_by:
+        value = frontier.popleft()
+        for newer, constraint in following.get(value, {}).items():
             if newer not in came_by:
-                came_by[newer] = statement
-                ahead.append(newer)
-    circle: list[Statement] = []
+                came_by[newer] = constraint
+                frontier.append(newer)
+    cycle: list[OrderConstraint] = []
     value = start
-    while value in came_by and (not circle or value != start):
-        circle.append(came_by[value])
+    while value in came_by and (not cycle or value != start):
+        cycle.append(came_by[value])
         value = came_by[value].older
-    return circle[::-1] if circle and value == start and start in came_by else []
+    return cycle[::-1] if cycle and value == start and start in came_by else []
 
 
-def judge(operations: list[Operation]) -> tuple[int, str]:
-    """Return the exit code and the verdict in words."""
-    circle = check_sessions(operations)
-    if not circle:
+def report_session_guarantees(operations: list[ClientOperation]) -> tuple[int, str]:
+    """Check the session guarantees, and return the exit code and the message to print."""
+    cycle = find_session_violation(operations)
+    if not cycle:
         sessions = len({item.process for item in operations})
         return EXIT_PASS, f"valid: {len(operations)} operations of {sessions} sessions"
     return EXIT_DIFFERENCE, "\n".join(
-        ["invalid: these statements go round in a circle", *(item.text() for item in circle)]
+        ["invalid: these statements go round in a circle", *(item.describe() for item in cycle)]
     )
 
 
 if __name__ == "__main__":
-    sys.exit(run_checker("session_guarantees", judge, sys.argv[1:]))
+    sys.exit(run_history_checker("session_guarantees", report_session_guarantees, sys.argv[1:]))

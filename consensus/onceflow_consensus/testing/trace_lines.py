@@ -1,6 +1,6 @@
-"""Lines of a trace (see ``tracing``) as values, read without believing anything.
+"""Parses and validates the lines of a state trace (see ``tracing``).
 
-A field that is missing or of another type makes the file unreadable, with the line that is wrong.
+A missing or mistyped field makes the file unreadable, and the error gives the line number.
 """
 
 from __future__ import annotations
@@ -15,27 +15,29 @@ from onceflow_consensus.tracing.lines import MORE_TAG, TAG
 
 
 class TraceUnreadable(Exception):  # noqa: N818 - named by what is wrong with the trace
-    """A line is not one of a trace. Reaction: correct the file, or what wrote it."""
+    """A trace line is malformed. Reaction: correct the file, or the program that wrote it."""
 
 
 class TraceRejected(Exception):  # noqa: N818 - named by what happened to the trace
-    """A line cannot be what a correct replica went through. Says which line, and what is wrong."""
+    """Raised for a trace line that no correct replica could have written. The message gives the
+    line and the reason.
+    """
 
 
-class Peer(int):
-    """The number of a replica, which a trace writes as a text."""
+class TracedPeerId(int):
+    """A replica id, which a trace stores as a string."""
 
 
 _Number = Annotated[int, Meta(ge=0)]
 
 
 class TracedMessage(msgspec.Struct, frozen=True):
-    """A message as a line tells it. ``entries`` is the snapshot's index if it carries one."""
+    """A message in a trace line. If it carries a snapshot, ``entries`` is the snapshot's index."""
 
     kind: str = field(name="type")
     term: _Number
-    sender: Peer = field(name="from")
-    to: Peer
+    sender: TracedPeerId = field(name="from")
+    to: TracedPeerId
     entries: _Number
     log_term: _Number = field(name="logTerm")
     index: _Number
@@ -44,24 +46,26 @@ class TracedMessage(msgspec.Struct, frozen=True):
     entry_terms: tuple[int, ...] = field(name="entryTerms")
     context: str
     snapshot_term: _Number = field(name="snapshotTerm", default=0)
-    snapshot_members: frozenset[Peer] = field(name="snapshotMembers", default=frozenset())
+    snapshot_members: frozenset[TracedPeerId] = field(name="snapshotMembers", default=frozenset())
 
 
-class _State(msgspec.Struct):
+class _TracedHardState(msgspec.Struct):
     term: _Number
-    vote: Peer
+    vote: TracedPeerId
     commit_index: _Number = field(name="commit")
 
 
 class _NewMembers(msgspec.Struct):
-    newconf: frozenset[Peer] = frozenset()
+    newconf: frozenset[TracedPeerId] = frozenset()
 
 
-class _Details(msgspec.Struct):
-    """What belongs to some events only.
+class _EventDetails(msgspec.Struct):
+    """Fields that only some events have.
 
-    index: what ``Replicate`` and ``ChangeConf`` put. cc: what ``ApplyConfChange`` brings.
-    terms: where each term begins in the log, told by ``InitState``.
+    Fields:
+        index: the index of the entry that ``Replicate`` or ``ChangeConf`` appends.
+        cc: the new voters of ``ApplyConfChange``.
+        terms: for ``InitState``, the index at which each term begins in the log.
     """
 
     index: _Number = 0
@@ -70,18 +74,18 @@ class _Details(msgspec.Struct):
 
 
 class TracedEvent(msgspec.Struct):
-    """A line: what happened, and the replica's state. ``where`` names the line."""
+    """One trace line: an event and the replica's state. ``where`` gives file and line."""
 
     name: str
-    peer_id: Peer = field(name="nid")
-    state: _State
+    peer_id: TracedPeerId = field(name="nid")
+    state: _TracedHardState
     role: str
     last_index: _Number = field(name="log")
     last_term: _Number = field(name="logTerm")
-    conf: tuple[frozenset[Peer], frozenset[Peer]]
-    learners: frozenset[Peer]
+    conf: tuple[frozenset[TracedPeerId], frozenset[TracedPeerId]]
+    learners: frozenset[TracedPeerId]
     message: TracedMessage | None = field(name="msg", default=None)
-    prop: _Details = field(default_factory=_Details)
+    prop: _EventDetails = field(default_factory=_EventDetails)
     where: str = ""
     ts: float = 0.0
 
@@ -90,33 +94,33 @@ class TracedEvent(msgspec.Struct):
         return JointVoters(*self.conf)
 
     def reject(self, what: str) -> NoReturn:
-        """Find the line wrong."""
+        """Raise ``TraceRejected`` for this line."""
         raise TraceRejected(f"{self.where}: {self.name} of replica {self.peer_id}: {what}")
 
 
-class _Tagged(msgspec.Struct):
+class _LineTag(msgspec.Struct):
     tag: str
 
 
-class _Line(msgspec.Struct):
+class _TraceLine(msgspec.Struct):
     ts: float
     event: TracedEvent
 
 
 def parse_trace(text: str, name: str = "line") -> list[TracedEvent]:
     events = (
-        _parse_line(line, f"{name} {number}")
+        _parse_trace_line(line, f"{name} {number}")
         for number, line in enumerate(text.split("\n"), 1)
         if line.strip()
     )
     return [event for event in events if event is not None]
 
 
-def _parse_line(text: str, where: str) -> TracedEvent | None:
+def _parse_trace_line(text: str, where: str) -> TracedEvent | None:
     try:
-        if msgspec.json.decode(text, type=_Tagged).tag not in {TAG, MORE_TAG}:
+        if msgspec.json.decode(text, type=_LineTag).tag not in {TAG, MORE_TAG}:
             return None
-        line = msgspec.json.decode(text, type=_Line, dec_hook=_peer)
+        line = msgspec.json.decode(text, type=_TraceLine, dec_hook=_decode_peer_id)
     except (msgspec.DecodeError, RecursionError) as error:
         raise TraceUnreadable(f"{where}: {error}") from error
     event = line.event
@@ -126,7 +130,7 @@ def _parse_line(text: str, where: str) -> TracedEvent | None:
     return event
 
 
-def _peer(kind: type, value: object) -> Peer:
-    if kind is not Peer or not isinstance(value, str) or not value.isdecimal():
+def _decode_peer_id(kind: type, value: object) -> TracedPeerId:
+    if kind is not TracedPeerId or not isinstance(value, str) or not value.isdecimal():
         raise ValueError("not the number of a replica, as a text")
-    return Peer(value)
+    return TracedPeerId(value)

@@ -1,27 +1,27 @@
-"""What a replica goes through, as lines of JSON that an outside judge can replay.
+"""State traces: a replica's events as JSON lines that an external checker can replay.
 
-Names and fields are those of etcd-raft's state trace (its ``state_trace.go``), one event a line
-under ``event``: ``name``, ``nid`` (the replica), ``state`` (term, vote, commit index), ``role``,
-``log`` (the last index), ``conf`` (voters, and outgoing voters while joint), ``msg``, ``prop``.
-A line with the tag ``trace`` tells what etcd-raft tells, where it tells it, so that its TLA+ trace
-specification reads it. Lines with the tag ``trace-more`` tell the rest in the same form: a
-follower's ``Commit``, ``BecomePreCandidate``, and messages of which etcd-raft is silent, named
-after their kinds. Numbers of replicas are texts, as there.
+Names and fields follow etcd-raft's state trace (its ``state_trace.go``). Each line has one
+``event`` with ``name``, ``nid`` (the replica), ``state`` (term, vote, commit index), ``role``,
+``log`` (the last index), ``conf`` (voters, and outgoing voters while joint), ``msg`` and ``prop``.
 
-What is added to an event, for a judge that holds whole logs: ``logTerm`` (the last entry's term),
-``learners``, ``learnersNext``, ``autoLeave``; in ``msg`` the ``entryTerms``, the ``context`` and a
-snapshot's ``snapshotTerm`` and ``snapshotMembers``. ``InitState`` lists in ``prop.terms`` where
-each term begins in the log, beginning with what stands below the first entry. ``ts`` is the clock
-that is handed in.
+Lines with the tag ``trace`` are emitted at the same points as in etcd-raft, so that its TLA+ trace
+specification can read them. Lines with the tag ``trace-more`` have the same form and cover the
+remaining events: a follower's ``Commit``, ``BecomePreCandidate``, and messages that etcd-raft does
+not trace, named after their kinds. Replica ids are strings, as in etcd-raft.
 
-A message is told when the engine posts it, which is before it leaves: what a crash takes back is
-never received. A message that is refused is told only if its term was taken before.
+Extra fields support a checker that models whole logs: ``logTerm`` (the last entry's term),
+``learners``, ``learnersNext`` and ``autoLeave``; in ``msg``, ``entryTerms``, ``context``, and a
+snapshot's ``snapshotTerm`` and ``snapshotMembers``. In ``InitState``, ``prop.terms`` lists where
+each term begins in the log, starting with the position before the first entry. ``ts`` comes from
+the caller's clock.
 
-Of Multi-Paxos, lines have the tag ``trace-paxos`` and the same form: ``role`` is the phase,
-``term`` and ``vote`` are the promised ballot, ``Promise``, ``TakeBallot``, ``OpenBallot`` and
-``GiveUp`` are its changes.
+A message is traced when the engine posts it, before it is sent, so after a crash it may never be
+received. A rejected message is traced only if it has already changed the term.
 
-A traced replica (``raft``, ``paxos``, made by ``starting``) is one of its own kind: it overrides
-the few doors of the state through which all changes pass, and adds nothing to the engines when
-nobody asks for a trace.
+Multi-Paxos lines have the tag ``trace-paxos`` and the same form: ``role`` is the phase, ``term``
+and ``vote`` are the promised ballot, and the transitions are ``Promise``, ``TakeBallot``,
+``OpenBallot`` and ``GiveUp``.
+
+A traced replica (``raft``, ``paxos``, created by ``factory``) is a subclass that overrides the few
+state methods through which all changes pass, so tracing costs nothing when it is off.
 """

@@ -1,4 +1,4 @@
-"""How a traced replica is started: like any other, with a place for its lines."""
+"""Starts replicas that write a state trace."""
 
 from __future__ import annotations
 
@@ -9,20 +9,20 @@ from onceflow_consensus.raft.log import StableLog
 from onceflow_consensus.raft.messages import LogIndex
 from onceflow_consensus.raft.options import RaftOptions
 from onceflow_consensus.replica import Engine, Replica
-from onceflow_consensus.tracing.lines import Trace
-from onceflow_consensus.tracing.paxos import TracedPaxos
-from onceflow_consensus.tracing.raft import TracedRaft
+from onceflow_consensus.tracing.lines import TraceWriter
+from onceflow_consensus.tracing.paxos import TracedPaxosNode
+from onceflow_consensus.tracing.raft import TracedRaftNode
 
-_ENGINES = {Engine.RAFT: TracedRaft, Engine.PAXOS: TracedPaxos}
+_ENGINES = {Engine.RAFT: TracedRaftNode, Engine.PAXOS: TracedPaxosNode}
 
 _NS = 1e-9
 
 
-class TraceFile(Trace):
-    """A trace that goes on at the end of a file, each line at once.
+class TraceFile(TraceWriter):
+    """A trace that is appended to a file, and flushed after each line.
 
-    Members of a machine write to files of their own: their clock is the machine's, so that lines
-    can be put together by ``ts``.
+    Each node writes its own file. Nodes on one machine share a clock, so their lines can be merged
+    by ``ts``.
     """
 
     def __init__(self, path: Path) -> None:
@@ -30,7 +30,7 @@ class TraceFile(Trace):
         super().__init__(self._file.write, lambda: time.time_ns() * _NS)
 
     def close(self) -> None:
-        """Write no more."""
+        """Close the file."""
         self._file.close()
 
 
@@ -38,9 +38,9 @@ def start_traced_replica(
     engine: Engine,
     options: RaftOptions,
     stable: StableLog,
-    trace: Trace,
+    trace: TraceWriter,
     *,
     applied_index: LogIndex = 0,
 ) -> Replica:
-    """Start a replica that tells what it goes through; otherwise as ``replica.start_replica``."""
+    """Start a replica that writes a state trace; otherwise like ``replica.start_replica``."""
     return _ENGINES[engine](options, stable, trace, applied_index=applied_index)

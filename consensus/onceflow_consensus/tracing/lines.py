@@ -1,6 +1,6 @@
-"""What lines of a trace are made of, whichever engine is traced. See the package.
+"""Builds trace lines for both engines. The package docstring describes the format.
 
-Must never import anything that does I/O: whoever asks for a trace hands in where lines go.
+This module must not import anything that does I/O: the caller supplies the output function.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from onceflow_consensus.raft.messages import (
     Term,
 )
 from onceflow_consensus.raft.options import RaftOptions
-from onceflow_consensus.raft.ready import EngineDoor, Ready, S
-from onceflow_consensus.raft.tracker import Tracker
+from onceflow_consensus.raft.ready import ConsensusEngine, Ready, S
+from onceflow_consensus.raft.tracker import ProgressTracker
 
 _Message = TypeVar("_Message", Message, PaxosMessage)
 
@@ -34,7 +34,7 @@ TAG = "trace"
 """Marks the lines that etcd-raft's trace has too."""
 
 MORE_TAG = "trace-more"
-"""Marks the lines of which etcd-raft's trace is silent."""
+"""Marks the lines that etcd-raft's trace does not have."""
 
 PAXOS_TAG = "trace-paxos"
 """Marks the lines of Multi-Paxos."""
@@ -46,92 +46,96 @@ _ACTIONS = {
     ChangeOp.ADD_LEARNER: "AddLearner",
     ChangeOp.REMOVE: "RemoveServer",
 }
-"""What etcd-raft calls changes; one that only updates a member is not told."""
+"""etcd-raft's names of membership changes. A change that only updates a member is not traced."""
 
 
-class Trace:
-    """Where lines go."""
+class TraceWriter:
+    """Writes timestamped JSON lines to an output function."""
 
     def __init__(self, write: Callable[[str], object], clock: Callable[[], float]) -> None:
         self._write = write
         self._clock = clock
 
-    def tell(self, tag: str, event: dict[str, object]) -> None:
+    def write_event(self, tag: str, event: dict[str, object]) -> None:
         line = {"tag": tag, "ts": self._clock(), "event": event}
         self._write(json.dumps(line, separators=(",", ":")) + "\n")
 
 
-class Teller(Generic[_Message]):
-    """A traced state: that of an engine, which a subclass is as well, telling every change.
+class StateTracer(Generic[_Message]):
+    """Mixin for an engine's state class that traces every change.
 
-    Commit index, log and configuration change in many places, but never without a message, a
-    change of role or the end of an event following: what changed is told before these.
+    The commit index, log and configuration change in many places, but a message, a role change or
+    the end of an event always follows. Their changes are traced just before these.
 
-    arriving: a message that is being taken. It is told with the state before it, as soon as
-        anything follows from it.
-    tag: of the lines that tell nothing that is the engine's own.
+    Attributes:
+        arriving: the message that is being processed. It is traced with the preceding state, as
+            soon as it has any effect.
+        tag: the tag of the lines that are not specific to the engine.
     """
 
     arriving: _Message | None = None
     tag: str
     peer_id: PeerId
     log: RaftLog
-    tracker: Tracker
+    tracker: ProgressTracker
 
-    def begin(self, trace: Trace) -> None:
+    def start_tracing(self, trace: TraceWriter) -> None:
         self._trace = trace
-        self._told_commit = self.log.commit_index
-        self._told_last = self.log.last_id
-        self._told_configuration = self.tracker.configuration
-        self.tell(self.tag, "InitState", prop={"terms": term_starts(self.log)})
+        self._traced_commit = self.log.commit_index
+        self._traced_last = self.log.last_id
+        self._traced_configuration = self.tracker.configuration
+        self.trace_event(self.tag, "InitState", prop={"terms": find_term_starts(self.log)})
 
-    def told_state(self) -> tuple[Term, PeerId, str]:
+    def get_term_vote_role(self) -> tuple[Term, PeerId, str]:
         """Return term, vote and role."""
         raise NotImplementedError
 
-    def may_propose(self) -> bool:
-        """Whether what is added to the log was proposed here."""
+    def can_propose(self) -> bool:
+        """Return whether new log entries are this replica's own proposals."""
         raise NotImplementedError
 
-    def tell_arrival(self, message: _Message) -> None:
-        """Tell of a message that is being taken."""
+    def trace_receive(self, message: _Message) -> None:
+        """Trace a received message."""
         raise NotImplementedError
 
-    def tell_proposal(self, entry: Entry, before: EntryId) -> None:
-        """Tell of an entry that was proposed when the log ended at ``before``."""
+    def trace_proposal(self, entry: Entry, before: EntryId) -> None:
+        """Trace an entry that was proposed when the log ended at ``before``."""
         raise NotImplementedError
 
-    def tell_commit(self) -> None:
-        """Tell that more is committed."""
+    def trace_commit(self) -> None:
+        """Trace an advance of the commit index."""
         raise NotImplementedError
 
-    def catch_up(self) -> None:
-        """Tell what changed since the last line."""
+    def trace_pending_changes(self) -> None:
+        """Trace all changes since the last line."""
         message, self.arriving = self.arriving, None
         if message is not None:
-            self.tell_arrival(message)
+            self.trace_receive(message)
         last = self.log.last_id
-        if last != self._told_last:
-            before, self._told_last = self._told_last, last
-            if self.may_propose() and last.index > before.index:
+        if last != self._traced_last:
+            before, self._traced_last = self._traced_last, last
+            if self.can_propose() and last.index > before.index:
                 for entry in self.log.slice(before.index + 1, last.index + 1, _UNBOUNDED):
-                    self.tell_proposal(entry, before)
+                    self.trace_proposal(entry, before)
         configuration = self.tracker.configuration
-        if configuration != self._told_configuration:
-            changed: dict[str, object] = {"newconf": texts(configuration.voters.incoming)}
-            self.tell(self.tag, "ApplyConfChange", prop={"cc": changed})
-            self._told_configuration = configuration
-        if self.log.commit_index != self._told_commit:
-            self._told_commit = self.log.commit_index
-            self.tell_commit()
+        if configuration != self._traced_configuration:
+            changed: dict[str, object] = {"newconf": format_peer_ids(configuration.voters.incoming)}
+            self.trace_event(self.tag, "ApplyConfChange", prop={"cc": changed})
+            self._traced_configuration = configuration
+        if self.log.commit_index != self._traced_commit:
+            self._traced_commit = self.log.commit_index
+            self.trace_commit()
 
-    def is_ready(self) -> None:
-        """Tell that work was handed out."""
-        self.catch_up()
-        self.tell(self.tag, "Ready")
+    def trace_ready(self) -> None:
+        """Trace that a ``Ready`` was handed out."""
+        self.trace_pending_changes()
+        self.trace_event(self.tag, "Ready")
 
-    def take(self, message: _Message, take: Callable[[], None]) -> None:
-        """Let the engine take a message; one that it refuses at once is not told."""
+    def step_traced(self, message: _Message, take: Callable[[], None]) -> None:
+        """Call ``take`` to process a message, and trace the message and its effects.
+
+        A message that the engine rejects immediately is not traced.
+        """
         if message.sender not in LOCAL_THREADS:
             self.arriving = message
         try:
@@ -139,9 +143,9 @@ class Teller(Generic[_Message]):
         except MessageRefused:
             self.arriving = None
             raise
-        self.catch_up()
+        self.trace_pending_changes()
 
-    def tell(
+    def trace_event(
         self,
         tag: str,
         name: str,
@@ -150,27 +154,33 @@ class Teller(Generic[_Message]):
         prop: dict[str, object] | None = None,
         last: EntryId | None = None,
     ) -> None:
-        """Write a line: an event with the state as far as it was told, or with another ``last``."""
-        last = self._told_last if last is None else last
-        term, vote, role = self.told_state()
+        """Write one trace line with an event and the replica's state.
+
+        The commit index, log position and configuration are those that were last traced. ``last``
+        overrides the log position.
+        """
+        last = self._traced_last if last is None else last
+        term, vote, role = self.get_term_vote_role()
         event: dict[str, object] = {
             "name": name,
             "nid": str(self.peer_id),
-            "state": {"term": term, "vote": str(vote), "commit": self._told_commit},
+            "state": {"term": term, "vote": str(vote), "commit": self._traced_commit},
             "role": role,
             "log": last.index,
             "logTerm": last.term,
-            **configuration_fields(self._told_configuration),
+            **build_configuration_fields(self._traced_configuration),
         }
         if message is not None:
-            event["msg"] = message_fields(message)
+            event["msg"] = build_message_fields(message)
         if prop:
             event["prop"] = prop
-        self._trace.tell(tag, event)
+        self._trace.write_event(tag, event)
 
 
-def term_starts(log: RaftLog) -> list[tuple[LogIndex, Term]]:
-    """Return where each term begins in a log, beginning with what stands below the first entry."""
+def find_term_starts(log: RaftLog) -> list[tuple[LogIndex, Term]]:
+    """Return the first index of each term in the log, including the position just before the log's
+    first entry.
+    """
     starts: list[tuple[LogIndex, Term]] = []
     for index in range(log.first_index - 1, log.last_index + 1):
         term = log.term_at(index) or 0
@@ -179,24 +189,24 @@ def term_starts(log: RaftLog) -> list[tuple[LogIndex, Term]]:
     return starts
 
 
-def texts(peer_ids: Iterable[PeerId]) -> list[str]:
-    """Return replicas as a trace names them, in order."""
+def format_peer_ids(peer_ids: Iterable[PeerId]) -> list[str]:
+    """Return replica ids as sorted strings, as they appear in a trace."""
     return [str(peer_id) for peer_id in sorted(peer_ids)]
 
 
-def configuration_fields(configuration: Configuration) -> dict[str, object]:
-    """Return what an event says of the configuration in force."""
+def build_configuration_fields(configuration: Configuration) -> dict[str, object]:
+    """Return the fields of an event that describe the active configuration."""
     voters = configuration.voters
     return {
-        "conf": [texts(voters.incoming), texts(voters.outgoing)],
-        "learners": texts(configuration.learners),
-        "learnersNext": texts(configuration.learners_next),
+        "conf": [format_peer_ids(voters.incoming), format_peer_ids(voters.outgoing)],
+        "learners": format_peer_ids(configuration.learners),
+        "learnersNext": format_peer_ids(configuration.learners_next),
         "autoLeave": configuration.auto_leave,
     }
 
 
-def changes_of(entry: Entry) -> list[dict[str, str]]:
-    """Return the changes of the membership that an entry holds, none if it is of another kind."""
+def describe_conf_changes(entry: Entry) -> list[dict[str, str]]:
+    """Return an entry's membership changes as trace fields; empty for a normal entry."""
     if entry.kind is EntryKind.NORMAL:
         return []
     return [
@@ -206,8 +216,8 @@ def changes_of(entry: Entry) -> list[dict[str, str]]:
     ]
 
 
-def message_fields(message: Message | PaxosMessage) -> dict[str, object]:
-    """Return what an event says of its message."""
+def build_message_fields(message: Message | PaxosMessage) -> dict[str, object]:
+    """Return the fields of an event that describe its message."""
     received = message.raft_snapshot
     fields: dict[str, object] = {
         "type": message.kind.value,
@@ -226,46 +236,51 @@ def message_fields(message: Message | PaxosMessage) -> dict[str, object]:
     }
     if received is not None:
         fields["snapshotTerm"] = received.term
-        fields["snapshotMembers"] = texts(received.configuration.peer_ids)
+        fields["snapshotMembers"] = format_peer_ids(received.configuration.peer_ids)
     return fields
 
 
-class TracedDoor(EngineDoor[S, _Message]):
-    """A replica's door that tells what comes and goes; stands before the engine's own."""
+class TracedEngine(ConsensusEngine[S, _Message]):
+    """Mixin that traces an engine's inputs and outputs. List it before the engine's class."""
 
     _traced_state: ClassVar[Callable[..., Any]]
-    """Makes the state that tells every change."""
+    """Creates the state object that traces every change."""
 
     def __init__(
-        self, options: RaftOptions, stable: StableLog, trace: Trace, *, applied_index: LogIndex = 0
+        self,
+        options: RaftOptions,
+        stable: StableLog,
+        trace: TraceWriter,
+        *,
+        applied_index: LogIndex = 0,
     ) -> None:
-        """Start, or start again; see the engine's door for the other arguments."""
+        """Start or restart a traced replica; see the engine's class for the other arguments."""
         start: Any = super().__init__
         start(options, stable, applied_index=applied_index)
         self.state = self._traced_state(options, stable, applied_index, trace)
-        self._traced: Teller[_Message] = self.state
+        self._traced: StateTracer[_Message] = self.state
 
     def tick(self, fresh_timeout_ticks: int) -> None:
         super().tick(fresh_timeout_ticks)
-        self._traced.catch_up()
+        self._traced.trace_pending_changes()
 
     def step(self, message: _Message) -> None:
-        self._traced.take(message, partial(super().step, message))
+        self._traced.step_traced(message, partial(super().step, message))
 
     def apply_conf_change(self, entry: Entry) -> Configuration | None:
         configuration = super().apply_conf_change(entry)
-        self._traced.catch_up()
+        self._traced.trace_pending_changes()
         return configuration
 
     def ready(self) -> Ready[_Message]:
         ready = super().ready()
-        self._traced.is_ready()
+        self._traced.trace_ready()
         return ready
 
     def advance(self) -> None:
-        """See ``EngineDoor``; promises to itself are received one by one."""
+        """See ``ConsensusEngine``. The replica's responses to itself are traced one by one."""
         reports, self._on_advance = self._on_advance, []
         super().advance()
         for report in reports:
             self._on_advance = [report]
-            self._traced.take(report, super().advance)
+            self._traced.step_traced(report, super().advance)

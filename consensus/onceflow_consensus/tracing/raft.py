@@ -1,4 +1,4 @@
-"""A Raft replica that tells what it goes through, as etcd-raft does. See the package."""
+"""A Raft replica that writes a state trace, as etcd-raft does. See the package."""
 
 from __future__ import annotations
 
@@ -15,8 +15,15 @@ from onceflow_consensus.raft.messages import (
 )
 from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions
-from onceflow_consensus.raft.state import Cause, RaftState, Role
-from onceflow_consensus.tracing.lines import MORE_TAG, TAG, Teller, Trace, TracedDoor, changes_of
+from onceflow_consensus.raft.state import RaftState, Role, RoleChangeCause
+from onceflow_consensus.tracing.lines import (
+    MORE_TAG,
+    TAG,
+    StateTracer,
+    TracedEngine,
+    TraceWriter,
+    describe_conf_changes,
+)
 
 _NAMES = {
     MessageKind.APP: "AppendEntriesRequest",
@@ -27,11 +34,11 @@ _NAMES = {
     MessageKind.VOTE: "RequestVoteRequest",
     MessageKind.VOTE_RESP: "RequestVoteResponse",
 }
-"""What etcd-raft calls messages; all others are called by their kind."""
+"""etcd-raft's trace names of messages. All other messages are named after their kind."""
 
 
-class TracedState(Teller[Message], RaftState):
-    """The state of a replica that tells every change."""
+class TracedRaftState(StateTracer[Message], RaftState):
+    """A Raft state that traces every change."""
 
     tag = TAG
 
@@ -40,69 +47,69 @@ class TracedState(Teller[Message], RaftState):
         options: RaftOptions,
         stable: StableLog,
         applied_index: LogIndex,
-        trace: Trace,
+        trace: TraceWriter,
     ) -> None:
         super().__init__(options, stable, applied_index)
-        self.begin(trace)
+        self.start_tracing(trace)
 
-    def told_state(self) -> tuple[Term, PeerId, str]:
+    def get_term_vote_role(self) -> tuple[Term, PeerId, str]:
         return self.term, self.vote, self.role.value
 
-    def may_propose(self) -> bool:
+    def can_propose(self) -> bool:
         return self.role is Role.LEADER
 
-    def tell_arrival(self, message: Message) -> None:
-        self._tell_message("Receive", message, {})
+    def trace_receive(self, message: Message) -> None:
+        self._trace_message("Receive", message, {})
 
-    def tell_proposal(self, entry: Entry, before: EntryId) -> None:
+    def trace_proposal(self, entry: Entry, before: EntryId) -> None:
         if entry.kind is EntryKind.NORMAL:
-            self.tell(TAG, "Replicate", prop={"index": entry.index}, last=before)
+            self.trace_event(TAG, "Replicate", prop={"index": entry.index}, last=before)
             return
-        changes = changes_of(entry)
+        changes = describe_conf_changes(entry)
         prop: dict[str, object] = {"index": entry.index, "cc": {"changes": changes}}
-        self.tell(TAG if changes else MORE_TAG, "ChangeConf", prop=prop, last=before)
+        self.trace_event(TAG if changes else MORE_TAG, "ChangeConf", prop=prop, last=before)
 
-    def tell_commit(self) -> None:
-        self.tell(TAG if self.role is Role.LEADER else MORE_TAG, "Commit")
+    def trace_commit(self) -> None:
+        self.trace_event(TAG if self.role is Role.LEADER else MORE_TAG, "Commit")
 
     def post(self, message: Message) -> None:
-        """Queue a message and tell it."""
+        """Queue a message and trace it."""
         super().post(message)
-        self.catch_up()
+        self.trace_pending_changes()
         prop: dict[str, object] = {}
         own = self.tracker.progress.get(self.peer_id)
         if message.kind is MessageKind.APP and own is not None:
             prop = {"match": own.match_index, "next": own.next_index}
-        self._tell_message("Send", message, prop)
+        self._trace_message("Send", message, prop)
 
-    def become_follower(self, cause: Cause, term: Term, raft_leader: PeerId) -> None:
-        self.catch_up()
+    def become_follower(self, cause: RoleChangeCause, term: Term, raft_leader: PeerId) -> None:
+        self.trace_pending_changes()
         super().become_follower(cause, term, raft_leader)
-        self.tell(TAG, "BecomeFollower")
+        self.trace_event(TAG, "BecomeFollower")
 
     def become_pre_candidate(self) -> None:
-        self.catch_up()
+        self.trace_pending_changes()
         super().become_pre_candidate()
-        self.tell(MORE_TAG, "BecomePreCandidate")
+        self.trace_event(MORE_TAG, "BecomePreCandidate")
 
     def become_candidate(self) -> None:
-        self.catch_up()
+        self.trace_pending_changes()
         super().become_candidate()
-        self.tell(TAG, "BecomeCandidate")
+        self.trace_event(TAG, "BecomeCandidate")
 
     def become_leader(self) -> None:
-        self.catch_up()
+        self.trace_pending_changes()
         super().become_leader()
-        self.tell(TAG, "BecomeLeader")
+        self.trace_event(TAG, "BecomeLeader")
 
-    def _tell_message(self, direction: str, message: Message, prop: dict[str, object]) -> None:
+    def _trace_message(self, direction: str, message: Message, prop: dict[str, object]) -> None:
         known = _NAMES.get(message.kind)
         name = direction + (known or message.kind.value.removeprefix("Msg"))
         tag = MORE_TAG if known is None else TAG
-        self.tell(tag, name, message=message, prop=prop)
+        self.trace_event(tag, name, message=message, prop=prop)
 
 
-class TracedRaft(TracedDoor[RaftState, Message], RaftNode):
-    """A replica that tells what it goes through; otherwise as ``RaftNode``."""
+class TracedRaftNode(TracedEngine[RaftState, Message], RaftNode):
+    """A ``RaftNode`` that writes a state trace."""
 
-    _traced_state = TracedState
+    _traced_state = TracedRaftState

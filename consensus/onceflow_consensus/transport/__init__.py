@@ -1,1 +1,1 @@
-"""What goes over the network: frames, the messages in them, connections, TLS."""
+"""The network transport: frames, message codecs, connections and TLS."""

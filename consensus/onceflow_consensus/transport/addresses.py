@@ -1,9 +1,10 @@
-"""How the members of a group are reached: their addresses, and TLS.
+"""Node addresses and TLS configuration.
 
 A member has two addresses: one for its peers, one for clients, so that the two can have different
-authorities and firewalls. Addresses of members that join later travel in the membership change.
+certificate authorities (CAs) and firewall rules. Addresses of members that join later travel in the
+membership change.
 
-TLS is mutual or not there at all: a side that shows a certificate also demands one from the other,
+TLS is always mutual: a side that presents a certificate also requires one from the other,
 signed by the same authority. TLS 1.3 only, since both ends are ours.
 """
 
@@ -46,7 +47,7 @@ def parse_address(text: str) -> Address:
 
 @dataclass(frozen=True, slots=True)
 class MemberAddresses:
-    """Where peers and where clients reach a member."""
+    """A node's addresses for peers and for clients."""
 
     peer: Address
     client: Address
@@ -56,15 +57,15 @@ _Book = dict[int, tuple[str, str]]
 _decode_book = msgspec.msgpack.Decoder(_Book).decode
 
 
-def encode_book(book: Mapping[PeerId, MemberAddresses]) -> bytes:
-    """Return addresses of members as bytes, equal for equal books."""
+def encode_address_book(book: Mapping[PeerId, MemberAddresses]) -> bytes:
+    """Encode the members' addresses. Equal mappings give equal bytes."""
     return msgspec.msgpack.encode(
         {peer_id: (str(book[peer_id].peer), str(book[peer_id].client)) for peer_id in sorted(book)}
     )
 
 
-def decode_book(data: bytes) -> dict[PeerId, MemberAddresses]:
-    """Return the addresses that ``encode_book`` wrote; none for no data."""
+def decode_address_book(data: bytes) -> dict[PeerId, MemberAddresses]:
+    """Decode the members' addresses. Empty data gives an empty mapping."""
     if not data:
         return {}
     try:
@@ -79,10 +80,10 @@ def decode_book(data: bytes) -> dict[PeerId, MemberAddresses]:
 
 @dataclass(frozen=True, slots=True)
 class TlsFiles:
-    """PEM files: own certificate with its chain, its key, and the authority of the other side.
+    """PEM files for mutual TLS: the certificate chain, its key, and the other side's CA.
 
-    Peers and clients should have different authorities: who holds a certificate of the peers'
-    authority can take part in consensus.
+    Peers and clients should use different CAs, because any certificate from the peers' CA allows
+    taking part in consensus.
     """
 
     certificate: Path
@@ -90,21 +91,21 @@ class TlsFiles:
     authority: Path
 
 
-def server_context(files: TlsFiles) -> ssl.SSLContext:
-    """Return the settings of a listener that demands certificates."""
-    return _loaded(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), files)
+def create_server_tls_context(files: TlsFiles) -> ssl.SSLContext:
+    """Create the TLS context of a listener, which requires client certificates."""
+    return _load_tls_files(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), files)
 
 
-def client_context(files: TlsFiles) -> ssl.SSLContext:
-    """Return the settings of who connects; the listener's name or address is checked."""
-    return _loaded(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), files)
+def create_client_tls_context(files: TlsFiles) -> ssl.SSLContext:
+    """Create the outgoing TLS context, which verifies the listener's name or address."""
+    return _load_tls_files(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), files)
 
 
-def _loaded(context: ssl.SSLContext, files: TlsFiles) -> ssl.SSLContext:
+def _load_tls_files(context: ssl.SSLContext, files: TlsFiles) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     try:
-        context.load_cert_chain(files.certificate, files.key, _refuse_encrypted)
+        context.load_cert_chain(files.certificate, files.key, _reject_encrypted_key)
         context.load_verify_locations(files.authority)
     except OSError as error:  # ssl.SSLError is one
         raise InvalidOptions(
@@ -114,8 +115,8 @@ def _loaded(context: ssl.SSLContext, files: TlsFiles) -> ssl.SSLContext:
     return context
 
 
-def _refuse_encrypted() -> str:
-    """Take the place of OpenSSL's question for a password, which a service would wait at."""
+def _reject_encrypted_key() -> str:
+    """Raise instead of letting OpenSSL prompt for a password, which would block a service."""
     raise InvalidOptions(
         "the TLS private key is encrypted, which is not supported; nothing was started. Decrypt "
         "it with: openssl pkey -in KEY -out NEW_KEY"

@@ -1,13 +1,13 @@
-"""Messages of peers and of clients as bytes (msgpack arrays).
+"""The wire format of peer and client messages (msgpack arrays).
 
-A frame between peers carries a bundle: all messages of one turn of the sender's loop for one peer.
-The engines' messages have the same fields, so that a codec needs to know only their kinds. The
-types of every message are checked before it is stepped; the engine checks its meaning.
+A frame between peers carries a bundle: all messages for that peer from one iteration of the
+sender's event loop. Both engines' messages have the same fields, so a codec only needs to know
+their kinds. The codec checks the types of a message, and the engine checks its meaning.
 
-Every conversation begins with ``Hello`` and is answered by ``Welcome`` or ``Refused``. A client
-then sends requests, each with a number of its choice that the answer repeats; answers may come in
-any order. The order of the fields is the format; ``PROTOCOL_VERSION`` grows with it. Must never
-import anything that does I/O.
+Every connection begins with ``Hello``, to which the response is ``HelloAccepted`` or
+``RefusalResponse``. A client then sends requests, each with an id of its choice that the response
+repeats. Responses may arrive in any order. The order of the fields is the format, and changing it
+requires a new ``PROTOCOL_VERSION``. This module must not import anything that does I/O.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from onceflow_consensus.paxos.messages import PaxosKind, PaxosMessage
 from onceflow_consensus.raft.messages import Entry, EntryKind, Message, MessageKind, RaftSnapshot
 from onceflow_consensus.replica import Engine, PeerMessage
 from onceflow_consensus.storage.records import (
-    DamagedError,
+    CorruptDataError,
     decode_configuration,
     encode_configuration,
 )
@@ -33,8 +33,8 @@ PROTOCOL_VERSION = 1
 Number = Annotated[int, msgspec.Meta(ge=0)]
 
 
-class Purpose(IntEnum):
-    """What a connection is for."""
+class ConnectionPurpose(IntEnum):
+    """The purpose of a connection: peer messages, a snapshot transfer or a client."""
 
     MESSAGES = 1
     SNAPSHOT = 2
@@ -42,34 +42,34 @@ class Purpose(IntEnum):
 
 
 class Refusal(IntEnum):
-    """Why a request was not carried out. Each says what the asker may do."""
+    """Why a request was rejected. Each member documents how the client should react."""
 
     NOT_LEADER = 1
-    """Nothing was done, or the outcome is not known here: ask the leader, with the same number."""
+    """The request had no effect, or its outcome is unknown: resend it unchanged to the leader."""
     OVERLOADED = 2
-    """Nothing was done: too much is under way; wait, then repeat."""
+    """The request had no effect because too much is in flight: wait, then retry."""
     SHUTTING_DOWN = 3
-    """Nothing was done here: ask another member."""
+    """The node is shutting down: resend the request to another node."""
     WRONG_CLUSTER = 4
-    """The connection leads to another group: correct the address."""
+    """The address belongs to another cluster or node: correct the address."""
     NOT_AUTHENTICATED = 5
     """The token is missing or wrong."""
     BAD_REQUEST = 6
-    """The request cannot be carried out as it stands; repeating does not help."""
+    """The request is invalid, so a retry will not help."""
     TOO_STALE = 7
-    """This member is further behind than the read allows: ask another one."""
+    """The node lags more than the read allows: retry on another node."""
     WRONG_VERSION = 8
-    """The members and the asker speak different versions of this protocol."""
+    """The node and the caller use different protocol versions."""
     NOT_TAKEN_OVER = 9
-    """The member that was to lead did not take over: see whether it is up to date, then repeat."""
+    """The leadership transfer failed. Check that its target is up to date, then retry."""
 
 
 class Consistency(IntEnum):
-    """What a read may miss.
+    """How current the response to a query must be.
 
-    LINEARIZABLE: nothing that was answered before the read was asked. SESSION: nothing that its
-    client has seen (``min_index``). STALE: what happened during ``max_age_ms``, if given, else
-    anything.
+    LINEARIZABLE: it reflects every operation that completed before the query. SESSION: it reflects
+    everything that this client has seen (``min_index``). STALE: it may be outdated by up to
+    ``max_age_ms``, or by any amount if that is not set.
     """
 
     LINEARIZABLE = 1
@@ -78,10 +78,10 @@ class Consistency(IntEnum):
 
 
 class Hello(msgspec.Struct, array_like=True, frozen=True):
-    """First frame of who connects. ``sender`` and ``to`` are zero for clients."""
+    """The handshake that opens a connection. ``sender`` and ``to`` are zero for clients."""
 
     version: Number
-    purpose: Purpose
+    purpose: ConnectionPurpose
     cluster_id: str
     engine: str = ""
     sender: Number = 0
@@ -92,15 +92,15 @@ class Hello(msgspec.Struct, array_like=True, frozen=True):
         return f"Hello({self.purpose.name}, {self.cluster_id!r}, {self.sender} to {self.to})"
 
 
-class Welcome(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The answer to a ``Hello`` that is accepted."""
+class HelloAccepted(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """The response to an accepted ``Hello``."""
 
     peer_id: Number
     max_frame_bytes: Number
 
 
-class Refused(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """The answer to a request that is not carried out; ``leader_address`` is empty if unknown."""
+class RefusalResponse(msgspec.Struct, array_like=True, frozen=True, tag=2):
+    """The response to a rejected request. ``leader_address`` is empty if the leader is unknown."""
 
     request_id: Number
     refusal: Refusal
@@ -108,36 +108,38 @@ class Refused(msgspec.Struct, array_like=True, frozen=True, tag=2):
     detail: str = ""
 
 
-class Submitted(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """Outcomes of commands as of ``index``; ``sessions.split_outcome`` reads them."""
+class SubmitResponse(msgspec.Struct, array_like=True, frozen=True, tag=3):
+    """The response to submitted commands: one outcome per command, as of the log index ``index``.
+    Decode an outcome with ``sessions.split_status_and_response``.
+    """
 
     request_id: Number
     index: Number
     outcomes: list[bytes]
 
 
-class ReadAnswered(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """Results of queries, as the state is after ``index``."""
+class ReadResponse(msgspec.Struct, array_like=True, frozen=True, tag=4):
+    """Query results, from the state at ``index``."""
 
     request_id: Number
     index: Number
     results: list[bytes]
 
 
-class Done(msgspec.Struct, array_like=True, frozen=True, tag=5):
-    """An administrative request was carried out; ``body`` is JSON where there is something."""
+class AdminResponse(msgspec.Struct, array_like=True, frozen=True, tag=5):
+    """The response to a completed administrative request. ``body`` holds its result, if any."""
 
     request_id: Number
     body: bytes = b""
 
 
-Answer = Welcome | Refused | Submitted | ReadAnswered | Done
+NodeResponse = HelloAccepted | RefusalResponse | SubmitResponse | ReadResponse | AdminResponse
 
 
-class Submit(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """Carry out commands of one session, numbered from ``first_sequence`` on.
+class SubmitRequest(msgspec.Struct, array_like=True, frozen=True, tag=1):
+    """A request to apply commands of one session, numbered from ``first_sequence``.
 
-    Each is carried out once, however often it is asked for.
+    Each command is applied once, however often it is sent.
     """
 
     request_id: Number
@@ -147,8 +149,8 @@ class Submit(msgspec.Struct, array_like=True, frozen=True, tag=1):
     commands: list[bytes]
 
 
-class Read(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """Answer queries from the state of this member."""
+class ReadRequest(msgspec.Struct, array_like=True, frozen=True, tag=2):
+    """A request to run queries on this node's state."""
 
     request_id: Number
     consistency: Consistency
@@ -157,8 +159,8 @@ class Read(msgspec.Struct, array_like=True, frozen=True, tag=2):
     max_age_ms: Number = 0
 
 
-class TendSession(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """Open, keep or close a session; ``kind`` is a ``CommandKind`` other than COMMAND."""
+class SessionRequest(msgspec.Struct, array_like=True, frozen=True, tag=3):
+    """Open, keep alive or close a session. ``kind`` is any ``CommandKind`` but COMMAND."""
 
     request_id: Number
     kind: Number
@@ -167,21 +169,21 @@ class TendSession(msgspec.Struct, array_like=True, frozen=True, tag=3):
     payload: bytes = b""
 
 
-class GetStatus(msgspec.Struct, array_like=True, frozen=True, tag=4):
-    """Ask a member how it sees itself."""
+class StatusRequest(msgspec.Struct, array_like=True, frozen=True, tag=4):
+    """Request a node's view of the cluster."""
 
     request_id: Number
 
 
-class Transfer(msgspec.Struct, array_like=True, frozen=True, tag=5):
-    """Hand leadership to a voter."""
+class TransferLeadershipRequest(msgspec.Struct, array_like=True, frozen=True, tag=5):
+    """Request a leadership transfer to a voter."""
 
     request_id: Number
     to: Number
 
 
 class ChangeMember(msgspec.Struct, array_like=True, frozen=True, tag=6):
-    """Add, promote or remove one member; ``op`` is the letter of ``ChangeOp``."""
+    """Add, promote or remove one member. ``op`` is the value of a ``ChangeOp``."""
 
     request_id: Number
     op: str
@@ -190,24 +192,36 @@ class ChangeMember(msgspec.Struct, array_like=True, frozen=True, tag=6):
     client_address: str = ""
 
 
-class TakeBackup(msgspec.Struct, array_like=True, frozen=True, tag=7):
-    """Ask for the state in pieces: each answer's body is one, an empty one is the last."""
+class BackupRequest(msgspec.Struct, array_like=True, frozen=True, tag=7):
+    """A request for a backup of the replicated state.
+
+    The node sends the backup in chunks, one per response. A response with an empty body marks the
+    end.
+    """
 
     request_id: Number
 
 
 T = TypeVar("T")
 
-Request = Submit | Read | TendSession | GetStatus | Transfer | ChangeMember | TakeBackup
+Request = (
+    SubmitRequest
+    | ReadRequest
+    | SessionRequest
+    | StatusRequest
+    | TransferLeadershipRequest
+    | ChangeMember
+    | BackupRequest
+)
 
-encode = msgspec.msgpack.Encoder().encode
-"""Returns the body of a frame that carries a message."""
+encode_message = msgspec.msgpack.Encoder().encode
+"""Encode a message as the body of a frame."""
 
 
-def _checked(decode: Callable[[bytes], T]) -> Callable[[bytes], T]:
-    """Return ``decode``, which then raises FrameRefused for other bytes: close the connection."""
+def _convert_decode_errors(decode: Callable[[bytes], T]) -> Callable[[bytes], T]:
+    """Wrap ``decode`` so that it raises ``FrameRefused`` for malformed input."""
 
-    def checked(body: bytes) -> T:
+    def decode_or_refuse(body: bytes) -> T:
         try:
             return decode(body)
         except msgspec.DecodeError as error:
@@ -216,15 +230,15 @@ def _checked(decode: Callable[[bytes], T]) -> Callable[[bytes], T]:
                 "run compatible versions."
             ) from error
 
-    return checked
+    return decode_or_refuse
 
 
-decode_hello = _checked(msgspec.msgpack.Decoder(Hello).decode)
-"""Returns the first message of a connection."""
-decode_request = _checked(msgspec.msgpack.Decoder(Request).decode)
-"""Returns a client's request."""
-decode_answer = _checked(msgspec.msgpack.Decoder(Answer).decode)
-"""Returns a member's answer."""
+decode_hello = _convert_decode_errors(msgspec.msgpack.Decoder(Hello).decode)
+"""Decode the handshake, which is the first message of a connection."""
+decode_request = _convert_decode_errors(msgspec.msgpack.Decoder(Request).decode)
+"""Decode a client's request."""
+decode_node_response = _convert_decode_errors(msgspec.msgpack.Decoder(NodeResponse).decode)
+"""Decode a node's response."""
 
 
 _ENTRY_KINDS = tuple(EntryKind)
@@ -235,8 +249,8 @@ _WireEntry = tuple[_Number, _Number, _Number, bytes]
 _WireSnapshot = tuple[_Number, _Number, bytes, bytes]
 
 
-class _Wire(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A message; the order of the fields is the format."""
+class _WireMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A peer message as it is encoded. The order of the fields is part of the format."""
 
     kind: _Number
     to: _Number
@@ -254,16 +268,16 @@ class _Wire(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(list[_Wire]).decode
+_decode = msgspec.msgpack.Decoder(list[_WireMessage]).decode
 
 _Kind = MessageKind | PaxosKind
 
 
-class Codec:
-    """How the messages of one engine travel.
+class PeerMessageCodec:
+    """Encodes and decodes the peer messages of one engine.
 
-    appends: kinds that bring entries, and the commit index with them. acknowledges: the kind that
-    says up to where they are durable.
+    ``appends`` are the kinds that carry entries and the commit index. ``acknowledges`` is the kind
+    that reports up to which index entries are durable.
     """
 
     def __init__(
@@ -283,7 +297,7 @@ class Codec:
         numbers = self._numbers
         return _encode(
             [
-                _Wire(
+                _WireMessage(
                     numbers[each.kind],
                     each.to,
                     each.sender,
@@ -299,7 +313,7 @@ class Codec:
                         (entry.term, entry.index, _ENTRY_NUMBERS[entry.kind], entry.data)
                         for entry in each.entries
                     ],
-                    _packed(each.raft_snapshot),
+                    _snapshot_to_wire(each.raft_snapshot),
                 )
                 for each in messages
             ]
@@ -307,14 +321,14 @@ class Codec:
 
     def decode(self, body: bytes) -> list[PeerMessage]:
         try:
-            return [self._unpacked(wire) for wire in _decode(body)]
-        except (msgspec.DecodeError, IndexError, DamagedError) as error:
+            return [self._decode_wire_message(wire) for wire in _decode(body)]
+        except (msgspec.DecodeError, IndexError, CorruptDataError) as error:
             raise FrameRefused(
                 f"malformed bundle of messages ({error}); the connection is closed. Check that "
                 "both peers run compatible versions."
             ) from error
 
-    def _unpacked(self, wire: _Wire) -> PeerMessage:
+    def _decode_wire_message(self, wire: _WireMessage) -> PeerMessage:
         received = wire.raft_snapshot
         return self._make(
             kind=self._kinds[wire.kind],
@@ -341,28 +355,28 @@ class Codec:
             context=wire.context,
         )
 
-    def may_wait(self, message: PeerMessage) -> bool:
-        """Whether a message is an append without entries, which may wait for one with some.
+    def is_deferrable_empty_append(self, message: PeerMessage) -> bool:
+        """Return whether a message is an empty append, which can wait for an append with entries.
 
-        Most of them only tell the commit index, which the next append tells as well.
+        Most empty appends only carry the commit index, which the next append carries too.
         """
         return not message.entries and message.kind in self._appends
 
-    def without_overtaken(self, messages: Sequence[PeerMessage]) -> list[PeerMessage]:
-        """Return a bundle without acknowledgements that a later one of the bundle includes.
+    def coalesce_acks(self, messages: Sequence[PeerMessage]) -> list[PeerMessage]:
+        """Drop each acknowledgement that is directly followed by an equal or higher one.
 
-        An acknowledgement of an index holds for everything below it. Leaving one out is like
-        losing it on the way, which the engine has to bear anyway.
+        An acknowledgement covers all lower indices too. Dropping one is like a network loss, which
+        the engine must tolerate anyway.
         """
         kept: list[PeerMessage] = []
         for message in messages:
-            if kept and self._includes(message, kept[-1]):
+            if kept and self._supersedes_ack(message, kept[-1]):
                 kept[-1] = message
             else:
                 kept.append(message)
         return kept
 
-    def _includes(self, later: PeerMessage, earlier: PeerMessage) -> bool:
+    def _supersedes_ack(self, later: PeerMessage, earlier: PeerMessage) -> bool:
         return (
             later.kind is self._acknowledges
             and earlier.kind is self._acknowledges
@@ -373,23 +387,25 @@ class Codec:
         )
 
 
-def _packed(received: RaftSnapshot | None) -> _WireSnapshot | None:
+def _snapshot_to_wire(received: RaftSnapshot | None) -> _WireSnapshot | None:
     if received is None:
         return None
     configuration = encode_configuration(received.configuration)
     return received.index, received.term, configuration, received.data
 
 
-RAFT_CODEC = Codec(Message, tuple(MessageKind), frozenset({MessageKind.APP}), MessageKind.APP_RESP)
-"""How Raft's messages travel."""
+RAFT_CODEC = PeerMessageCodec(
+    Message, tuple(MessageKind), frozenset({MessageKind.APP}), MessageKind.APP_RESP
+)
+"""The codec for Raft messages."""
 
-PAXOS_CODEC = Codec(
+PAXOS_CODEC = PeerMessageCodec(
     PaxosMessage,
     tuple(PaxosKind),
     frozenset({PaxosKind.ACCEPT, PaxosKind.DECIDE}),
     PaxosKind.ACCEPTED,
 )
-"""How Paxos' messages travel."""
+"""The codec for Paxos messages."""
 
 CODECS = {Engine.RAFT: RAFT_CODEC, Engine.PAXOS: PAXOS_CODEC}
 """The codec of each engine."""

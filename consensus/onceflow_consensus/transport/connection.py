@@ -1,17 +1,17 @@
-"""One TCP connection of frames, whose writes of a loop turn go out together.
+"""A framed TCP connection that sends the frames of one event loop iteration in one write.
 
 A frame is::
 
     length of the body (4) | CRC32C of the body (4) | body
 
-Numbers are little-endian. A body is bounded, and a frame that claims more is refused before
-anything of it is kept. A frame whose checksum does not fit ends the connection, because nothing
-behind it can be trusted either. TCP's own checksum misses one damaged segment in some ten thousand,
-and a damaged append would be acknowledged and stored.
+Numbers are little-endian. A frame that announces more than the size limit is rejected before it is
+buffered. A checksum mismatch closes the connection, because later bytes cannot be trusted either.
+TCP's own checksum misses one damaged segment in some ten thousand, and a damaged append would be
+acknowledged and stored.
 
-``FrameLink`` is an asyncio protocol without a task of its own: bytes that arrive are handed over in
-the callback, and frames to send are gathered and written once. Whoever holds a link asks
-``queued_bytes`` before it sends much.
+``FramedConnection`` is an asyncio protocol without a task of its own: received frames are delivered
+from its callback, and outgoing frames are buffered and written together. Callers check
+``queued_bytes`` before they send large amounts.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ def encode_frame(body: bytes) -> bytes:
 
 
 class FrameReader:
-    """Cuts a byte stream into bodies.
+    """Splits a byte stream into frame bodies.
 
-    What does not make a whole frame yet is held in pieces and joined once, so that a large frame
-    is copied once however many pieces it arrives in.
+    The pieces of an incomplete frame are buffered and joined once, so a large frame is copied only
+    once.
     """
 
     def __init__(self, max_body_bytes: int, max_first_bytes: int | None = None) -> None:
-        """Begin a stream; its first body may have another bound than the others."""
+        """Create a reader. ``max_first_bytes`` sets a separate size limit for the first frame."""
         self._max_body_bytes = max_body_bytes
         self._limit_bytes = max_body_bytes if max_first_bytes is None else max_first_bytes
         self._held: list[bytes] = []
@@ -53,7 +53,7 @@ class FrameReader:
         self._needed_bytes = HEADER_BYTES
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Take what arrived; return the bodies that it completes, in order."""
+        """Consume received bytes, and return the bodies of the frames they complete, in order."""
         if self._held:
             self._held.append(data)
             self._held_bytes += len(data)
@@ -90,65 +90,67 @@ class FrameReader:
         return bodies
 
 
-class FrameLink(StreamCallbacks):
-    """A connection.
+class FramedConnection(StreamCallbacks):
+    """A connection that sends and receives checksummed frames.
 
-    on_bodies: gets the link and the frames that arrived together.
-    on_closed: is told once that the connection has ended, with the error if there was one.
-    on_opened: is told that it stands: with TLS, when both sides have shown what they must.
+    Args:
+        frames: splits the received bytes into frames.
+        on_bodies: receives the link and the frames that arrived together.
+        on_closed: called once when the connection has ended, with the error if there was one.
+        on_opened: called when the connection is established, which with TLS is after the handshake.
     """
 
     def __init__(
         self,
         frames: FrameReader,
-        on_bodies: Callable[[FrameLink, list[bytes]], None],
-        on_closed: Callable[[FrameLink, Exception | None], None],
-        on_opened: Callable[[FrameLink], None] | None = None,
+        on_bodies: Callable[[FramedConnection, list[bytes]], None],
+        on_closed: Callable[[FramedConnection, Exception | None], None],
+        on_opened: Callable[[FramedConnection], None] | None = None,
     ) -> None:
-        """Be ready for a connection, what arrives over which ``frames`` cuts."""
+        """Prepare the protocol for a new connection."""
         self.on_bodies = on_bodies
         self._on_closed = on_closed
         self._on_opened = on_opened
         self._reader = frames
         self._transport: asyncio.Transport | None = None
-        self._gathered: list[bytes] = []
+        self._send_buffer: list[bytes] = []
         self._refusal: FrameRefused | None = None
         self._writable = asyncio.Event()
         self._writable.set()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Keep the transport; see ``asyncio.Protocol``."""
+        """Enable keepalive and send any buffered frames; see ``asyncio.Protocol``."""
         self._transport = cast("asyncio.Transport", transport)
         connected = cast("socket.socket | None", transport.get_extra_info("socket"))
         if connected is not None:
-            _notice_silence(connected)
-        if self._gathered:
+            _enable_keepalive(connected)
+        if self._send_buffer:
             self.flush()
         if self._on_opened is not None:
             self._on_opened(self)
 
     def data_received(self, data: bytes) -> None:
-        """Hand over the frames that ``data`` completes; see ``asyncio.Protocol``."""
+        """Pass the completed frames to ``on_bodies``; see ``asyncio.Protocol``."""
         try:
             bodies = self._reader.feed(data)
             if bodies:
                 self.on_bodies(self, bodies)
         except FrameRefused as refusal:
-            self.refuse(refusal)
+            self.close_with_error(refusal)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell whoever holds the link; see ``asyncio.Protocol``."""
+        """Notify the link's owner; see ``asyncio.Protocol``."""
         self._transport = None
-        self._gathered = []
+        self._send_buffer = []
         self._writable.set()
         self._on_closed(self, exc or self._refusal)
 
     def pause_writing(self) -> None:
-        """Make ``drained`` wait; see ``asyncio.Protocol``."""
+        """Make ``wait_writable`` wait; see ``asyncio.Protocol``."""
         self._writable.clear()
 
     def resume_writing(self) -> None:
-        """Let ``drained`` go on; see ``asyncio.Protocol``."""
+        """Wake the callers of ``wait_writable``; see ``asyncio.Protocol``."""
         self._writable.set()
 
     @property
@@ -157,51 +159,51 @@ class FrameLink(StreamCallbacks):
 
     @property
     def queued_bytes(self) -> int:
-        """Bytes that were written and have not left this process."""
+        """The number of bytes in the transport's write buffer."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     @property
-    def has_gathered(self) -> bool:
+    def has_buffered_frames(self) -> bool:
         """Whether ``flush`` has anything to write."""
-        return bool(self._gathered)
+        return bool(self._send_buffer)
 
     def send(self, body: bytes) -> None:
-        """Gather a frame; it leaves with ``flush``."""
-        self._gathered.append(encode_frame(body))
+        """Buffer a frame until the next ``flush``."""
+        self._send_buffer.append(encode_frame(body))
 
     def flush(self) -> None:
-        """Write what was gathered, in one piece."""
-        gathered = self._gathered
+        """Write all buffered frames in one call."""
+        gathered = self._send_buffer
         if gathered and self._transport is not None:
-            self._gathered = []
+            self._send_buffer = []
             self._transport.write(gathered[0] if len(gathered) == 1 else b"".join(gathered))
 
-    async def drained(self) -> None:
-        """Wait until the other side has read most of what was written, or the link has ended."""
+    async def wait_writable(self) -> None:
+        """Wait until the write buffer has drained enough, or the connection has closed."""
         await self._writable.wait()
 
-    def refuse(self, refusal: FrameRefused) -> None:
-        """Close the connection because of what came over it."""
+    def close_with_error(self, refusal: FrameRefused) -> None:
+        """Close the connection because it delivered an invalid frame."""
         self._refusal = refusal
         self.close()
 
     def close(self) -> None:
-        """Close the connection after what was written has left. Idempotent."""
+        """Send the buffered data, then close the connection. Idempotent."""
         if self._transport is not None:
             self.flush()
             self._transport.close()
 
     def abort(self) -> None:
-        """Close the connection at once. Idempotent."""
+        """Close the connection immediately, discarding buffered data. Idempotent."""
         if self._transport is not None:
             self._transport.abort()
 
 
-def _notice_silence(connected: socket.socket) -> None:
-    """End the connection when the other side is gone without a word.
+def _enable_keepalive(connected: socket.socket) -> None:
+    """Make TCP close the connection when the other side disappears without closing it.
 
-    After a partition TCP repeats what was lost ever more rarely; a fresh connection is there at
-    once. Who sends nothing is asked for a sign of life.
+    After a network partition TCP retransmits with growing delays, whereas a new connection works
+    immediately. Idle connections are checked with keepalive probes.
     """
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if sys.platform == "linux":

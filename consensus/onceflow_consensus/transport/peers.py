@@ -1,9 +1,9 @@
-"""Connections to the peers: one to each for messages, made again whenever it ends.
+"""Outgoing connections to peers: one per peer, reopened whenever it ends.
 
-Theory of operation: a turn of the server queues messages; ``flush`` bundles what each peer gets
-into one frame. A peer that is not connected, or does not read, loses its messages, as on any
-network: the engine repeats what matters. The first loss is told, so that a leader stops running
-ahead. Snapshots have connections of their own, so that they never stand before messages.
+Each iteration of the server queues messages, and ``flush`` bundles them into frames per peer.
+Messages to a peer that is disconnected or does not read are dropped, as on any network; the engine
+retransmits what it needs. The first loss is reported, so that a leader stops pipelining. Snapshots
+use separate connections, so that they never delay messages.
 """
 
 from __future__ import annotations
@@ -22,46 +22,47 @@ from onceflow_consensus.replica import PeerMessage
 from onceflow_consensus.transport.addresses import Address
 from onceflow_consensus.transport.codec import (
     PROTOCOL_VERSION,
-    Codec,
+    ConnectionPurpose,
     Hello,
-    Purpose,
-    Refused,
-    Welcome,
-    decode_answer,
-    encode,
+    HelloAccepted,
+    PeerMessageCodec,
+    RefusalResponse,
+    decode_node_response,
+    encode_message,
 )
-from onceflow_consensus.transport.connection import FrameLink, FrameReader
+from onceflow_consensus.transport.connection import FramedConnection, FrameReader
 
 _BUNDLE_BYTES = MAX_FRAME_BYTES // 8
-"""Entries in one frame, beyond the first message: well within what a receiver accepts."""
+"""Soft size limit of the entries in one frame, well below what a receiver accepts."""
 
 _CONNECT_S = 1.0
-"""Longest wait for a connection and its greeting, on any network that a group can live on."""
+"""Timeout for connecting and the handshake. It suffices on any network that suits a cluster."""
 
 _RETRY_MIN_S, _RETRY_MAX_S = 0.02, 0.5
-"""Pause before a connection is tried again: short at first, because a peer that restarts is back
-soon, and bounded, because the group misses it."""
+"""Range of the reconnect backoff. It starts short because a restarting peer is back soon, and is
+capped because the cluster needs the peer.
+"""
 
 
 @dataclass(frozen=True, slots=True)
-class Identity:
-    """Who a member is, as it introduces itself to peers."""
+class NodeIdentity:
+    """The identity that a node presents to its peers."""
 
     cluster_id: str
     engine: str
     peer_id: PeerId
 
-    def hello(self, purpose: Purpose, to: PeerId) -> bytes:
-        """Return the first frame's body of a connection to ``to``."""
-        return encode(
+    def encode_hello(self, purpose: ConnectionPurpose, to: PeerId) -> bytes:
+        """Encode the handshake for a connection to the peer ``to``."""
+        return encode_message(
             Hello(PROTOCOL_VERSION, purpose, self.cluster_id, self.engine, self.peer_id, to)
         )
 
 
 @dataclass(slots=True)
-class _Peer:
+class _PeerConnection:
     address: Address
-    link: FrameLink | None = None
+    link: FramedConnection | None = None
     queued: list[PeerMessage] = field(default_factory=list["PeerMessage"])
     deferred: PeerMessage | None = None
     deferred_s: float = 0.0
@@ -69,64 +70,69 @@ class _Peer:
     refusal: str = ""
 
 
-async def open_link(
+async def open_framed_connection(
     address: Address,
     hello: bytes,
     tls: ssl.SSLContext | None,
-    on_closed: Callable[[FrameLink, Exception | None], None],
-) -> FrameLink:
-    """Connect, introduce ourselves, and return the link once the other side has welcomed us.
+    on_closed: Callable[[FramedConnection, Exception | None], None],
+) -> FramedConnection:
+    """Connect, perform the handshake, and return the link once the other side has accepted it.
 
     Raises:
-        OSError, TimeoutError: there is no connection; try again later.
+        OSError, TimeoutError: the connection failed; retry later.
+        RequestRefused, FrameRefused: the handshake was rejected, or its response is invalid.
     """
     loop = asyncio.get_running_loop()
     greeting: asyncio.Future[bytes] = loop.create_future()
 
-    def take(_link: FrameLink, bodies: list[bytes]) -> None:
+    def on_greeting(_link: FramedConnection, bodies: list[bytes]) -> None:
         if not greeting.done():
             greeting.set_result(bodies[0])
 
-    def closed(link: FrameLink, error: Exception | None) -> None:
+    def on_link_closed(link: FramedConnection, error: Exception | None) -> None:
         if not greeting.done():
             greeting.set_exception(
                 error or ConnectionResetError("connection closed during the handshake")
             )
         on_closed(link, error)
 
-    with ExitStack() as undone:
+    with ExitStack() as cleanup:
         async with asyncio.timeout(_CONNECT_S):
             _, link = await loop.create_connection(
-                lambda: FrameLink(FrameReader(MAX_FRAME_BYTES), take, closed),
+                lambda: FramedConnection(FrameReader(MAX_FRAME_BYTES), on_greeting, on_link_closed),
                 address.host,
                 address.port,
                 ssl=tls,
             )
-            undone.callback(link.abort)
+            cleanup.callback(link.abort)
             link.send(hello)
             link.flush()
-            answer = decode_answer(await greeting)
-        if isinstance(answer, Refused):
+            response = decode_node_response(await greeting)
+        if isinstance(response, RefusalResponse):
             raise RequestRefused(
-                f"{address} rejected the connection: {answer.detail}", answer.refusal.name
+                f"{address} rejected the connection: {response.detail}", response.refusal.name
             )
-        if not isinstance(answer, Welcome):
-            raise FrameRefused(f"{address} sent an unexpected handshake response: {answer}")
-        undone.pop_all()
+        if not isinstance(response, HelloAccepted):
+            raise FrameRefused(f"{address} sent an unexpected handshake response: {response}")
+        cleanup.pop_all()
         return link
 
 
-class PeerLinks:
-    """Ways to the other members.
+class PeerConnectionPool:
+    """Maintains the connections to all peers, and queues messages for them.
 
-    on_lost: is told that messages to a peer are being lost, once until it is reached again.
-    tls: settings of connections to peers. is_muted: everything is dropped.
+    ``on_lost`` is called when a connection ends, and for the first message lost since the peer was
+    last reached.
+
+    Attributes:
+        tls: the TLS context for connections to peers.
+        is_muted: while set, all outgoing messages are dropped.
     """
 
     def __init__(
         self,
-        identity: Identity,
-        codec: Codec,
+        identity: NodeIdentity,
+        codec: PeerMessageCodec,
         tls: ssl.SSLContext | None,
         on_lost: Callable[[PeerId], None],
     ) -> None:
@@ -135,7 +141,7 @@ class PeerLinks:
         self.tls = tls
         self._on_lost = on_lost
         self._clock = asyncio.get_running_loop().time
-        self._peers: dict[PeerId, _Peer] = {}
+        self._peers: dict[PeerId, _PeerConnection] = {}
         self._connectors: dict[PeerId, asyncio.Task[None]] = {}
         self.dropped_count = 0
         self.is_muted = False
@@ -144,10 +150,10 @@ class PeerLinks:
         """Keep connections to exactly these peers."""
         for peer_id in [*self._peers]:
             if addresses.get(peer_id) != self._peers[peer_id].address:
-                self._drop(peer_id)
+                self._remove_peer(peer_id)
         for peer_id, address in addresses.items():
             if peer_id != self._identity.peer_id and peer_id not in self._peers:
-                self._peers[peer_id] = _Peer(address)
+                self._peers[peer_id] = _PeerConnection(address)
                 self._connectors[peer_id] = asyncio.create_task(
                     self._keep_connected(peer_id), name=f"peer-{peer_id}"
                 )
@@ -156,25 +162,25 @@ class PeerLinks:
     def connected(self) -> list[PeerId]:
         return [peer_id for peer_id, peer in self._peers.items() if peer.link is not None]
 
-    def address_of(self, peer_id: PeerId) -> Address:
-        """Return where a peer is reached."""
+    def get_address(self, peer_id: PeerId) -> Address:
+        """Return a peer's address, or raise ``ConnectionError`` if it is unknown."""
         peer = self._peers.get(peer_id)
         if peer is None:
             raise ConnectionError(f"the address of node {peer_id} is unknown")
         return peer.address
 
-    def refusal_of(self, peer_id: PeerId) -> str:
-        """Return why a peer refuses us, empty if it does not."""
+    def get_connect_error(self, peer_id: PeerId) -> str:
+        """Return why the last attempt to connect to a peer failed, or "" if it succeeded."""
         peer = self._peers.get(peer_id)
         return "" if peer is None else peer.refusal
 
     def queue(self, message: PeerMessage) -> None:
-        """Queue a message until ``flush``; messages to strangers are dropped."""
+        """Queue a message until ``flush``. Messages to unknown peers are dropped."""
         peer = self._peers.get(message.to)
         if peer is None:
             self.dropped_count += 1
-        elif self._codec.may_wait(message):
-            # Held back alone: behind it stands, at most, an append that says the same.
+        elif self._codec.is_deferrable_empty_append(message):
+            # Only the latest empty append is deferred, because it supersedes earlier ones.
             if peer.deferred is None:
                 peer.deferred_s = self._clock()
             peer.deferred = message
@@ -185,25 +191,28 @@ class PeerLinks:
 
     @property
     def oldest_deferred_s(self) -> float | None:
-        """Since when an append has waited for one with entries; None if none waits."""
+        """When the oldest waiting empty append was held back; None if no append is waiting."""
         waiting_s = [each.deferred_s for each in self._peers.values() if each.deferred is not None]
         return min(waiting_s) if waiting_s else None
 
-    def release_deferred(self, until_s: float) -> None:
-        """Queue the appends that have waited since ``until_s`` or longer."""
+    def queue_deferred_appends(self, until_s: float) -> None:
+        """Queue the empty appends that have been held back since ``until_s`` or earlier.
+
+        An empty append is held back because a later append with entries would make it unnecessary.
+        """
         for peer in self._peers.values():
             if peer.deferred is not None and peer.deferred_s <= until_s:
                 peer.queued.append(peer.deferred)
                 peer.deferred = None
 
     def flush(self) -> None:
-        """Send what is queued. While muted, everything is dropped instead."""
+        """Send all queued messages, or drop them while the node is muted."""
         for peer_id, peer in self._peers.items():
             if peer.queued:
                 messages, peer.queued = peer.queued, []
                 self._send(peer_id, peer, messages)
 
-    def _send(self, peer_id: PeerId, peer: _Peer, messages: list[PeerMessage]) -> None:
+    def _send(self, peer_id: PeerId, peer: _PeerConnection, messages: list[PeerMessage]) -> None:
         link = peer.link
         is_stuck = link is not None and link.queued_bytes > MAX_PEER_QUEUE_BYTES
         if link is None or self.is_muted or is_stuck:
@@ -213,7 +222,7 @@ class PeerLinks:
                 self._on_lost(peer_id)
             return
         peer.was_told = False
-        for bundle in _bundles(self._codec.without_overtaken(messages)):
+        for bundle in _split_messages_into_frames(self._codec.coalesce_acks(messages)):
             link.send(self._codec.encode(bundle))
         link.flush()
 
@@ -224,13 +233,13 @@ class PeerLinks:
             ended = asyncio.Event()
 
             def on_closed(
-                _link: FrameLink, _error: Exception | None, ended: asyncio.Event = ended
+                _link: FramedConnection, _error: Exception | None, ended: asyncio.Event = ended
             ) -> None:
                 ended.set()
 
             try:
-                hello = self._identity.hello(Purpose.MESSAGES, peer_id)
-                peer.link = await open_link(peer.address, hello, self.tls, on_closed)
+                hello = self._identity.encode_hello(ConnectionPurpose.MESSAGES, peer_id)
+                peer.link = await open_framed_connection(peer.address, hello, self.tls, on_closed)
             except (OSError, FrameRefused, RequestRefused) as error:
                 peer.refusal = str(error)
                 await asyncio.sleep(pause_s)
@@ -242,7 +251,7 @@ class PeerLinks:
             peer.link = None
             self._on_lost(peer_id)
 
-    def _drop(self, peer_id: PeerId) -> None:
+    def _remove_peer(self, peer_id: PeerId) -> None:
         self._connectors.pop(peer_id).cancel()
         link = self._peers.pop(peer_id).link
         if link is not None:
@@ -251,11 +260,11 @@ class PeerLinks:
     async def close(self) -> None:
         connectors = [*self._connectors.values()]
         for peer_id in [*self._peers]:
-            self._drop(peer_id)
+            self._remove_peer(peer_id)
         await asyncio.gather(*connectors, return_exceptions=True)
 
 
-def _bundles(messages: list[PeerMessage]) -> list[list[PeerMessage]]:
+def _split_messages_into_frames(messages: list[PeerMessage]) -> list[list[PeerMessage]]:
     if len(messages) == 1:
         return [messages]
     bundles: list[list[PeerMessage]] = [[]]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import orjson
 
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 
 
 def write_phases(app):
@@ -31,6 +31,6 @@ def write_phases(app):
         file.write(orjson.dumps({"at": time.time(), **phases}) + b"\n")
 
     gc.callbacks.append(on_collection)
-    board = runtime_of(app).context.board
-    show = board.ended
-    board.ended = lambda ended: (on_epoch(ended), show(ended))
+    board = get_runtime(app).context.status_board
+    show = board.record_epoch
+    board.record_epoch = lambda ended: (on_epoch(ended), show(ended))

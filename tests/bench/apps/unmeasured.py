@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from onceflow.observe.metrics import WorkerMetrics
 
-_KEPT = {"exposition"}
+_KEPT = {"render_prometheus"}
 
 
 def _nothing(*_, **__):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from bench.places import CACHE, PEERS, NotRun, fingerprint
 from onceflow.errors import ConfigError
-from onceflow.localkafka.jars import find_java, java_home
+from onceflow.localkafka.jars import find_java, get_java_home
 
 BUILD_S = 600
 
@@ -40,7 +40,7 @@ def _build(java, sources, place):
     maven = shutil.which("mvn")
     if maven is None:
         raise NotRun("Maven is needed to build the program, and mvn is not on PATH")
-    home = java_home(java)
+    home = get_java_home(java)
     if not (home / "bin" / "javac").exists():
         raise NotRun(f"{home} has no javac: a JDK is needed to build the program")
     CACHE.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""The command line: as a tree, for tests that look at all of it, and run in this process."""
+"""Walks the tree of CLI commands, and runs commands in this process."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ from onceflow import cli
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-REFUSAL: Any = typer.BadParameter.__base__
-"""What all errors of usage are; typer has no public name for it."""
+USAGE_ERROR: Any = typer.BadParameter.__base__
+"""The base class of all usage errors; typer has no public name for it."""
 
 
-def commands(name: str = "onceflow", command: Any = None) -> Iterator[tuple[str, Any]]:
-    """Yield a command and those below it, each with the words that call it."""
+def walk_commands(name: str = "onceflow", command: Any = None) -> Iterator[tuple[str, Any]]:
+    """Yield a command and all its subcommands, each with its full name."""
     command = command or get_command(cli.app)
     yield name, command
     if isinstance(command, TyperGroup):
         context = command.context_class(command)
         for below in command.list_commands(context):
-            yield from commands(f"{name} {below}", command.get_command(context, below))
+            yield from walk_commands(f"{name} {below}", command.get_command(context, below))
 
 
-def refusal(arguments: list[str]) -> str:
-    """Return why ``onceflow`` refuses arguments as wrong usage; nothing if it takes them."""
+def find_usage_error(arguments: list[str]) -> str:
+    """Return the usage error that ``onceflow`` reports for the arguments, or "" if valid."""
     name, command, context = "onceflow", get_command(cli.app), None
     try:
         while True:
@@ -44,12 +44,12 @@ def refusal(arguments: list[str]) -> str:
             name, command, arguments = command.resolve_command(context, arguments)
     except typer.Exit:  # after --help and --version
         return ""
-    except REFUSAL as error:
+    except USAGE_ERROR as error:
         return error.format_message() or type(error).__name__
 
 
 def run_command(*words: str) -> tuple[int, str, str]:
-    """Run ``onceflow`` with these words; return its exit code, output and talk."""
+    """Run ``onceflow`` with these arguments; return its exit code, stdout and stderr."""
     out, err = io.StringIO(), io.StringIO()
     with redirect_stdout(out), redirect_stderr(err), pytest.raises(SystemExit) as left:
         cli.main([*words])

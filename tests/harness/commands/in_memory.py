@@ -8,34 +8,43 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.tables.row_layouts import shape_of
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.kafka import changelog_reader
-from onceflow.kafka.offsets import Committed
-from onceflow.kafka.producer import OutgoingRows
+from onceflow.kafka.command_writer import OutgoingPartitionBatch
+from onceflow.kafka.offsets import OffsetAndMetadata
 from onceflow.operate import lag
 from onceflow.operate.dlq import redrive
-from onceflow.operate.dlq.dead_letters import LetterBox, Replayed, find_late
-from onceflow.operate.dlq.redrive import Readiness
+from onceflow.operate.dlq.dead_letters import (
+    DeadLetterQueue,
+    RedriveReceipt,
+    find_late_dead_letters,
+)
+from onceflow.operate.dlq.redrive import RedriveStatus
 from onceflow.operate.reset import execute
-from onceflow.operate.reset.planning import GUARD, plan_reset, refuse
+from onceflow.operate.reset.planning import RESET_GUARD, check_reset_allowed, plan_reset
 from onceflow.operate.state import table_reader
-from onceflow.operate.state.table_reader import StateSource, read_state
+from onceflow.operate.state.table_reader import TableChangelogSource, read_state_from_changelog
 from onceflow.testing import TopologyDriver
-from onceflow.testing.memory_clients import Entry, MemoryAdmin, MemoryOffsets, MemoryReader
+from onceflow.testing.memory_clients import (
+    MemoryAdmin,
+    MemoryOffsetReader,
+    MemoryReader,
+    PendingRecord,
+)
 
 if TYPE_CHECKING:
     from onceflow.ids import Partition
     from onceflow.testing.memory_clients import MemoryLog
 
 
-class Admin(MemoryAdmin):
-    """What the command asks besides."""
+class CommandAdmin(MemoryAdmin):
+    """An in-memory admin client with the additional call that the commands need."""
 
     async def offsets_for_times(
         self, times_ms: dict[Partition, int]
     ) -> dict[Partition, int | None]:
-        """Return the first offset at a time of each partition."""
+        """Return each partition's first offset at or after the given timestamp."""
         found = {}
         for partition, at_ms in times_ms.items():
             run = self._log.read(partition, 0, 10**9, 0)
@@ -44,16 +53,16 @@ class Admin(MemoryAdmin):
         return found
 
 
-class Offsets(MemoryOffsets):
-    """Committed offsets, also for who blocks."""
+class BlockingOffsets(MemoryOffsetReader):
+    """In-memory committed offsets, with a blocking read."""
 
-    def read(self, _group, partitions, *_how):
-        """Return them."""
+    def read_blocking(self, _group, partitions, *_how):
+        """Return the committed offsets of the partitions."""
         return {each: self._log.committed(each) for each in partitions}
 
 
-class Writer:
-    """The tool's writer; nobody else has its id."""
+class MemoryToolWriter:
+    """An in-memory `CommandTxnWriter`; no other producer shares its transactional id."""
 
     holds_id = False
 
@@ -67,18 +76,18 @@ class Writer:
         pass
 
     def take_over(self) -> None:
-        """Hold the id."""
+        """Take over the transactional id."""
         self.holds_id = True
 
     def write(self, records) -> None:
         """Commit records."""
-        self._log.add([Entry(*record) for record in _ordered(records)], {})
+        self._log.add([PendingRecord(*record) for record in _to_entry_fields(records)], {})
 
 
-def _ordered(records):
-    """Yield the fields of records as the log has them."""
+def _to_entry_fields(records):
+    """Yield the fields of each record in the order of a log entry."""
     for each in records:
-        if isinstance(each, OutgoingRows):
+        if isinstance(each, OutgoingPartitionBatch):
             for key, value in zip(each.keys, each.values, strict=True):
                 yield each.topic, key, value, each.number, None, None
         else:
@@ -89,19 +98,20 @@ async def reset(app, log, directory, monkeypatch, wish, *, killed_in=None):
     """Reset a stopped application, and return the plan.
 
     Args:
-        app: made anew, and not started.
-        log: what it had.
-        directory: its stores.
-        monkeypatch: of the test.
+        app: a new instance that has not been started.
+        log: the application's topics and offsets.
+        directory: the directory of its state stores.
+        monkeypatch: the test's fixture.
         wish: options of the reset.
-        killed_in: the step of `reset_doing` at which the command dies; of its commits the last one.
+        killed_in: the step of the reset in which the command is killed. For
+            ``commit_as_non_member`` this is the last commit.
     """
 
     def commit(_config, _group, offsets):
-        is_guard = all(metadata.startswith(GUARD) for _, metadata in offsets.values())
-        if killed_in == "commit_from_outside" and not is_guard:
+        is_guard = all(metadata.startswith(RESET_GUARD) for _, metadata in offsets.values())
+        if killed_in == "commit_as_non_member" and not is_guard:
             killed()
-        log.add([], {partition: Committed(*at) for partition, at in offsets.items()})
+        log.add([], {partition: OffsetAndMetadata(*at) for partition, at in offsets.items()})
 
     def killed(*_):
         raise KeyboardInterrupt
@@ -115,34 +125,34 @@ async def reset(app, log, directory, monkeypatch, wish, *, killed_in=None):
         memory.setattr(
             changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(log, at)
         )
-        memory.setattr(lag, "Admin", lambda *_: Admin(log))
+        memory.setattr(lag, "KafkaAdmin", lambda *_: CommandAdmin(log))
         memory.setattr(execute, "describe_group", nobody)
         for module in (lag, execute):
-            memory.setattr(module, "CommittedOffsets", lambda _: Offsets(log))
-        memory.setattr(execute, "fence", lambda *_: None)
-        memory.setattr(execute, "ToolWriter", lambda *_: Writer(log))
-        memory.setattr(execute, "commit_from_outside", commit)
-        plan = plan_reset(app.conf.id, wish, await execute.look(app, wish, []))
-        refuse(plan)
-        if killed_in not in {None, "commit_from_outside"}:
+            memory.setattr(module, "CommittedOffsetReader", lambda _: BlockingOffsets(log))
+        memory.setattr(execute, "fence_transactional_id", lambda *_: None)
+        memory.setattr(execute, "CommandTxnWriter", lambda *_: MemoryToolWriter(log))
+        memory.setattr(execute, "commit_as_non_member", commit)
+        plan = plan_reset(app.conf.id, wish, await execute.collect_app_state(app, wish, []))
+        check_reset_allowed(plan)
+        if killed_in not in {None, "commit_as_non_member"}:
             memory.setattr(execute, killed_in, killed)
-        execute.do_reset(app, plan, lambda _: None)
+        execute.execute_reset(app, plan, lambda _: None)
     return plan
 
 
-def ready_letters(log, app_id):
-    """Return the dead letters, and those of them that can be sent back."""
+def find_ready_dead_letters(log, app_id):
+    """Return the dead-letter queue and its records that are ready for replay."""
     dead, notes = f"{app_id}-dead-letter", f"{app_id}-dead-letter-replayed"
     log.create(notes, 1, {})
-    box = LetterBox(app_id, None, dead, f"id-{dead}", 1, notes, has_notes=True)
-    letters = list(box.letters(None, lambda *_: None))
+    box = DeadLetterQueue(app_id, None, dead, f"id-{dead}", 1, notes, has_notes=True)
+    letters = list(box.read_dead_letters(None, lambda *_: None))
     counts = {p.topic: 1 + p.number for p in sorted(log.all_partitions())}
-    plan = redrive.plan_replay(letters, box.notes(), counts, lambda _: True)
-    return box, [each.letter for each in plan if each.standing is Readiness.READY]
+    plan = redrive.plan_redrive(letters, box.read_receipts(), counts, lambda _: True)
+    return box, [each.letter for each in plan if each.standing is RedriveStatus.READY]
 
 
-class World:
-    """A program that lives again and again, over the same log and stores."""
+class RestartableApp:
+    """An application that is started repeatedly on the same log and state stores."""
 
     def __init__(self, directory, monkeypatch, declare):
         self.directory, self.monkeypatch, self.declare = directory, monkeypatch, declare
@@ -159,46 +169,48 @@ class World:
         return driver
 
     async def live(self, *records, declare=None, advance=0):
-        """Process records, given as topic, value and time, and all that comes of them."""
+        """Run the application on (topic, value, timestamp) records and all records they cause."""
         async with self.start(declare) as driver:
             await feed(driver, records)
             await driver.advance(advance)
             return driver
 
     async def die(self, *records):
-        """Process records, and be killed before what they send to the program itself is read."""
+        """Process records, then crash before reading what the application sent to itself."""
         async with self.start() as driver:
             await feed(driver, records)
-            await driver._process()
+            await driver._wait_for_processing()
             await driver._end_epoch()
-            driver._left(RuntimeError("killed"), 9)
+            driver._on_worker_exit(RuntimeError("killed"), 9)
 
     async def reset(self, wish, **options):
         app = self.make_app()
         return await reset(app, self.log, self.directory, self.monkeypatch, wish, **options)
 
     def replay(self, time_ms=None):
-        """Send all dead letters back; return how many."""
+        """Replay all dead letters that are ready; return their number."""
         log = self.log
         with self.monkeypatch.context() as memory:
             memory.setattr(
                 changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(log, at)
             )
-            memory.setattr(redrive, "ToolWriter", lambda *_: Writer(log))
-            box, ready = ready_letters(log, "shop")
-            note = Replayed(0, "me")
-            return redrive.replay_letters(box, ready, note, lambda *_: None, time_ms)
+            memory.setattr(redrive, "CommandTxnWriter", lambda *_: MemoryToolWriter(log))
+            box, ready = find_ready_dead_letters(log, "shop")
+            note = RedriveReceipt(0, "me")
+            return redrive.redrive_dead_letters(box, ready, note, lambda *_: None, time_ms)
 
     async def late(self, time_ms=None):
-        """Return which dead letters would be late if they were sent back."""
+        """Return the dead letters that would be late if they were replayed."""
         log = self.log
         with self.monkeypatch.context() as memory:
             memory.setattr(
                 changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(log, at)
             )
-            memory.setattr(lag, "Admin", lambda *_: Admin(log))
-            memory.setattr(lag, "CommittedOffsets", lambda _: Offsets(log))
-            return await find_late(self.make_app(), ready_letters(log, "shop")[1], time_ms)
+            memory.setattr(lag, "KafkaAdmin", lambda *_: CommandAdmin(log))
+            memory.setattr(lag, "CommittedOffsetReader", lambda _: BlockingOffsets(log))
+            return await find_late_dead_letters(
+                self.make_app(), find_ready_dead_letters(log, "shop")[1], time_ms
+            )
 
     def values(self, topic):
         return [json.loads(record.value) for record in self.log.records(topic)]
@@ -213,16 +225,20 @@ def topic(app, name):
     return app.topic(name, key_type=str, value_serializer="json")
 
 
-def state(world, name, wish):
-    """Return the rows that the command would show of a table."""
+def read_table_entries(world, name, wish):
+    """Return the entries of a table as the command would print them."""
     [source] = [
-        each for each in runtime_of(world.make_app()).state_registry.sources() if each.name == name
+        each
+        for each in get_runtime(world.make_app()).state_registry.list_state_sources()
+        if each.name == name
     ]
     numbers = tuple(each.number for each in world.log.partitions(source.changelog_topic_name))
-    found = StateSource(name, source.changelog_topic_name, shape_of(source), numbers)
+    found = TableChangelogSource(
+        name, source.changelog_topic_name, create_row_decoder(source), numbers
+    )
     with world.monkeypatch.context() as memory:
         memory.setattr(
             changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(world.log, at)
         )
-        memory.setattr(table_reader, "reader_pool", nullcontext)
-        return read_state(None, found, wish, 100, lambda *_: None).rows
+        memory.setattr(table_reader, "open_reader_pool", nullcontext)
+        return read_state_from_changelog(None, found, wish, 100, lambda *_: None).rows

@@ -1,4 +1,4 @@
-"""Runs commands of operators in this process, about an application that a test writes to a file.
+"""Runs operator commands in this process against an application that a test writes to a file.
 
 Workers may run the same application.
 """
@@ -18,28 +18,32 @@ from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 from harness.commands.command_line import run_command
 from harness.waiting import until
 from harness.workers.app_workers import Program
-from onceflow.supervisor.embedded_coordinator import hosted_group, in_directory, present_address
+from onceflow.supervisor.embedded_coordinator import (
+    build_directory_arguments,
+    find_running_coordinator,
+    run_embedded_coordinator,
+)
 
 FAR_S = 600.0
-"""A bound that no test is about."""
+"""A timeout so long that no test reaches it."""
 
 _numbers = itertools.count()
 
 
 @contextmanager
-def group_beside(datadir):
-    """A group of one that runs meanwhile, as beside a worker, so that no command starts one."""
+def running_coordinator(datadir):
+    """Run a single-node coordinator, as a worker would have, so that no command starts one."""
     directory = datadir / "coordinator"
-    with hosted_group(in_directory(directory)):
-        until(lambda: present_address(directory) is not None)
+    with run_embedded_coordinator(build_directory_arguments(directory)):
+        until(lambda: find_running_coordinator(directory) is not None)
         yield
 
 
 class OperatedApp:
-    """An application of which commands are asked.
+    """An application against which commands are run.
 
-    ``source`` is its module's text, which finds its id in APP, its broker in BROKER and its data
-    directory in DATADIR.
+    ``source`` is the source code of its module, which finds its id in APP, its broker in BROKER and
+    its data directory in DATADIR.
     """
 
     def __init__(self, folder, kafka, app_id, source):
@@ -101,13 +105,13 @@ class OperatedApp:
         return producer
 
     def run(self, *words):
-        """Run a command; its exit code, output and talk. APP among the words is the application."""
+        """Run a command; return exit code, stdout and stderr. The word APP names the app."""
         # A process runs one command, and an application's clients are not opened again.
         self.forget()
         return run_command(*(f"{self.module}:app" if word == "APP" else word for word in words))
 
-    def document(self, *words, code=0):
-        """Run a command with ``-o json``; what it says."""
+    def build_document(self, *words, code=0):
+        """Run a command with ``-o json`` and return the parsed output."""
         found, out, err = self.run(*words, "-o", "json")
         assert found == code, err
         return json.loads(out)
@@ -116,8 +120,10 @@ class OperatedApp:
         sys.modules.pop(self.module, None)
 
 
-class WorkedApp(OperatedApp):
-    """The same, and workers of it. ``body`` is its program behind ``app = onceflow.App(…)``."""
+class AppWithWorkers(OperatedApp):
+    """An `OperatedApp` that can also run workers. ``body`` is the code after
+    ``app = onceflow.App(…)``.
+    """
 
     def __init__(self, folder, kafka, app_id, body, partitions):
         head = "import os, onceflow\napp = onceflow.App({}, broker={}, {}topic_partitions={})\n"
@@ -131,8 +137,8 @@ class WorkedApp(OperatedApp):
 
 
 @contextmanager
-def operated_in(folder):
-    """Let commands find programs in a folder; yields a list of those to stop and forget."""
+def apps_in_folder(folder):
+    """Let commands import applications from a folder; yield a list of applications to clean up."""
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(str(folder))
         patch.chdir(folder)
@@ -158,4 +164,4 @@ TOTALS = """
             counts[key] += 1
             await out.send(value=[key, totals[key], sorted(tags[key]), counts[key].current()])
 """
-"""A program that shows a plain table, sets and windows in each of its outputs."""
+"""A program whose every output shows the state of a plain, a set and a windowed table."""

@@ -1,7 +1,7 @@
-"""Groups that keep the record of fault runs: three real members, or the supervisor's group of one.
+"""Coordinator clusters for fault runs: three real nodes, or the supervisor's single node.
 
-Workers reach the members through ports that can be cut. A watch asks the group all the time what it
-has recorded, so that a decision that changes is seen, whatever becomes of the members meanwhile.
+Workers reach the nodes through ports that can be cut. A watcher polls the transaction log
+continuously, so that a changed decision is detected whatever happens to the nodes afterwards.
 """
 
 from __future__ import annotations
@@ -16,25 +16,28 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from harness.commands.command_line import run_command
-from harness.consensus.links import LinkState, Passage
-from harness.consensus.process_cluster import HOST, MetaGroup, call
-from harness.databases.server_process import family
+from harness.consensus.links import LinkState, SingleLinkProxy
+from harness.consensus.process_cluster import HOST, ProcessCluster, run_meta_command
+from harness.databases.server_process import list_process_tree
 from onceflow.coordinator.client import CoordinatorClient
-from onceflow.coordinator.messages import Decision, TxnStanding
+from onceflow.coordinator.messages import TxnCategory, TxnDecision
 from onceflow.errors import OnceflowError
-from onceflow.supervisor.embedded_coordinator import hosted_group, in_directory
+from onceflow.supervisor.embedded_coordinator import (
+    build_directory_arguments,
+    run_embedded_coordinator,
+)
 from onceflow_consensus.client import ClientOptions
 from onceflow_consensus.transport.addresses import parse_address
 
 FOUNDERS = 3
 SPARES = 3
-PATIENCE_S = 120.0
-"""With each step of a group; an idle machine needs a second."""
-LOOK_S = 0.5
+CLUSTER_TIMEOUT_S = 120.0
+"""Timeout for each operation on a cluster; an idle machine needs a second."""
+WATCH_INTERVAL_S = 0.5
 
 
-class _Members(MetaGroup):
-    """Members that clients reach through passages, the spare ones included."""
+class _ProxiedCluster(ProcessCluster):
+    """A cluster whose nodes, including the spare ones, clients reach through proxies."""
 
     def __init__(self, folder):
         super().__init__(folder, FOUNDERS + SPARES, FOUNDERS, {})
@@ -44,7 +47,7 @@ class _Members(MetaGroup):
     async def open(self):
         await super().open()
         for member, port in self.client_ports.items():
-            self.passages[member] = await Passage(port).open()
+            self.passages[member] = await SingleLinkProxy(port).open()
         for member in self.voters:
             self.start(member)
 
@@ -57,7 +60,7 @@ class _Members(MetaGroup):
         return f"{HOST}:{self.doors[member].port},{HOST}:{self.passages[member].port}"
 
     def others_of(self, _):
-        """The present voters: founders may have been replaced."""
+        """Return the current voters, since founders may have been replaced."""
         return sorted(self.voters)
 
     @property
@@ -65,9 +68,9 @@ class _Members(MetaGroup):
         return ",".join(f"{HOST}:{passage.port}" for passage in self.passages.values())
 
     async def wait_follows(self, member):
-        """Wait until a member that was added knows what the leader knew when it was."""
+        """Wait until an added node has applied the leader's current commit index."""
         known = (await self.status(await self.leader()))["commit_index"]
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(CLUSTER_TIMEOUT_S):
             while True:
                 status = await self.status(member)
                 if status is not None and status["applied_index"] >= known:
@@ -75,17 +78,17 @@ class _Members(MetaGroup):
                 await asyncio.sleep(0.1)
 
 
-class ThreeMembers:
-    """A group of three ``onceflow meta serve``; a context manager."""
+class ThreeNodeCluster:
+    """A cluster of three ``onceflow meta serve`` processes; a context manager."""
 
     def __init__(self, loop, folder):
         self._loop = loop
-        self._group = _Members(folder)
+        self._group = _ProxiedCluster(folder)
         self._unused = list(range(FOUNDERS + 1, FOUNDERS + SPARES + 1))
 
     def __enter__(self):
         self._loop.run(self._group.open())
-        self._loop.run(self._group.leader(), 2 * PATIENCE_S)
+        self._loop.run(self._group.leader(), 2 * CLUSTER_TIMEOUT_S)
         return self
 
     def __exit__(self, *_):
@@ -97,13 +100,13 @@ class ThreeMembers:
         return self._group.endpoints
 
     def logs(self):
-        """What the members said."""
+        """Return the end of each node's log."""
         return "\n".join(
             path.read_text()[-2_000:] for path in sorted(self._group.folder.glob("*.log"))
         )
 
     def some(self, number):
-        """A voter that runs, picked by a number."""
+        """Return a running voter, chosen by ``number``."""
         running = sorted(self._group.voters & (self._group.processes.keys() - self._group.stopped))
         return running[number % len(running)]
 
@@ -111,7 +114,7 @@ class ThreeMembers:
         self._group.kill(member)
 
     def start(self, member):
-        """Start a member that was killed, on its data."""
+        """Restart a killed node on its existing data."""
         self._group.start(member)
 
     def pause(self, member):
@@ -121,34 +124,34 @@ class ThreeMembers:
         self._group.thaw(member)
 
     def part(self, state):
-        """Cut the workers off from all members, or let them through again."""
+        """Set the state of the links between the workers and all nodes."""
         for passage in self._group.passages.values():
             self._loop.do(passage.become, state)
 
     def wait_leader(self):
-        """The member that leads, once there is one."""
-        return self._loop.run(self._group.leader(), 2 * PATIENCE_S)
+        """Wait for a leader and return its id."""
+        return self._loop.run(self._group.leader(), 2 * CLUSTER_TIMEOUT_S)
 
     def move_leadership(self, number):
-        """Let another member lead, as by ``onceflow meta transfer``."""
+        """Transfer leadership to another node with ``onceflow meta transfer``."""
         others = sorted(self._group.voters - {self.wait_leader()})
         self._ask("transfer", str(others[number % len(others)]))
 
     def replace(self, gone):
-        """Lose a member with its disk, and put another one in its place."""
+        """Destroy a node and its disk, and replace it with a spare node."""
         spare = self._unused.pop(0)
         self._group.kill(gone)
         shutil.rmtree(self._group.directory_of(gone))
         self._group.start(spare, "--join")
         self._ask("members", "add", f"{spare}={self._group.addresses_of(spare)}")
-        # One that knows nothing yet would be missing in the majority when it has a vote.
-        self._loop.run(self._group.wait_follows(spare), 2 * PATIENCE_S)
+        # Catch up first: a voter with an empty log cannot contribute to a quorum.
+        self._loop.run(self._group.wait_follows(spare), 2 * CLUSTER_TIMEOUT_S)
         self._ask("members", "promote", str(spare))
         self._ask("members", "remove", str(gone))
         self._group.voters = self._group.voters - {gone} | {spare}
 
     def wipe(self):
-        """Lose the data of all members; they begin again as founders."""
+        """Delete the data of all nodes and start the founders from scratch."""
         for member in list(self._group.processes):
             self._group.kill(member)
         for directory in self._group.folder.glob("member-*"):
@@ -160,11 +163,13 @@ class ThreeMembers:
             self._group.start(member)
 
     def _ask(self, *arguments):
-        """Ask the group until it does what it is asked; it may be without a majority at first."""
+        """Retry a ``meta`` command until it succeeds; the cluster may lack a quorum at first."""
         while True:
             code, _, err = self._loop.run(
-                call(*arguments, f"--endpoints={self.endpoints}", f"--timeout={PATIENCE_S:g}"),
-                2 * PATIENCE_S,
+                run_meta_command(
+                    *arguments, f"--endpoints={self.endpoints}", f"--timeout={CLUSTER_TIMEOUT_S:g}"
+                ),
+                2 * CLUSTER_TIMEOUT_S,
             )
             if code == 0:
                 return
@@ -172,8 +177,8 @@ class ThreeMembers:
             time.sleep(0.2)
 
 
-class HostedOne:
-    """The group of one that the supervisor hosts; a context manager with the same methods."""
+class HostedSingleNode:
+    """The single node that the supervisor hosts, with the interface of `ThreeNodeCluster`."""
 
     def __init__(self, loop, folder):
         self._loop = loop
@@ -182,8 +187,10 @@ class HostedOne:
         self._passage = None
 
     def __enter__(self):
-        address = self._stack.enter_context(hosted_group(in_directory(self._directory)))
-        self._passage = Passage(int(address.rpartition(":")[2]))
+        address = self._stack.enter_context(
+            run_embedded_coordinator(build_directory_arguments(self._directory))
+        )
+        self._passage = SingleLinkProxy(int(address.rpartition(":")[2]))
         self._loop.run(self._passage.open())
         return self
 
@@ -197,13 +204,13 @@ class HostedOne:
         return f"{HOST}:{self._passage.port}"
 
     def logs(self):
-        """Nothing: it speaks on the test's own output."""
+        """Return "": the node logs to the test's own output."""
         return ""
 
     def some(self, _):
-        """Its process; it may be about to be started."""
+        """Return the node's process id, waiting for the process if necessary."""
         while True:
-            for pid in family(os.getpid()):
+            for pid in list_process_tree(os.getpid()):
                 with suppress(FileNotFoundError, ProcessLookupError):
                     words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
                     if f"--dir={self._directory}".encode() in words:
@@ -214,7 +221,7 @@ class HostedOne:
         os.kill(pid, signal.SIGKILL)
 
     def start(self, _):
-        """Nothing: its host starts it again."""
+        """Do nothing: the supervisor restarts the node."""
 
     def pause(self, pid):
         os.kill(pid, signal.SIGSTOP)
@@ -224,12 +231,12 @@ class HostedOne:
             os.kill(pid, signal.SIGCONT)
 
     def part(self, state):
-        """Cut the workers off from it, or let them through again."""
+        """Set the state of the link between the workers and the node."""
         self._loop.do(self._passage.become, state)
 
 
 class DecisionWatch:
-    """Looks at a group's record all the time; ``problems`` says which decisions changed."""
+    """Polls a cluster's transaction log; ``problems`` lists the decisions that changed."""
 
     def __init__(self, loop, group, scope):
         self._loop = loop
@@ -259,22 +266,22 @@ class DecisionWatch:
         addresses = [parse_address(each) for each in self._group.endpoints.split(",")]
         options = ClientOptions("onceflow", addresses, timeout_s=2.0)
         while True:
-            # Members come and go, and workers are not the only ones who cannot reach them then.
+            # Injected faults make the nodes unreachable for this client too.
             with suppress(OnceflowError):
                 async with CoordinatorClient(options) as client:
                     while True:
                         await self._look(client)
-                        await asyncio.sleep(LOOK_S)
-            await asyncio.sleep(LOOK_S)
+                        await asyncio.sleep(WATCH_INTERVAL_S)
+            await asyncio.sleep(WATCH_INTERVAL_S)
 
     async def _look(self, client):
-        for standing in TxnStanding:
+        for standing in TxnCategory:
             for row in await client.transactions(self._scope, standing):
                 self._note(row.transaction)
 
     def _note(self, transaction):
         found = transaction.decision
-        if found is Decision.NONE:
+        if found is TxnDecision.NONE:
             return
         branch = (transaction.incarnation, transaction.commit_epoch)
         first = self.decisions.setdefault(branch, found)
@@ -282,20 +289,27 @@ class DecisionWatch:
             self.problems.append(f"decision of {branch} was {first.name} and is {found.name}")
 
     def final(self):
-        """Problems at the end, when workers have told all they had and stopped in order."""
-        document = listed(self._group.endpoints)
+        """Return all problems, after the workers have sent their reports and stopped cleanly."""
+        document = list_transactions(self._group.endpoints)
         problems = [f"txn list shows {each}" for each in document["transactions"]]
         problems += [f"contradicted: {each}" for each in document["last_alarms"]]
         return self.problems + problems
 
 
-def listed(endpoints):
-    """The document of ``onceflow txn list -o json``."""
-    words = ["txn", "list", "-o", "json", f"--endpoints={endpoints}", f"--timeout={PATIENCE_S:g}"]
+def list_transactions(endpoints):
+    """Return the parsed output of ``onceflow txn list -o json``."""
+    words = [
+        "txn",
+        "list",
+        "-o",
+        "json",
+        f"--endpoints={endpoints}",
+        f"--timeout={CLUSTER_TIMEOUT_S:g}",
+    ]
     code, out, err = run_command(*words)
     assert code == 0, err
     return json.loads(out)
 
 
-PARTED = {0: LinkState.CUT, 1: LinkState.SILENT}
-"""How a network fails, picked by a number."""
+NETWORK_FAULTS = {0: LinkState.CUT, 1: LinkState.SILENT}
+"""The ways in which a network fails, by number."""

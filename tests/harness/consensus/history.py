@@ -1,7 +1,8 @@
-"""Clients of a group that note what they ask and are told, in the form the checkers read.
+"""Cluster clients that record their requests and responses as a history for the checkers.
 
-A client whose operation got no answer leaves it open, as one that may take effect at any time, and
-goes on under another name, because a process of a history does one thing at a time.
+An operation without a response stays open, because it may take effect at any later time. Its
+client continues under a new process id, because a process in a history runs one operation at a
+time.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Self
 
 from harness.consensus.process_cluster import HOST
-from onceflow.cli.meta_options import Connection
-from onceflow.cli.meta_requests import answers_of
+from onceflow.cli.meta_options import ConnectionOptions
+from onceflow.cli.meta_requests import stream_node_responses
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import ConsensusError, GroupUnreachable, SessionLost
 from onceflow_consensus.kv import (
@@ -30,17 +31,17 @@ from onceflow_consensus.kv import (
     encode_query,
 )
 from onceflow_consensus.testing.history import parse_history
-from onceflow_consensus.testing.linearizability import check_linearizability
+from onceflow_consensus.testing.linearizability import find_linearizability_violation
 from onceflow_consensus.transport.addresses import parse_address
-from onceflow_consensus.transport.codec import Consistency, Read
+from onceflow_consensus.transport.codec import Consistency, ReadRequest
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from harness.consensus.process_cluster import MetaGroup
+    from harness.consensus.process_cluster import ProcessCluster
 
 KEYS = 3
-ANSWER_S = 4.0
+RESPONSE_TIMEOUT_S = 4.0
 PAUSE_S = 0.004
 PINNED_S = 4.0
 PINNED_PAUSE_S = 0.03
@@ -48,10 +49,10 @@ PINNED_PAUSE_S = 0.03
 _RUNS = itertools.count(1)
 
 
-class Recorder:
-    """Runs clients against a group while a test does harm to it, and judges what they saw."""
+class HistoryRecorder:
+    """Runs clients against a cluster while a test injects faults, and checks their history."""
 
-    def __init__(self, group: MetaGroup, seed: int, clients: int = 5) -> None:
+    def __init__(self, group: ProcessCluster, seed: int, clients: int = 5) -> None:
         self.lines: list[dict] = []
         self.done = 0
         self.pinned = 0
@@ -62,7 +63,7 @@ class Recorder:
         self._clients = clients
         self._values = itertools.count(1)
         self._processes = itertools.count(1)
-        # Of its own: the checker takes keys as unwritten in the beginning.
+        # Fresh keys: the checker assumes that every key is initially unwritten.
         self._keys = [f"{next(_RUNS)}-{number}" for number in range(KEYS)]
         self._is_over = False
         self._tasks: list[asyncio.Task] = []
@@ -80,7 +81,7 @@ class Recorder:
         assert kind is not None or results == [None] * len(self._tasks)
 
     async def wait_more(self, count: int) -> None:
-        """Wait until as many further operations have succeeded."""
+        """Wait until ``count`` more operations have succeeded."""
         self._wanted = self.done + count
         self._reached.clear()
         await self._reached.wait()
@@ -89,7 +90,7 @@ class Recorder:
         chance = random.Random(self._seed * 1_000 + number)
         addresses = [parse_address(each) for each in self._group.endpoints.split(",")]
         chance.shuffle(addresses)
-        options = ClientOptions("onceflow", addresses, timeout_s=ANSWER_S)
+        options = ClientOptions("onceflow", addresses, timeout_s=RESPONSE_TIMEOUT_S)
         process = next(self._processes)
         async with GroupClient(options) as client:
             seen = dict.fromkeys(self._keys)
@@ -112,18 +113,20 @@ class Recorder:
                 await asyncio.sleep(chance.random() * PAUSE_S)
 
     async def _read_at(self, member: int) -> None:
-        """Read at one member only, whoever leads: also one that was frozen or is cut off."""
+        """Read from one fixed node, even if it is not the leader, was frozen or is cut off."""
         chance = random.Random(self._seed * 1_000 + 900 + member)
         process = next(self._processes)
-        options = Connection(endpoints=f"{HOST}:{self._group.client_ports[member]}").options()
+        options = ConnectionOptions(
+            endpoints=f"{HOST}:{self._group.client_ports[member]}"
+        ).to_client_options()
         while not self._is_over:
             key = chance.choice(self._keys)
-            request = Read(1, Consistency.LINEARIZABLE, [encode_query(Get(key.encode()))])
+            request = ReadRequest(1, Consistency.LINEARIZABLE, [encode_query(Get(key.encode()))])
             self._note(process, "invoke", "read", key, None)
             try:
                 async with (
                     asyncio.timeout(PINNED_S),
-                    aclosing(answers_of(options, options.addresses[0], request)) as told,
+                    aclosing(stream_node_responses(options, options.addresses[0], request)) as told,
                 ):
                     found = decode_response((await anext(told)).results[0])
             except (OSError, ConsensusError, StopAsyncIteration):
@@ -162,8 +165,8 @@ class Recorder:
         )  # fmt: skip
 
     def judge(self, file: Path) -> None:
-        """Fail with a counterexample unless what was seen is linearizable."""
+        """Fail with a counterexample unless the history is linearizable."""
         text = "\n".join(json.dumps(line) for line in self.lines)
         file.write_text(text)
-        wrong = check_linearizability(parse_history(text))
-        assert not wrong, "not linearizable:\n" + "\n".join(each.text() for each in wrong)
+        wrong = find_linearizability_violation(parse_history(text))
+        assert not wrong, "not linearizable:\n" + "\n".join(each.describe() for each in wrong)

@@ -1,4 +1,4 @@
-"""Members of a replicated group in one loop, over loopback sockets, for tests of the server."""
+"""The nodes of a cluster in one event loop, connected over loopback sockets, for server tests."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from harness.awaiting import until
-from onceflow.localkafka.cluster_config import free_ports
+from onceflow.localkafka.cluster_config import find_free_ports
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.kv import Found, Get, KeyValueMachine, Put
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import Engine
 from onceflow_consensus.server import ServerOptions, Start, start_member
-from onceflow_consensus.server.options import Timing
+from onceflow_consensus.server.options import ClusterTimingOptions
 from onceflow_consensus.transport.addresses import Address, MemberAddresses
 
 if TYPE_CHECKING:
@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 
 CLUSTER = "tested"
 WAIT_S = 3600.0
-"""For what wants a bound: a test's own timeout ends any wait earlier."""
+"""For calls that require a timeout; the test's own timeout expires first."""
 
-PATIENT = Timing(tick_ms=200, election_ticks=500)
-"""Nobody campaigns by itself for minutes, so that no slow machine makes one more election."""
+SLOW_ELECTIONS = ClusterTimingOptions(tick_ms=200, election_ticks=500)
+"""No node campaigns on its own for minutes, so a slow machine causes no extra election."""
 
 
 def local_addresses(peer_port: int, client_port: int) -> MemberAddresses:
@@ -42,20 +42,21 @@ def get(key: bytes) -> bytes:
     return msgspec.msgpack.encode(Get(key))
 
 
-class Members:
-    """Members by id. ``options`` of all may be changed before they start.
+class InProcessCluster:
+    """The nodes of a cluster, by id. Their ``options`` may be changed before they start.
 
-    They are ``PATIENT`` unless a test is about time: the first leads, and ``elect`` lets others.
+    They use ``SLOW_ELECTIONS`` unless a test is about timing: the first node leads, and ``elect``
+    makes another node the leader.
     """
 
     def __init__(self, directory: Path, size: int = 3, **given) -> None:
-        ports = free_ports(2 * size)
+        ports = find_free_ports(2 * size)
         self.addresses = {
             number + 1: local_addresses(*ports[2 * number : 2 * number + 2])
             for number in range(size)
         }
         self.directory = directory
-        self.given = {"timing": PATIENT, **given}
+        self.given = {"timing": SLOW_ELECTIONS, **given}
         self.running = {}
 
     def options(self, peer_id: int, **changes) -> ServerOptions:
@@ -70,24 +71,24 @@ class Members:
         return replace(options, **changes)
 
     async def start(self, *peer_ids: int, **changes) -> None:
-        """Start members; without ids all of them, of which the first leads then."""
+        """Start the given nodes; without ids, start all and elect the first."""
         for peer_id in peer_ids or self.addresses:
             options = self.options(peer_id, **changes)
             self.running[peer_id] = await start_member(options, KeyValueMachine())
-        if not peer_ids and self.given["timing"] is PATIENT:
+        if not peer_ids and self.given["timing"] is SLOW_ELECTIONS:
             await self.elect(min(self.running))
 
     async def elect(self, peer_id: int):
-        """Let one of the running members lead; return it."""
+        """Make a running node the leader and return it."""
         chosen = self.running[peer_id]
         others = len(self.running) - 1
-        # A vote that finds no connection is lost, and nobody asks for it again soon.
+        # A vote sent without a connection is lost, and is not requested again soon.
         await until(lambda: all(self._connected(each) == others for each in self.running.values()))
         if chosen.raft_leader:
             for each in self.running.values():
-                pass_timeout(each)
+                expire_election_timeout(each)
         if self.given.get("engine") is Engine.PAXOS:
-            # Whoever hears no quorum gives its ballot up with the next tick, also one who is asked
+            # A node that hears no quorum abandons its ballot on the next tick, even if it is asked
             # to lead later.
             await until(lambda: all(self._heard(each) == others for each in self.running.values()))
         chosen.replica.campaign()
@@ -100,11 +101,11 @@ class Members:
 
     @staticmethod
     def _heard(member) -> int:
-        return len(member.replica.state.elections.heard())
+        return len(member.replica.state.elections.get_recent_replies())
 
     async def join(self, peer_id: int, **changes) -> None:
-        """Start a member that waits to be added; the others do not know its address."""
-        ports = free_ports(2)
+        """Start a node that waits to be added; the others do not know its address."""
+        ports = find_free_ports(2)
         members = {**self.addresses, peer_id: local_addresses(*ports)}
         options = ServerOptions(
             peer_id,
@@ -124,7 +125,7 @@ class Members:
             await self.running.pop(peer_id).stop()
 
     async def close(self) -> None:
-        """Stop all, who leads at the end: it would wait until somebody else does."""
+        """Stop all nodes, the leader last, since it would otherwise wait for a successor."""
         for member in sorted(self.running.values(), key=lambda each: each.role is Role.LEADER):
             if member.role is Role.LEADER:
                 await until(lambda links=member.links: not links.connected)
@@ -142,18 +143,18 @@ class Members:
 
 
 @asynccontextmanager
-async def members_of(directory: Path, size: int = 3, **given):
-    members = Members(directory, size, **given)
+async def open_in_process_cluster(directory: Path, size: int = 3, **given):
+    members = InProcessCluster(directory, size, **given)
     try:
         yield members
     finally:
         await members.close()
 
 
-def pass_timeout(member) -> None:
-    """Let an election timeout pass for a member of a ``PATIENT`` group, which does not campaign."""
-    for _ in range(PATIENT.election_ticks):
-        member.replica.tick(2 * PATIENT.election_ticks)
+def expire_election_timeout(member) -> None:
+    """Let an election timeout pass on a ``SLOW_ELECTIONS`` node without making it campaign."""
+    for _ in range(SLOW_ELECTIONS.election_ticks):
+        member.replica.tick(2 * SLOW_ELECTIONS.election_ticks)
         member.administration.tick()
     member.wake()
 

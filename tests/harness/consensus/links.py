@@ -1,10 +1,9 @@
-"""A network between members that a test can cut, each direction of each pair by itself.
+"""A network between nodes in which a test can cut each direction of each pair separately.
 
-Every member is reached at a *door*, a port that passes bytes on to it. Who connects says in the
-first frame who it is, so that all members know each other by the same addresses, as in production,
-and each still has a link of its own to each other one. A cut link closes its connections and
-refuses further ones until it is mended; a *silent* one keeps them open and passes nothing on, as a
-network does that loses every packet.
+Every node is reached through a proxy port. The first frame of a connection identifies the sender,
+so all nodes know each other by the same addresses, as in production, yet each pair has its own
+link. A cut link closes its connections and rejects new ones until it is healed. A *silent* link
+keeps them open and forwards nothing, like a network that drops every packet.
 """
 
 from __future__ import annotations
@@ -15,20 +14,20 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Self
 
-from harness.loop_thread import close_entrance, turns
+from harness.loop_thread import close_listener, yield_to_loop
 from onceflow_consensus.errors import FrameRefused
 from onceflow_consensus.limits import MAX_FRAME_BYTES
 from onceflow_consensus.transport.codec import decode_hello
 from onceflow_consensus.transport.connection import FrameReader
 
-STRANGER = 0
-"""Who could not be understood, as with TLS."""
+UNKNOWN_SENDER = 0
+"""The sender id for connections whose first frame cannot be decoded, as with TLS."""
 
 _READ_BYTES = 256 * 1024
 
 
 class LinkState(Enum):
-    """What a link does with bytes."""
+    """How a link treats traffic."""
 
     WHOLE = "passes them on"
     CUT = "closes connections"
@@ -37,7 +36,7 @@ class LinkState(Enum):
 
 @dataclass(eq=False)
 class Link:
-    """One direction of dialling between two members."""
+    """The connections that one node opens to another."""
 
     state: LinkState = LinkState.WHOLE
     tasks: set[asyncio.Task] = field(default_factory=set)
@@ -57,8 +56,8 @@ class Link:
                 task.cancel()
 
 
-class Door:
-    """The port at which a member is reached, and the links of those who come in."""
+class NodeProxy:
+    """A proxy port in front of a node, with one link for each connecting node."""
 
     def __init__(self, target_port: int) -> None:
         self.port = 0
@@ -81,7 +80,7 @@ class Door:
         link = None
         try:
             first = await self._first_bytes(reader)
-            link = self.link(_sender_of(first or b""))
+            link = self.link(_decode_sender(first or b""))
             link.tasks.add(task)
             if first is not None and link.state is not LinkState.CUT:
                 await self._pass_on(link, first, reader, writer)
@@ -94,7 +93,7 @@ class Door:
             writer.transport.abort()
 
     async def _first_bytes(self, reader) -> bytes | None:
-        """What tells who comes; None if nobody does."""
+        """Read the bytes that identify the sender; None if the connection closes first."""
         return await reader.read(_READ_BYTES) or None
 
     async def _pass_on(self, link: Link, first: bytes, reader, writer) -> None:
@@ -112,20 +111,20 @@ class Door:
             far_writer.transport.abort()
 
     async def close(self) -> None:
-        await close_entrance(self._server)
+        await close_listener(self._server)
         while tasks := list(self._tasks):
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        await turns()  # sockets are closed in the turns after
+        await yield_to_loop()  # sockets close in later loop iterations
         await self._server.wait_closed()
 
 
-class Passage(Door):
-    """A port in front of any server, also one that speaks first: one link for all who come in."""
+class SingleLinkProxy(NodeProxy):
+    """A proxy with one link for all clients, for any server, even one that sends first."""
 
     def become(self, state: LinkState) -> None:
-        self.link(STRANGER).become(state)
+        self.link(UNKNOWN_SENDER).become(state)
 
     async def _first_bytes(self, reader) -> bytes | None:
         return b""
@@ -140,9 +139,9 @@ async def _copy(link: Link, source, sink) -> None:
     sink.close()
 
 
-def _sender_of(first: bytes) -> int:
+def _decode_sender(first: bytes) -> int:
     try:
         bodies = FrameReader(MAX_FRAME_BYTES).feed(first)
-        return decode_hello(bodies[0]).sender if bodies else STRANGER
+        return decode_hello(bodies[0]).sender if bodies else UNKNOWN_SENDER
     except FrameRefused:
-        return STRANGER
+        return UNKNOWN_SENDER

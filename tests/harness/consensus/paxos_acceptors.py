@@ -1,11 +1,11 @@
-"""A Paxos replica on its own: what it wants done is done at once, the test plays its peers."""
+"""A single Paxos replica whose effects are applied immediately; the test plays its peers."""
 
 from __future__ import annotations
 
 from onceflow_consensus.paxos.messages import PaxosKind, PaxosMessage
 from onceflow_consensus.paxos.node import PaxosNode
-from onceflow_consensus.paxos.state import Phase
-from onceflow_consensus.raft.confchange import configuration_of
+from onceflow_consensus.paxos.state import ProposerPhase
+from onceflow_consensus.raft.confchange import create_configuration
 from onceflow_consensus.raft.messages import Entry, EntryKind, HardState, RaftSnapshot
 from onceflow_consensus.raft.options import RaftOptions
 from onceflow_consensus.testing.memory_disk import MemoryLog
@@ -21,11 +21,13 @@ def kinds(messages):
     return [message.kind for message in messages]
 
 
-class Acceptors:
-    """A replica, its disk, and what it sent; everything is done at once unless a test waits."""
+class ScriptedPaxosReplica:
+    """A replica, its disk and its sent messages. Effects apply immediately unless a test delays
+    them.
+    """
 
     def __init__(self, terms=(), *, peer=1, voters=(1, 2, 3), learners=(), hard=None, **options):
-        members = configuration_of(frozenset(voters), frozenset(learners))
+        members = create_configuration(frozenset(voters), frozenset(learners))
         self.log = MemoryLog(RaftSnapshot(1, 1, members))
         self.log.put(tuple(Entry(term, 2 + i, data=b"%d" % term) for i, term in enumerate(terms)))
         self.log.hard_state = hard or HardState(max(terms, default=1), 9, 1)
@@ -35,7 +37,7 @@ class Acceptors:
 
     @classmethod
     def again(cls, before):
-        """Start again from the same disk."""
+        """Restart a replica from the same disk."""
         replica = cls.__new__(cls)
         replica.log, replica.peer, replica.applied = before.log, before.peer, []
         replica.node = PaxosNode(before.state.options, before.log, applied_index=1)
@@ -50,7 +52,7 @@ class Acceptors:
         while self.node.has_ready():
             ready = self.node.ready()
             if ready.raft_snapshot is not None:
-                self.log.install(ready.raft_snapshot)
+                self.log.install_snapshot(ready.raft_snapshot)
             self.log.put(ready.entries)
             self.log.hard_state = ready.hard_state or self.log.hard_state
             sent += [*ready.messages, *ready.messages_after_persist]
@@ -82,7 +84,7 @@ class Acceptors:
         self.prepare()
         self.promise(2)
         self.accepted(2)
-        assert self.state.phase is Phase.ACCEPT
+        assert self.state.phase is ProposerPhase.ACCEPT
         return self
 
     def terms(self):

@@ -1,8 +1,7 @@
-"""A group of ``onceflow meta serve`` processes on a network that a test can cut.
+"""A cluster of ``onceflow meta serve`` processes on a network that a test can cut.
 
-Members reach each other through doors (``links``), so that any direction of any pair can fail.
-Clients reach members directly. Everything a member says is kept in a file, which is shown when a
-test fails.
+Nodes reach each other through proxies (``links``), so that any direction of any pair can fail.
+Clients reach nodes directly. Each node's output goes to a file, which is printed when a test fails.
 """
 
 from __future__ import annotations
@@ -15,27 +14,27 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from harness.commands.command_line import run_command
-from harness.consensus.links import Door, LinkState
-from harness.workers.fork_server import Started, script
-from onceflow.cli.meta_options import Connection
-from onceflow.localkafka.cluster_config import free_ports
+from harness.consensus.links import LinkState, NodeProxy
+from harness.workers.fork_server import ForkedProcess, script
+from onceflow.cli.meta_options import ConnectionOptions
+from onceflow.localkafka.cluster_config import find_free_ports
 from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import GroupUnreachable
 from onceflow_consensus.kv import Put, Scan, encode_command, encode_query
 from onceflow_consensus.limits import KEPT_LOG_BYTES, MAX_VALUE_BYTES
 from onceflow_consensus.transport.addresses import parse_address
-from onceflow_consensus.transport.codec import Consistency, GetStatus
+from onceflow_consensus.transport.codec import Consistency, StatusRequest
 
 if TYPE_CHECKING:
     from pathlib import Path
 
 HOST = "127.0.0.1"
 READY_S = 600.0
-"""For what wants a bound: a test's own timeout ends any wait earlier."""
+"""For calls that require a timeout; the test's own timeout expires first."""
 
 
-class MetaGroup:
-    """Members by number, their processes, and the links between them."""
+class ProcessCluster:
+    """The nodes of a cluster by id, their processes, and the links between them."""
 
     def __init__(self, folder: Path, size: int, founders: int, options: dict[str, str]) -> None:
         folder.mkdir(exist_ok=True)
@@ -43,13 +42,13 @@ class MetaGroup:
         self.founders = founders
         self.options = {"http": "off"} | options
         self.ids = list(range(1, size + 1))
-        ports = free_ports(2 * size)
+        ports = find_free_ports(2 * size)
         self.peer_ports = dict(zip(self.ids, ports[:size], strict=True))
         self.client_ports = dict(zip(self.ids, ports[size:], strict=True))
-        self.doors: dict[int, Door] = {}
-        self.processes: dict[int, Started] = {}
+        self.doors: dict[int, NodeProxy] = {}
+        self.processes: dict[int, ForkedProcess] = {}
         self.stopped: set[int] = set()
-        self._started: list[Started] = []
+        self._started: list[ForkedProcess] = []
 
     @property
     def endpoints(self) -> str:
@@ -63,13 +62,13 @@ class MetaGroup:
 
     async def open(self) -> None:
         for member, port in self.peer_ports.items():
-            self.doors[member] = await Door(port).open()
+            self.doors[member] = await NodeProxy(port).open()
 
-    def start(self, member: int, *arguments: str) -> Started:
+    def start(self, member: int, *arguments: str) -> ForkedProcess:
         """Start a member, which sees the others behind its own links."""
         log = self.log_of(member)
         log.touch()
-        process = Started(
+        process = ForkedProcess(
             [script("onceflow"), "meta", "serve", *self.options_of(member), *arguments],
             env=dict(os.environ),
             cwd=self.folder,
@@ -81,11 +80,11 @@ class MetaGroup:
         return process
 
     def addresses_of(self, member: int) -> str:
-        """Return a member's addresses for members and for clients, as ``--member`` has them."""
+        """Return a node's peer and client addresses in the format of ``--member``."""
         return f"{HOST}:{self.doors[member].port},{HOST}:{self.client_ports[member]}"
 
     def options_of(self, member: int) -> list[str]:
-        """Return a member's options; it lists the others that it is to know, and itself."""
+        """Return a node's command-line options, which list its initial peers and itself."""
         others = self.others_of(member)
         listed = others if member in others else [*others, member]
         client_port, peer_port = self.client_ports[member], self.peer_ports[member]
@@ -98,11 +97,11 @@ class MetaGroup:
         ]
 
     def others_of(self, _: int) -> list[int]:
-        """Return whom a member is told of when it is started: the founders."""
+        """Return the peers that a node is configured with at startup: the founders."""
         return list(range(1, self.founders + 1))
 
     def kill(self, member: int) -> None:
-        """End a member as a power cut does, as far as the page cache allows."""
+        """Kill a node with SIGKILL; unlike a power cut, this preserves the page cache."""
         process = self.processes.pop(member)
         process.send_signal(signal.SIGKILL)
         process.wait()
@@ -130,7 +129,7 @@ class MetaGroup:
                     door.link(other).become(LinkState.WHOLE)
 
     def mend(self) -> None:
-        """Let every founder run and reach the others, whatever was done to it."""
+        """Undo all faults: heal the links, resume frozen nodes and restart dead founders."""
         self.heal()
         for member in sorted(self.stopped):
             self.thaw(member)
@@ -142,22 +141,22 @@ class MetaGroup:
         """Return a member's own view; None if it does not answer."""
         try:
             async with GroupClient(self._reach(member, 0.5)) as client:
-                answer = await client.ask(GetStatus)
+                answer = await client.ask(StatusRequest)
         except GroupUnreachable:
             return None
         return json.loads(answer.body)
 
     async def state(self, member: int) -> bytes:
-        """Return a member's whole state, as it answers itself."""
+        """Return a node's entire local state, using a stale read."""
         async with GroupClient(self._reach(member, READY_S)) as client:
             return await client.query(encode_query(Scan(b"")), Consistency.STALE)
 
     def _reach(self, member: int, timeout_s: float) -> ClientOptions:
         endpoint = f"{HOST}:{self.client_ports[member]}"
-        return Connection(endpoints=endpoint, timeout_s=timeout_s).options()
+        return ConnectionOptions(endpoints=endpoint, timeout_s=timeout_s).to_client_options()
 
     async def write_much(self) -> None:
-        """Write more than a log keeps below a snapshot, all to one key."""
+        """Write more than the log retains before a snapshot, all to one key."""
         addresses = [parse_address(each) for each in self.endpoints.split(",")]
         options = ClientOptions(
             self.options.get("cluster", "onceflow"), addresses, timeout_s=READY_S
@@ -169,7 +168,7 @@ class MetaGroup:
             await client.submit(encode_command(Put(b"much", b"")))
 
     async def wait_equal(self) -> None:
-        """Wait until all members that run have applied the same, and hold them to one state."""
+        """Wait until all running nodes reach the same applied index; assert equal states."""
         while True:
             views = [await self.status(member) for member in self.processes]
             if all(views) and len({view["applied_index"] for view in views}) == 1:
@@ -179,7 +178,7 @@ class MetaGroup:
             await asyncio.sleep(0.05)
 
     async def leader(self) -> int:
-        """Return who leads, once a member says that it does."""
+        """Wait until a node reports that it is the leader, and return its id."""
         while True:
             for member in self.processes:
                 if member in self.stopped:
@@ -203,20 +202,20 @@ class MetaGroup:
 
 
 @asynccontextmanager
-async def meta_group(
+async def open_process_cluster(
     folder: Path,
     size: int = 3,
     founders: int | None = None,
     running: int | None = None,
     **options: str,
 ):
-    """Run a group; everything of it is gone afterwards.
+    """Run a cluster, and stop all its processes and proxies afterwards.
 
-    ``founders`` begin it, all ``size`` if not given; as many as ``running`` are started at once,
-    all founders if not given. ``options`` are those of ``serve``, by their long names.
+    ``founders`` is the number of initial voters (default: ``size``). ``running`` is the number of
+    nodes to start immediately (default: all founders). ``options`` are long options of ``serve``.
     """
     founders = size if founders is None else founders
-    group = MetaGroup(folder, size, founders, options)
+    group = ProcessCluster(folder, size, founders, options)
     await group.open()
     try:
         for member in group.ids[: founders if running is None else running]:
@@ -229,10 +228,10 @@ async def meta_group(
         await group.close()
 
 
-async def call(*arguments: str) -> tuple[int, str, str]:
-    """Run a command of ``onceflow meta`` in this process; return exit code, output and talk.
+async def run_meta_command(*arguments: str) -> tuple[int, str, str]:
+    """Run an ``onceflow meta`` command in this process; return exit code, stdout and stderr.
 
-    It is patient with the group unless it says how long it waits.
+    A long timeout is added unless the arguments specify one.
     """
     waits = any(each.startswith("--timeout") for each in arguments)
     patience = [] if waits or arguments[0] in ("serve", "restore") else [f"--timeout={READY_S:g}"]

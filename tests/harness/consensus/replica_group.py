@@ -1,8 +1,8 @@
-"""Groups of replicas of either engine, driven through the door, on links that a test cuts.
+"""Groups of Raft or Paxos replicas, driven through their common interface, on links a test cuts.
 
-Time passes when the test says so: each tick reaches every running replica once, then messages flow
-until nobody has anything to do. Links are cut in one direction or both; what is sent over a cut
-link is lost. A crash keeps the disk and nothing else.
+The test advances time: each tick reaches every running replica once, then messages flow until all
+replicas are idle. Links are cut in one direction or both, and messages on a cut link are lost. A
+crash preserves only the disk.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from onceflow_consensus.errors import ConsensusError
-from onceflow_consensus.raft.confchange import configuration_of
+from onceflow_consensus.raft.confchange import create_configuration
 from onceflow_consensus.raft.messages import (
     LOCAL_THREADS,
     EntryKind,
@@ -18,7 +18,7 @@ from onceflow_consensus.raft.messages import (
     RaftSnapshot,
 )
 from onceflow_consensus.raft.options import RaftOptions, StorageMode
-from onceflow_consensus.raft.ready import Report
+from onceflow_consensus.raft.ready import SendReport
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import start_replica
 from onceflow_consensus.testing.memory_disk import MemoryLog
@@ -27,8 +27,8 @@ ELECTION_TICKS = 5
 ROUNDS_MAX = 400
 
 
-class Disk(MemoryLog):
-    """What survives a crash: log, hard state, and the state machine with its members."""
+class ReplicaDisk(MemoryLog):
+    """The state that survives a crash: log, hard state, and the state machine with its members."""
 
     def __init__(self, begun_with):
         super().__init__(begun_with)
@@ -40,7 +40,7 @@ class Disk(MemoryLog):
 
     def write(self, hard_state, entries, received):
         if received is not None:
-            self.install(received)
+            self.install_snapshot(received)
             self.machine = received
         self.put(entries)
         if hard_state is not None:
@@ -60,11 +60,11 @@ class ReplicaGroup:
         self.cuts, self.messages = set(), []
         self.stalled, self.backlog = set(), []
         self.disks, self.replicas, self.reads = {}, {}, {peer: [] for peer in self.peers}
-        members = configuration_of(frozenset(voters), frozenset(learners))
+        members = create_configuration(frozenset(voters), frozenset(learners))
         for peer in self.peers:
-            # The first members stand in no entry: they come with a snapshot, to newcomers as well.
+            # The initial members are in no log entry; even newcomers learn them from a snapshot.
             begun = RaftSnapshot(1, 1, members)
-            self.disks[peer] = Disk(RaftSnapshot() if peer in newcomers else begun)
+            self.disks[peer] = ReplicaDisk(RaftSnapshot() if peer in newcomers else begun)
             self.start(peer)
 
     def start(self, peer):
@@ -96,7 +96,7 @@ class ReplicaGroup:
         self.cuts = set()
 
     def leading(self):
-        """The running replica that leads with the highest term, None if none does."""
+        """Return the id of the running leader with the highest term, or None."""
         found = [(r.status.term, p) for p, r in self.replicas.items() if self.leads(p)]
         return max(found)[1] if found else None
 
@@ -148,7 +148,7 @@ class ReplicaGroup:
             sends_state = message.raft_snapshot is not None and message.to not in LOCAL_THREADS
             if sends_state and message.sender in self.replicas:
                 is_lost = (message.sender, message.to) in self.cuts
-                report = Report.SNAPSHOT_FAILED if is_lost else Report.SNAPSHOT_DELIVERED
+                report = SendReport.SNAPSHOT_FAILED if is_lost else SendReport.SNAPSHOT_DELIVERED
                 self.replicas[message.sender].report(message.to, report)
 
     def work(self, peer):
@@ -171,7 +171,7 @@ class ReplicaGroup:
         return True
 
     def release(self):
-        """Let the disks go on that were stalled; only with local threads can a replica run on."""
+        """Resume the stalled disks. Only a replica with local threads runs on during a stall."""
         backlog, self.backlog, self.stalled = self.backlog, [], set()
         for peer, ready in backlog:
             self.perform(peer, ready)
@@ -216,6 +216,6 @@ class ReplicaGroup:
         self.settle()
 
     def agree_on(self, data, peers=None):
-        """Wait until the state machines of these, or of all that run, hold exactly this."""
+        """Wait until the state machines of ``peers`` (default: all running) hold ``data``."""
         peers = peers or list(self.replicas)
         self.until(lambda: all(self.data(peer) == data for peer in peers))

@@ -1,4 +1,4 @@
-"""A database of its own on the shared MariaDB, and a scope of its own: one test's place."""
+"""A private database and scope for one test on the shared MariaDB server."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from harness.databases.mariadb_server import MariadbServer
 
 
-class MariadbPlace:
+class MariadbSandbox:
     def __init__(self, server: MariadbServer, name: str) -> None:
         self.server = server
         self.database = name.replace("-", "_")
@@ -35,11 +35,11 @@ class MariadbPlace:
             user="root",
             database=database,
             autocommit=True,
-            ssl_disabled=True,  # reading this machine's authorities takes longer than a statement
+            ssl_disabled=True,  # loading the CA certificates is slower than a statement
         )
 
     def sql(self, statement: str) -> list[tuple]:
-        """Run one statement on a connection of its own, in this place's database."""
+        """Run one statement in this sandbox's database, on a new connection."""
         return self._run(statement, self.database)
 
     def root_sql(self, statement: str) -> list[tuple]:
@@ -51,17 +51,17 @@ class MariadbPlace:
             return [*cursor.fetchall()] if cursor.description else []
 
     def break_connections(self) -> None:
-        """End every other connection to this place's database."""
+        """Kill every other connection to this sandbox's database."""
         with self.connect() as connection, connection.cursor() as cursor:
             cursor.execute(
                 f"SELECT id FROM information_schema.processlist WHERE db = '{self.database}'"
             )
             for (number,) in cursor.fetchall():
-                with suppress(pymysql.OperationalError):  # it may have gone by itself
+                with suppress(pymysql.OperationalError):  # it may have closed already
                     cursor.execute(f"KILL {number}")
 
     def prepared(self) -> list[str]:
-        """Names of all prepared branches of this place's scope."""
+        """Return the names of all prepared branches in this sandbox's scope."""
         found = [row[3].decode() for row in self.root_sql("XA RECOVER")]
         return sorted(gid for gid in found if gid.startswith(self.scope.gid_prefix))
 
@@ -76,7 +76,7 @@ class MariadbPlace:
 
 @pytest.fixture
 def mariadb_place(mariadb, unique):
-    """A place on the shared server that no other test uses."""
-    place = MariadbPlace(mariadb, unique("place"))
+    """A database on the shared server that no other test uses."""
+    place = MariadbSandbox(mariadb, unique("place"))
     yield place
     place.drop()

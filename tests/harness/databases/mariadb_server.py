@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 from harness.databases.server_process import ServerProcess
-from harness.programs.prerequisites import needed
+from harness.programs.prerequisites import require_program
 
 
 class MariadbServer:
@@ -20,7 +20,7 @@ class MariadbServer:
         self.process = ServerProcess("mariadb", "mysql", "nobody")
         self._data = str(self.process.folder / "data")
         self.process.run(
-            *(needed("mariadb-install-db"), "--no-defaults", f"--datadir={self._data}"),
+            *(require_program("mariadb-install-db"), "--no-defaults", f"--datadir={self._data}"),
             *("--auth-root-authentication-method=normal", "--skip-test-db", "--skip-name-resolve"),
         )
 
@@ -30,7 +30,7 @@ class MariadbServer:
 
     def start(self) -> MariadbServer:
         command = [
-            *(needed("mariadbd"), "--no-defaults", f"--datadir={self._data}"),
+            *(require_program("mariadbd"), "--no-defaults", f"--datadir={self._data}"),
             *(f"--port={self.port}", "--bind-address=127.0.0.1", "--skip-name-resolve"),
             f"--socket={self.process.folder / 'socket'}",
             f"--pid-file={self.process.folder / 'pid'}",
@@ -41,21 +41,26 @@ class MariadbServer:
         return self
 
     def restart(self) -> None:
-        """End it in order, whoever is connected, and start it again."""
+        """Shut the server down cleanly, even with clients connected, and start it again."""
         self.process.end(signal.SIGTERM)
         self.start()
 
     def _answers(self) -> bool:
-        # The server speaks first; its greeting means that it takes logins.
+        # The server sends first; its greeting means that it accepts logins.
         with suppress(OSError), socket.create_connection(("127.0.0.1", self.port), 2) as greeting:
             return len(greeting.recv(64)) > 5
         return False
 
     def sql(self, statements: str, database: str = "") -> list[list[str]]:
-        """Run statements through the server's own client; the rows as texts."""
+        """Run statements through the server's own client; return the rows as strings."""
         done = subprocess.run(
             [
-                *(needed("mariadb"), "--no-defaults", "--protocol=tcp", "--host=127.0.0.1"),
+                *(
+                    require_program("mariadb"),
+                    "--no-defaults",
+                    "--protocol=tcp",
+                    "--host=127.0.0.1",
+                ),
                 *(f"--port={self.port}", "--user=root", "--batch", "--skip-column-names"),
                 *([f"--database={database}"] if database else []),
             ],
@@ -70,7 +75,7 @@ class MariadbServer:
 
 @pytest.fixture(scope="session")
 def mariadb():
-    """A server shared by the session: each test makes a database of its own."""
+    """A server shared by the session: each test creates its own database."""
     server = MariadbServer()
     try:
         yield server.start()

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pymysql
 
 from harness.databases.server_process import ServerProcess
-from harness.programs.prerequisites import needed
+from harness.programs.prerequisites import require_program
 
 
 class MysqlServer:
     """One server, whose user ``root`` has no password. It can stand in for a ``MariadbServer``."""
 
     def __init__(self) -> None:
-        program = needed("mysqld-8.4")
+        program = require_program("mysqld-8.4")
         self.process = ServerProcess("mysql", "mysql", "nobody")
         self.port = self.process.port
         self._command = [program, "--no-defaults", f"--datadir={self.process.folder / 'data'}"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import psycopg
 
 from harness.databases.server_process import ServerProcess
-from harness.programs.prerequisites import needed
+from harness.programs.prerequisites import require_program
 
 CONFIGURATION = """
 [databases]
@@ -27,7 +27,7 @@ class PgBouncer:
     """One pooler; ``process`` kills and removes it."""
 
     def __init__(self, place) -> None:
-        self._program = needed("pgbouncer")
+        self._program = require_program("pgbouncer")
         self.process = ServerProcess("pgbouncer", "postgres", "nobody")
         self.dsn = f"host=127.0.0.1 port={self.process.port} dbname=postgres user=onceflow"
         self._path = self.process.folder / "pgbouncer.ini"

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from harness.databases.server_process import ServerProcess
-from harness.programs.prerequisites import needed
+from harness.programs.prerequisites import require_program
 from onceflow.sinks.gid import Scope
 
 
@@ -25,8 +25,8 @@ class PostgresServer:
         self, *, max_prepared_transactions: int = 64, primary: PostgresServer | None = None
     ) -> None:
         self.process = ServerProcess("postgres", "postgres", "nobody")
-        # All programs of one version lie together: a link in PATH leads there.
-        self._binaries = Path(needed("initdb")).resolve().parent
+        # All binaries of a version share a directory; a symlink in PATH points into it.
+        self._binaries = Path(require_program("initdb")).resolve().parent
         self.settings = {
             "listen_addresses": "127.0.0.1",
             "unix_socket_directories": "",
@@ -53,7 +53,7 @@ class PostgresServer:
         settings = [f"{name}={value}" for name, value in self.settings.items()]
         command = [
             *(str(self._binaries / "postgres"), "-D", self._data, "-p", str(self.process.port)),
-            # A killed server would leave files of this behind, outside of its folder.
+            # By default a killed server leaves shared memory files outside of its folder.
             *("-c", "dynamic_shared_memory_type=mmap"),
             *(part for each in settings for part in ("-c", each)),
         ]
@@ -61,7 +61,7 @@ class PostgresServer:
         return self
 
     def restart(self) -> None:
-        """End it in order, whoever is connected, and start it again."""
+        """Shut the server down cleanly, even with clients connected, and start it again."""
         self.process.end(signal.SIGINT)
         self.start()
 
@@ -83,8 +83,8 @@ def run_sql(dsn: str, statement: str, *values: object) -> list[tuple]:
         return cursor.fetchall() if cursor.description else []
 
 
-class PostgresPlace:
-    """A schema of its own on a server, and a scope of its own for branches: one test's place."""
+class PostgresSandbox:
+    """A private schema on a server, and a private scope for branches, for one test."""
 
     def __init__(self, server: PostgresServer, name: str) -> None:
         self.server = server
@@ -108,7 +108,7 @@ class PostgresPlace:
 
 @pytest.fixture(scope="session")
 def postgres():
-    """A server with 64 slots for prepared transactions; each test has a place of its own on it."""
+    """A server with 64 slots for prepared transactions; each test has its own schema."""
     server = PostgresServer()
     try:
         yield server.start()
@@ -118,7 +118,7 @@ def postgres():
 
 @pytest.fixture
 def postgres_place(postgres, unique):
-    """A place on the shared server that no other test uses."""
-    place = PostgresPlace(postgres, unique("place"))
+    """A schema on the shared server that no other test uses."""
+    place = PostgresSandbox(postgres, unique("place"))
     yield place
     place.drop()

@@ -1,4 +1,4 @@
-"""Database servers as child processes of tests: their user, their port, and their sudden end."""
+"""Runs database servers as tests' subprocesses: chooses their user and port, and kills them."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ import tempfile
 from pathlib import Path
 
 from harness.waiting import until
-from onceflow.localkafka.cluster_config import free_ports
+from onceflow.localkafka.cluster_config import find_free_ports
 
 
 def server_user(*candidates: str) -> str | None:
-    """Whom a server runs as: None (ourselves), or for root the first user that exists."""
+    """Return a server's OS user: the first existing candidate, or None unless we are root."""
     if os.geteuid() != 0:
         return None
     known = {entry.pw_name for entry in pwd.getpwall()}
     return next(name for name in candidates if name in known)
 
 
-def family(pid: int) -> list[int]:
-    """A process and all that it started, as far as they live."""
+def list_process_tree(pid: int) -> list[int]:
+    """Return the ids of a process and all its running descendants."""
     found = [pid]
     for each in found:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
@@ -34,7 +34,7 @@ def family(pid: int) -> list[int]:
 
 
 def is_alive(pid: int) -> bool:
-    """Whether a process still runs; one that only waits to be collected does not."""
+    """Return whether a process is running; a zombie is not."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except (FileNotFoundError, ProcessLookupError):
@@ -46,25 +46,27 @@ class ServerProcess:
     """A server with a folder of its own, which may be killed and started again.
 
     Args:
-        name: for the folder.
-        users: whom root starts it as, the first that exists; servers refuse to run as root.
+        name: part of the folder's name.
+        users: root starts the server as the first of these users that exists; servers refuse to run
+            as root.
     """
 
     def __init__(self, name: str, *users: str) -> None:
         self.user = server_user(*users)
-        [self.port] = free_ports(1)
+        [self.port] = find_free_ports(1)
         self.folder = Path(tempfile.mkdtemp(prefix=f"onceflow-{name}-"))
         if self.user is not None:
             shutil.chown(self.folder, self.user)
         self._process: subprocess.Popen | None = None
 
     def _as_user(self, *options: str) -> list[str]:
-        """What starts a command as the server's user.
+        """Return the command prefix that runs a command as the server's user.
 
-        It may read everything, as root may: programs are unpacked into root's home.
+        The command may read every file, as root may, because programs are unpacked into root's
+        home.
         """
         rights = ["--inh-caps", "+dac_override", "--ambient-caps", "+dac_override"]
-        # PostgreSQL asks access(2), which else leaves these rights out for other users than root.
+        # PostgreSQL calls access(2), which otherwise ignores these capabilities for non-root users.
         rights += ["--securebits", "+no_setuid_fixup"]
         user = ["--reuid", self.user, "--clear-groups", *rights] if self.user else []
         return ["setpriv", *options, *user, "--"]
@@ -88,7 +90,7 @@ class ServerProcess:
 
         Call it on the main thread: the server ends together with the thread that started it.
         """
-        # The death signal lets it end in order when the tests are killed.
+        # The parent-death signal shuts it down cleanly when the tests are killed.
         guarded = [*self._as_user("--pdeathsig", "TERM"), *command]
         with (self.folder / "log").open("ab") as log:
             self._process = subprocess.Popen(guarded, stdout=log, stderr=log, cwd=self.folder)
@@ -102,7 +104,7 @@ class ServerProcess:
     def kill(self) -> None:
         """Kill the server and its children at once, as a power cut does."""
         assert self._process is not None
-        pids = family(self._process.pid)
+        pids = list_process_tree(self._process.pid)
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
@@ -111,7 +113,7 @@ class ServerProcess:
         until(lambda: not any(map(is_alive, pids[1:])))
 
     def end(self, number: signal.Signals) -> None:
-        """Let the server end in order, by the signal that asks it to."""
+        """Shut the server down cleanly with the given signal."""
         assert self._process is not None
         self._process.send_signal(number)
         self._process.wait()
@@ -119,9 +121,9 @@ class ServerProcess:
 
     @contextlib.contextmanager
     def stopped(self):
-        """The server and its sessions stand still, as behind a network that delivers nothing."""
+        """Freeze the server and its sessions, as if the network delivered nothing."""
         assert self._process is not None
-        pids = family(self._process.pid)
+        pids = list_process_tree(self._process.pid)
         for pid in pids:
             # Sessions come and go while they are listed.
             with contextlib.suppress(ProcessLookupError):
@@ -134,7 +136,7 @@ class ServerProcess:
                     os.kill(pid, signal.SIGCONT)
 
     def remove(self) -> None:
-        """End the server for good and delete its data."""
+        """Kill the server and delete its data."""
         if self._process is not None:
             self.kill()
         shutil.rmtree(self.folder, ignore_errors=True)

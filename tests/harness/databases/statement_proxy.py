@@ -1,9 +1,9 @@
-"""A proxy before a real database, which does to statements what a test's rules say.
+"""A proxy in front of a real database that injects faults into statements by a test's rules.
 
-It knows of PostgreSQL's and MySQL's protocols no more than where a statement stands and where its
-answer ends. A held request goes to the server on release, also when its client is gone by then: so
-a PREPARE comes late. TCP repeats nothing, but clients may; DUPLICATE runs the statement over a
-session of its own first, as another process would that finished the same branch.
+It parses the PostgreSQL and MySQL protocols just enough to find a statement and the end of its
+response. A held request goes to the server on release even if its client has disconnected, which
+simulates a late PREPARE. TCP never duplicates, but clients may: DUPLICATE first runs the statement
+in a separate session, like another process that finishes the same branch.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import re
 from contextlib import suppress
 
 from harness.kafka.fault_rules import Fault, Rule
-from harness.loop_thread import close_entrance, turns
+from harness.loop_thread import close_listener, yield_to_loop
 
 
 class PostgresWire:
@@ -26,7 +26,7 @@ class PostgresWire:
         self._is_started = False
 
     async def request(self, reader, writer):
-        """The client's next message, and the statement in it if there is one."""
+        """Read the client's next message; return it and its statement, if any."""
         while not self._is_started:
             head = await reader.readexactly(8)
             if int.from_bytes(head[4:]) not in self.ENCRYPTION:
@@ -41,7 +41,7 @@ class PostgresWire:
         return message, None
 
     async def answer(self, reader):
-        """The server's next message, and whether an answer ends with it."""
+        """Read the server's next message; return it and whether it ends a response."""
         message = await self._message(reader)
         return message, message[:1] == b"Z"
 
@@ -70,8 +70,8 @@ class MariadbWire:
         return head + await reader.readexactly(int.from_bytes(head[:3], "little"))
 
 
-ENDED = 1
-"""Stands for an answer where the server ended the session before it gave one."""
+SESSION_ENDED = 1
+"""Recorded in place of a response if the server closed the session before responding."""
 
 
 class StatementProxy:
@@ -111,20 +111,20 @@ class StatementProxy:
         self.port = self._server.sockets[0].getsockname()[1]
 
     async def _close(self):
-        await close_entrance(self._server)
+        await close_listener(self._server)
         for rule in self._rules:
             rule.let_go()
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._server.wait_closed()
-        await turns()  # sockets are closed in the turns after
+        await yield_to_loop()  # sockets close in later loop iterations
 
     async def _serve(self, reader, writer):
         task = asyncio.current_task()
         self._tasks.add(task)
         far_writer = None
-        # The server may be down, either side may go, and the test may end.
+        # The server may be down, either side may disconnect, and the test may end.
         with suppress(OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
             far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self._target)
             await _Session(self._wire(), self, (reader, writer), (far_reader, far_writer)).run()
@@ -151,13 +151,13 @@ class _Session:
             requests = asyncio.ensure_future(self._requests())
             answers.add_done_callback(lambda _: requests.cancel())
             await requests
-            # What was passed on late is still carried out, though its client is gone.
+            # A request that was forwarded late is still executed, although its client is gone.
             await self.is_idle.wait()
         finally:
             answers.cancel()
             await asyncio.gather(answers, return_exceptions=True)
             for rule in self.owed:
-                rule.answered(ENDED)
+                rule.answered(SESSION_ENDED)
 
     async def _requests(self):
         with suppress(asyncio.IncompleteReadError):
@@ -176,7 +176,7 @@ class _Session:
         return next((rule for rule in self.proxy._rules if rule.takes(statement)), None)
 
     async def _harm(self, rule, message, statement):
-        """Do to a request what its rule says; whether the connection goes on."""
+        """Apply a rule's fault to a request; return whether the connection stays open."""
         if rule.fault is Fault.CUT_BEFORE:
             return False
         if rule.fault is Fault.DROP_REQUEST:
@@ -212,7 +212,7 @@ class _Session:
                     await self.writer.drain()
 
     async def _hold_back(self, rule):
-        """Let the end of an answer wait as its rule says."""
+        """Delay or hold the last message of a response, as the rule specifies."""
         if rule.fault is Fault.DELAY_RESPONSE:
             await asyncio.sleep(rule.delay_s)
         elif rule.fault is Fault.HOLD_RESPONSE:

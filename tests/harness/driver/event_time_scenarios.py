@@ -1,4 +1,4 @@
-"""Apps whose state follows event time, under aborts, moving partitions and restarts by a seed."""
+"""Seeded scenarios that run event-time apps under aborts, rebalances and restarts."""
 
 from __future__ import annotations
 
@@ -7,29 +7,29 @@ import random
 from operator import itemgetter
 
 import onceflow
-from harness.driver.gapped_log import stretch
-from harness.driver.rebalancing import Rebalancing
+from harness.driver.gapped_log import add_offset_gaps
+from harness.driver.rebalancing import RebalanceDriver
 from onceflow.decisions.commit import events as ev
 from onceflow.engine.delivery import branch_resolution
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
 
 LONG = 1000
-"""Seconds after which nothing is open any more."""
+"""Seconds of event time after which every window has closed."""
 
 
-class Life:
-    """What one seed makes: an app, its records, and what happens meanwhile.
+class EventTimeScenario:
+    """The scenario for one seed: an app, its records, and the faults that occur meanwhile.
 
-    Whoever inherits says what the agents do (`declare`), which records there are (`fed`), and what
-    must hold in the end (`check`). A record's value is its key and what `fed` returns.
+    Subclasses define the agents (`declare`), the records (`fed`) and the final assertions
+    (`check`). A record's value is a pair of its key and the result of `fed`.
 
     Fields:
-        is_grouped: whether the agents read behind ``group_by``.
-        latest: about where event time is, in seconds.
+        is_grouped: whether the agents read downstream of ``group_by``.
+        latest: the approximate event time, in seconds.
         clicks: the input topic.
-        options: of the app.
+        options: the app's settings.
     """
 
     def __init__(self, seed):
@@ -42,14 +42,14 @@ class Life:
         self.options = {"retry_backoff_ms": 0, "retries_max": 1000}
 
     def make_app(self):
-        """Make the app of one start of the worker."""
+        """Create the app for one start of the worker."""
         app = onceflow.App(self.name, topic_partitions=self.partitions, **self.options)
         self.clicks = app.topic("clicks", key_type=str, value_serializer="json")
         self.declare(app)
         return app
 
     def read(self, stream):
-        """Return the stream that an agent is to read: perhaps one behind ``group_by``."""
+        """Return the stream for an agent to read, repartitioned if ``is_grouped``."""
         return stream.group_by(itemgetter(0), name="key") if self.is_grouped else stream
 
     def fails(self, share):
@@ -60,14 +60,14 @@ class Life:
         """Add a record that may be late, on time, or early."""
         self.latest += self.random.choice((0, 0, 1, 3))
         at = self.latest - self.random.choice((0, 0, 1, 5, 30)) + self.random.random()
-        at = round(at, 3)  # as records have it: half a millisecond may be another window
+        at = round(at, 3)  # as in Kafka: half a millisecond can change the window
         key = self.random.choice("abcd")
         await driver.feed("clicks", [key, self.fed(key, at)], key=key, timestamp=at)
 
     async def live(self, driver, group):
-        """Be a worker for a while."""
+        """Feed records for a while, with random commits and rebalances."""
         moving = asyncio.create_task(self.move_partitions(group))
-        committing = asyncio.create_task(commit_at_any_moment(driver, self.random))
+        committing = asyncio.create_task(commit_at_random_times(driver, self.random))
         for _ in range(self.random.randint(0, 30)):
             await self.feed(driver)
             if self.random.random() < 0.2:
@@ -79,7 +79,7 @@ class Life:
         committing.cancel()
 
     async def move_partitions(self, group):
-        """Take some away, with or without asking, and give them back."""
+        """Revoke or lose random partitions, and assign them again."""
         for _ in range(self.random.choice((0, 1, 3))):
             await asyncio.sleep(self.random.choice((0, 0.002, 0.01)))
             gone = [Partition("clicks", self.random.randrange(self.partitions))]
@@ -88,47 +88,49 @@ class Life:
             group.assign(*gone)
 
     async def end(self, driver):
-        """Let time pass until nothing is open any more."""
+        """Advance time until every window has closed."""
         await driver.advance(LONG)
 
     async def run(self, directory, monkeypatch):
-        """Start the worker a few times, stop or kill it, and check what came of it."""
-        monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)  # the dead send nothing
+        """Start the worker a few times, stop or kill it, and check the results."""
+        monkeypatch.setattr(
+            branch_resolution, "fence_transactional_id", lambda *_: None
+        )  # nothing to fence here
         for bound, values in (
-            ("event_time.closing.EXPIRED_ROWS_PER_EPOCH", (1, 3, 99)),
-            ("stores.by_clock.EXPIRED_ROWS_PER_EPOCH", (1, 99)),
-            ("joins.join_partition.JOINED_ROWS_PER_EPOCH", (1, 2, 99)),
+            ("event_time.window_closing.EXPIRED_ROWS_PER_EPOCH", (1, 3, 99)),
+            ("stores.expiry.EXPIRED_ROWS_PER_EPOCH", (1, 99)),
+            ("joins.join_buffer.JOINED_ROWS_PER_EPOCH", (1, 2, 99)),
             ("event_time.callbacks.CLOSING_S_MAX", (0, 1)),
         ):
             monkeypatch.setattr(f"onceflow.engine.{bound}", self.random.choice(values))
-        stretch(monkeypatch, "clicks", self.random.choice((1, 3)))
+        add_offset_gaps(monkeypatch, "clicks", self.random.choice((1, 3)))
         log = None
         for is_last in [False] * self.random.choice((0, 1, 2)) + [True]:
             app = self.make_app()
-            group = Rebalancing(app)
+            group = RebalanceDriver(app)
             driver = TopologyDriver(app, directory, settle_s=60)
             driver._log = log or driver._log
             async with driver:
                 log = driver._log
                 await self.live(driver, group)
-                # Nothing may be kept, or made anew, of a partition that has left; one that has come
-                # back may not be claimed yet.
-                runtime = runtime_of(app)
+                # No state of a removed partition may remain or be recreated. A partition that was
+                # assigned again might not be claimed yet.
+                runtime = get_runtime(app)
                 known = runtime.inbox.machine.committed_offsets.keys() | runtime.membership.assigned
-                assert runtime.inflow.inputs.keys() <= known
+                assert runtime.intake.inputs.keys() <= known
                 if is_last:
                     await self.end(driver)
                     self.check(driver)
                 elif self.random.random() < 0.5:
-                    driver._left(RuntimeError("killed"), 9)
+                    driver._on_worker_exit(RuntimeError("killed"), 9)
 
 
-async def commit_at_any_moment(driver, random_):
-    """End epochs wherever they are."""
-    inbox = runtime_of(driver._app).inbox
+async def commit_at_random_times(driver, random_):
+    """Request commits at random times, whatever the agents are doing."""
+    inbox = get_runtime(driver._app).inbox
     while True:
         await asyncio.sleep(random_.choice((0.001, 0.003)))
         if random_.random() < 0.5:
-            await runtime_of(driver._app).tasks.clocks.look()
+            await get_runtime(driver._app).tasks.watermarks.poll_upstream()
         if inbox.is_open:
             inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))

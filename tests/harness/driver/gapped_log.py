@@ -1,14 +1,14 @@
-"""Offsets with gaps for the topology driver, as Kafka has them where transactions write."""
+"""Offset gaps for the topology driver, like those that transactions leave in Kafka."""
 
 from __future__ import annotations
 
 from onceflow.testing.memory_clients import MemoryLog
 
 
-def stretch(monkeypatch, topic, step, run_records=lambda most: most):
+def add_offset_gaps(monkeypatch, topic, step, run_records=lambda most: most):
     """Let only every ``step``-th offset of a topic have a record.
 
-    ``run_records`` is given the most records that a run may have, and says how many it has.
+    ``run_records`` maps the maximum size of a run to its actual size.
     """
     read, end = MemoryLog.read, MemoryLog.end
 

@@ -8,18 +8,18 @@ if TYPE_CHECKING:
     from collections.abc import Generator
 
 
-class Asking:
-    """Gives the effects of a procedure, and at its end what it returns."""
+class ProcedureStepper:
+    """Steps through a procedure, returning each effect and finally the procedure's result."""
 
     def __init__(self, steps: Generator[Any, Any, Any]) -> None:
         self._steps = steps
 
     def begin(self) -> Any:
-        """Give the first effect."""
+        """Return the first effect."""
         return self.answer(None)
 
     def answer(self, event: Any) -> Any:
-        """Answer an effect; give the next one."""
+        """Send the outcome of an effect; return the next effect or the result."""
         try:
             return self._steps.send(event)
         except StopIteration as end:

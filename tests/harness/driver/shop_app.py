@@ -1,7 +1,7 @@
-"""An application with a part of each kind, for tests that describe applications.
+"""An application with one component of each kind, for tests that describe applications.
 
 Environment: SHOP_APP (its id and the prefix of its topics), SHOP_BROKER (its broker URL), SHOP_DATA
-(where its state and the rows of its sink lie).
+(the directory of its state and its sink's database).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ APP_ID = os.environ["SHOP_APP"]
 
 
 class Order(faust.Record):
-    """What is ordered."""
+    """A customer's order."""
 
     customer: str
     cents: int
@@ -44,7 +44,7 @@ rows = SQLite(
 )
 
 
-async def tell(order):
+async def send_total(order):
     await results.send(key=order.customer, value=totals[order.customer])
 
 
@@ -53,7 +53,7 @@ async def add(stream):
     async for order in stream:
         totals[order.customer] += order.cents
         hourly[order.customer] += 1
-        await tell(order)
+        await send_total(order)
         yield {"customer": order.customer}
 
 

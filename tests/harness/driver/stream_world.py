@@ -5,28 +5,28 @@ from __future__ import annotations
 import asyncio
 
 from harness.driver.table_driver import SOURCE, make_app
-from onceflow.engine.execution.stream_reader import Batch
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.execution.stream_reader import InFlightBatch
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 
 PARTITION = Partition(SOURCE, 0)
 
 TURNS = 50
-"""Of the loop, in which readers take what arrived."""
+"""The number of event loop iterations that readers get to consume new records."""
 
 
-class Reading:
+class StreamWorld:
     """Streams of one partition, without a broker.
 
     Attributes:
-        posted: what the epochs were told.
-        got: what the readers were handed.
+        posted: the events that were posted to the epoch inbox.
+        got: the values that the readers received.
     """
 
     def __init__(self, readers=1):
         self.app = make_app()
-        self.runtime = runtime_of(self.app)
+        self.runtime = get_runtime(self.app)
         self.posted = []
         self.stopped = asyncio.Event()
         inbox = self.runtime.inbox
@@ -62,23 +62,23 @@ class Reading:
     async def arrive(self, *offsets):
         values = [str(offset).encode() for offset in offsets]
         nothing = [None] * len(values)
-        run = Run(PARTITION, list(offsets), nothing, values, [0] * len(values), None, 1, 0)
-        batch = Batch(run, self.gate.stamp, len(self.cursors))
+        run = RecordRun(PARTITION, list(offsets), nothing, values, [0] * len(values), None, 1, 0)
+        batch = InFlightBatch(run, self.gate.attempt_id, len(self.cursors))
         for cursor in self.cursors:
             cursor.push(batch)
         await self.turns()
 
     async def turns(self):
-        """Let everybody go on who waits for no time to pass."""
+        """Run all tasks that are not waiting for time to pass."""
         for _ in range(TURNS):
             await asyncio.sleep(0)
 
     async def drained(self):
-        """Close the gate if it is open; return what may be committed."""
+        """Close the gate, wait until it drains, and return the committable offset."""
         if not self.gate.closed:
             self.gate.close([PARTITION])
         await asyncio.wait_for(self.gate.wait_drained(), 30)
-        return self.gate.committable()[PARTITION]
+        return self.gate.get_commit_offsets()[PARTITION]
 
     async def stop(self):
         for task in self.tasks:

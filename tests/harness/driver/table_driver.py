@@ -1,7 +1,7 @@
 """Drives tables of an app without a broker: records, seals, aborts and a changelog in memory.
 
-The app, its tables and its stores are the real ones; what a broker would do (take records, give
-them offsets) is a list per changelog partition here.
+The app, its tables and its stores are the real ones; one list per changelog partition replaces the
+broker.
 """
 
 from __future__ import annotations
@@ -12,44 +12,44 @@ from contextlib import contextmanager
 import faust
 
 from harness.state.task_stores import BUDGET_BYTES, TRUSTED_FOR_MS
-from onceflow.engine.event_time.callbacks import Callbacks, GivenUp
-from onceflow.engine.event_time.window_closing import close_due
+from onceflow.engine.event_time.callbacks import CallbackRunner, SkippedCallbacks
+from onceflow.engine.event_time.window_closing import close_due_entries
 from onceflow.engine.execution.event import RecordEvent, RecordRef, current_event_ref
-from onceflow.engine.execution.stream_reader import Batch
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.execution.stream_reader import InFlightBatch
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.task import Task
-from onceflow.ids import Partition, Stamp, TaskId
-from onceflow.kafka.records import Run
-from onceflow.state.database import MemoryBudget
+from onceflow.ids import AttemptId, Partition, TaskId
+from onceflow.kafka.records import RecordRun
+from onceflow.state.database import StoreMemoryBudget
 from onceflow.state.restore import RestoreLoader
-from onceflow.state.task_store import Changes, StoreIdentity, TaskStore
+from onceflow.state.task_store import StoreIdentity, TableChanges, TaskStore
 
 PARTITIONS = 2
 SOURCE = "source"
 
 
 def make_app(**options):
-    """An app of ours that never meets a broker."""
+    """Create an app that never connects to a broker."""
     options = {"topic_partitions": PARTITIONS, "web_enabled": False, **options}
     app = faust.App("tables", broker="onceflow://localhost:1", **options)
     app.finalize()
-    runtime_of(app).context.partition_counts[SOURCE] = PARTITIONS
+    get_runtime(app).context.partition_counts[SOURCE] = PARTITIONS
     return app
 
 
 class TableDriver:
-    """Epochs of one app's tables.
+    """Runs epochs on the tables of one app.
 
     Attributes:
-        changelogs: per (table, partition) the records, as (key, value).
+        changelogs: the (key, value) records of each (table, partition).
     """
 
     def __init__(self, app, directory):
         self.app = app
-        self.runtime = runtime_of(app)
+        self.runtime = get_runtime(app)
         self.directory = directory
         self.changelogs = {}
-        self.budget = MemoryBudget(BUDGET_BYTES)
+        self.budget = StoreMemoryBudget(BUDGET_BYTES)
         self.stores = {}
         self.now_ms = 1_000
         self.topic = app.topic(SOURCE)
@@ -85,14 +85,14 @@ class TableDriver:
         rest = records[position:]
         loader = RestoreLoader(store, table.name, table.layout)
         offsets = range(position, len(records))
-        pieces = loader.load_pieces(
+        pieces = loader.load_in_chunks(
             [key for key, _ in rest], [value for _, value in rest], offsets, now_ms=self.now_ms
         )
         for _ in pieces:
             pass
 
     def close(self, *numbers):
-        """Close tasks, as when their partitions go."""
+        """Close tasks, as when their partitions are revoked."""
         for number in numbers or list(self.stores):
             for table in self.tables:
                 table.close_part(number)
@@ -100,11 +100,13 @@ class TableDriver:
 
     @contextmanager
     def record(self, number=0, *, timestamp=0.0, key=None, value=None):
-        """Be inside the agent, with a record of this partition."""
-        run = Run(
+        """Run the block as if an agent were processing a record of this partition."""
+        run = RecordRun(
             Partition(SOURCE, number), [0], [key], [None], [int(timestamp * 1000)], None, 0, 0
         )
-        event = RecordEvent(self.topic, Batch(run, self.runtime.gate.stamp, 1), 0, value)
+        event = RecordEvent(
+            self.topic, InFlightBatch(run, self.runtime.gate.attempt_id, 1), 0, value
+        )
         token = current_event_ref.set(RecordRef(event))
         try:
             yield event
@@ -116,10 +118,14 @@ class TableDriver:
         """Seal, commit and apply an epoch; returns its changelog records by (table, partition)."""
         produced = {}
         runtime = self.runtime
-        callbacks = Callbacks(
-            runtime.context, runtime.state_registry, runtime.sender, runtime.tasks.open, GivenUp()
+        callbacks = CallbackRunner(
+            runtime.context,
+            runtime.state_registry,
+            runtime.sender,
+            runtime.tasks.open,
+            SkippedCallbacks(),
         )
-        await close_due(callbacks, self.runtime.tasks.clocks)
+        await close_due_entries(callbacks, self.runtime.tasks.watermarks)
         changes = {}
         for table in self.tables:
             for number, rows in table.seal().items():
@@ -141,13 +147,13 @@ class TableDriver:
         return asyncio.run(self.commit())
 
     def abort(self):
-        """Drop the attempt."""
-        stamp = self.runtime.gate.stamp
-        self.runtime.gate.stamp = Stamp(stamp.assignment, stamp.attempt + 1)
+        """Abort the current attempt and discard its table writes."""
+        stamp = self.runtime.gate.attempt_id
+        self.runtime.gate.attempt_id = AttemptId(stamp.assignment, stamp.attempt + 1)
         for table in self.tables:
             table.drop()
 
 
 def _changes(rows, position):
     pairs = list(zip(rows.store_keys, rows.values, strict=True))
-    return Changes(pairs, tuple(rows.deleted_ranges), position)
+    return TableChanges(pairs, tuple(rows.deleted_ranges), position)

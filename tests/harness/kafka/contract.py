@@ -41,18 +41,18 @@ from harness.kafka.fault_rules import Fault
 from harness.kafka.proxy import KafkaProxy
 from harness.kafka.wire_format import Api
 from onceflow.environment import env
-from onceflow.kafka.blocking_requests import OFFSETS
+from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.configuration import (
     ClientConfig,
+    ClientHooks,
     GroupProtocol,
-    Hooks,
-    admin_config,
-    consumer_config,
-    offsets_config,
-    producer_config,
-    reader_config,
+    build_admin_config,
+    build_consumer_config,
+    build_offsets_config,
+    build_producer_config,
+    build_reader_config,
 )
-from onceflow.kafka.errors import unmasked
+from onceflow.kafka.errors import unwrap_kafka_error_from_system_error
 from onceflow.localkafka import LocalKafka
 from onceflow.simulation.kafka import Fate
 from onceflow.simulation.simulation import Simulation
@@ -132,7 +132,7 @@ def describe(error):
 def failure(call, *arguments, **keywords):
     """Call a client and describe the error that it raises; None if the call succeeds."""
     try:
-        with unmasked():
+        with unwrap_kafka_error_from_system_error():
             call(*arguments, **keywords)
     except KafkaException as error:
         return describe(error.args[0])
@@ -253,7 +253,7 @@ class Clients:
         self.group = group
         self.errors = []
         self._config = ClientConfig(bootstrap, group=group)
-        self._hooks = Hooks(on_error=lambda error: self.errors.append(error.name()))
+        self._hooks = ClientHooks(on_error=lambda error: self.errors.append(error.name()))
         self._cleanup = cleanup
 
     def _create(self, kind, settings):
@@ -261,15 +261,19 @@ class Clients:
 
     def plain_producer(self, settings=None):
         """Return an idempotent producer without transactions."""
-        return self._producer(producer_config(self._config, None, hooks=self._hooks), settings)
+        return self._producer(
+            build_producer_config(self._config, None, hooks=self._hooks), settings
+        )
 
     def new_producer(self, name="", *, timeout_ms=600_000, settings=None):
         """Return a transactional producer that has not called `init_transactions`."""
-        defaults = producer_config(self._config, self.group + name, timeout_ms, hooks=self._hooks)
+        defaults = build_producer_config(
+            self._config, self.group + name, timeout_ms, hooks=self._hooks
+        )
         producer = self._producer(defaults, settings)
         # Without a connection to a known broker, the coordinator lookup waits half a second.
         for _ in range(2):
-            producer.list_topics(OFFSETS, timeout=TIMEOUT_S)
+            producer.list_topics(CONSUMER_OFFSETS_TOPIC, timeout=TIMEOUT_S)
         return producer
 
     def producer(self, name="", **options):
@@ -281,7 +285,7 @@ class Clients:
 
     def reader(self, topic, offset=0, settings=None):
         """Return a consumer that is assigned partition 0 of a topic, and reports its end."""
-        defaults = reader_config(self._config, hooks=self._hooks)
+        defaults = build_reader_config(self._config, hooks=self._hooks)
         consumer = self._consumer(defaults | (settings or {}))
         consumer.assign([TopicPartition(topic, 0, offset)])
         return consumer
@@ -289,13 +293,13 @@ class Clients:
     def outsider(self, isolation="read_uncommitted"):
         """Return a consumer that reads and commits the group's offsets without joining it."""
         return self._consumer(
-            offsets_config(self._config, self.group, isolation, hooks=self._hooks)
+            build_offsets_config(self._config, self.group, isolation, hooks=self._hooks)
         )
 
     def member(self, *topics, protocol=GroupProtocol.CLASSIC, **options):
-        """Return a consumer that subscribes to topics; `options` go to `consumer_config`."""
+        """Return a consumer that subscribes to topics; `options` go to `build_consumer_config`."""
         options = {"session_timeout_ms": 60_000} | options
-        settings = consumer_config(
+        settings = build_consumer_config(
             self._config, self.group, protocol=protocol, hooks=self._hooks, **options
         )
         settings["fetch.wait.max.ms"] = 20
@@ -313,7 +317,7 @@ class Clients:
 
     @functools.cached_property
     def admin(self):
-        client = self._create(AdminClient, admin_config(self._config, hooks=self._hooks))
+        client = self._create(AdminClient, build_admin_config(self._config, hooks=self._hooks))
         return self._cleanup.enter_context(client)
 
     def _producer(self, defaults, settings):
@@ -329,7 +333,7 @@ class Clients:
 
 def _discard(producer):
     producer.purge()
-    with suppress(KafkaException), unmasked():
+    with suppress(KafkaException), unwrap_kafka_error_from_system_error():
         producer.poll(0)
 
 
@@ -480,7 +484,7 @@ class SimulatedHost(Clients):
         super().__init__("simulated:9092", group, cleanup)
         self._network = simulation.kafka.network
         self._network.lateness_s = (_LATENESS_S,)
-        self._process = simulation.scheduler.process("remote")
+        self._process = simulation.scheduler.create_process("remote")
 
     def _create(self, kind, settings):
         created = []

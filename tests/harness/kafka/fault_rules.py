@@ -1,7 +1,7 @@
-"""What a test wants done to requests that pass by a proxy, and what became of them.
+"""Rules that inject faults into the requests passing through a proxy, and record the outcome.
 
-Rules are tried in the order they were made and one that is used up is passed over, so the same
-requests meet the same faults in every run.
+Rules are tried in the order of their creation, and exhausted rules are skipped, so the same
+requests get the same faults in every run.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ RESPONSE_FAULTS = {
 }
 
 
-PATIENCE_S = 500.0
-"""Less than a test's own timeout, which does not end a thread that waits."""
+RULE_TIMEOUT_S = 500.0
+"""Shorter than a test's own timeout, which cannot interrupt a waiting thread."""
 
 
 @dataclass(eq=False, slots=True)
 class Rule:
-    """A fault for matching requests, and what became of it. Made by a proxy's ``rule``."""
+    """A fault for matching requests, and its outcomes. Created by a proxy's ``rule``."""
 
     what: str
     fault: Fault
@@ -61,44 +61,45 @@ class Rule:
     seen: int = 0
     hit: list[Any] = field(default_factory=list)
     answers: list[int] = field(default_factory=list)
-    """Error codes, in order, of answers to copies, to requests whose answer meets the fault, and to
-    requests that outlived their connection; 0 is success."""
+    """Error codes, in order, of the responses to duplicates, to requests with a response fault, and
+    to requests that outlived their connection; 0 is success.
+    """
     _released: asyncio.Event = field(default_factory=asyncio.Event)
     _changed: threading.Condition = field(default_factory=threading.Condition)
 
     @property
     def hits(self) -> int:
-        """How many requests met the fault so far."""
+        """The number of requests that the fault has been applied to."""
         return len(self.hit)
 
     def release(self) -> None:
-        """Let go of what is held, and hold nothing further."""
+        """Release the held requests and responses, and hold no further ones."""
         self.loop.call_soon_threadsafe(self._released.set)
 
     def wait_hit(self, hits: int = 1) -> None:
-        """Wait until so many requests met the fault."""
+        """Wait until the fault has been applied to ``hits`` requests."""
         self._wait(lambda: self.hits >= hits, f"{hits} hits, {self.hits} so far")
 
     def wait_answer(self, count: int = 1) -> int:
-        """Wait until so many copies were answered, and return the last one's error code."""
+        """Wait until ``count`` responses are recorded; return the last one's error code."""
         self._wait(lambda: len(self.answers) >= count, f"{count} answers")
         return self.answers[count - 1]
 
     def _wait(self, done: Callable[[], bool], what: str) -> None:
         with self._changed:
-            reached = self._changed.wait_for(done, PATIENCE_S)
-        assert reached, f"not within {PATIENCE_S:.0f} s: {what} ({self.fault}: {self.what})"
+            reached = self._changed.wait_for(done, RULE_TIMEOUT_S)
+        assert reached, f"not within {RULE_TIMEOUT_S:.0f} s: {what} ({self.fault}: {self.what})"
 
     async def wait_released(self) -> None:
-        """Wait, in the proxy, until what is held may go on."""
+        """Wait, on the proxy's loop, until the rule is released."""
         await self._released.wait()
 
     def let_go(self) -> None:
-        """As ``release``, of the proxy's loop."""
+        """Like ``release``, but called on the proxy's loop."""
         self._released.set()
 
     def takes(self, request: Any) -> bool:
-        """Whether the fault is for this request; counts it. Only the proxy's loop calls it."""
+        """Count a request and return whether the fault applies to it. Proxy loop only."""
         if self.hits >= self.times or not self.matches(request):
             return False
         self.seen += 1
@@ -110,7 +111,7 @@ class Rule:
         return True
 
     def answered(self, code: int) -> None:
-        """Note the answer to a request that met the fault. Only the proxy's loop calls it."""
+        """Record the error code of a response to an affected request. Proxy loop only."""
         with self._changed:
             self.answers.append(code)
             self._changed.notify_all()

@@ -1,4 +1,4 @@
-"""Brings a cluster back to health before a test, whatever the one before it left behind."""
+"""Restores a cluster to health before a test, whatever the previous test left behind."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from harness.waiting import until
 
 
 def heal(server):
-    """Start brokers that are down, thaw those that are frozen, wait for all replicas; the server.
+    """Start stopped brokers, resume frozen ones, wait for all replicas, and return the server.
 
-    A broker that is ended while another one's replicas lag would leave partitions without a leader.
+    Stopping a broker while another broker's replicas lag would leave partitions without a leader.
     """
     if not server.owned:
         return server

@@ -1,19 +1,19 @@
-"""Drives a poll thread from a test and writes down what it tells, in order."""
+"""Drives a poll thread from a test and records its callbacks in order."""
 
 from __future__ import annotations
 
 import asyncio
 
-from onceflow.kafka.configuration import ClientConfig, consumer_config
-from onceflow.kafka.poll_thread import Bounds, PollThread
+from onceflow.kafka.configuration import ClientConfig, build_consumer_config
+from onceflow.kafka.poll_thread import PollLimits, PollThread
 
 
-class Recorder:
-    """A poll thread and everything it told: events in order, and records of current runs.
+class PollRecorder:
+    """A poll thread with its events in order, and the records of its current runs.
 
-    ``membership`` is for ``consumer_config``. By default every added partition starts at its
-    position so far (0 at first), and every run is accounted at once; ``records`` holds (offset,
-    value) per partition of what was current.
+    ``membership`` is passed to ``build_consumer_config``. By default every added partition starts
+    at its position so far (0 at first), and every run is accounted at once; ``records`` holds
+    (offset, value) pairs per partition, without those of stale runs.
     """
 
     def __init__(
@@ -34,7 +34,7 @@ class Recorder:
         self.account = account
         self.on_run = None
         self.revoke_s = 0.0
-        settings = consumer_config(
+        settings = build_consumer_config(
             ClientConfig(bootstrap),
             group,
             **{"session_timeout_ms": 60_000, **membership},
@@ -47,7 +47,7 @@ class Recorder:
             on_revoked=self._revoked,
             on_lost=self._lost,
             on_failure=lambda error: self.events.append(("failure", error)),
-            bounds=bounds or Bounds(),
+            bounds=bounds or PollLimits(),
         )
         self._tasks = set()
 
@@ -57,7 +57,7 @@ class Recorder:
 
     async def __aexit__(self, *_):
         await self.thread.stop()
-        # A start under way when the thread ends is refused; that is not what a test is about.
+        # A pending start fails when the thread stops, which is irrelevant to the tests.
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _runs(self, runs):
@@ -69,7 +69,7 @@ class Recorder:
             else:
                 self.dropped += len(run)
             if self.account:
-                self.thread.account(run.partition, len(run), run.size_bytes)
+                self.thread.mark_finished(run.partition, len(run), run.size_bytes)
             if self.on_run is not None:
                 self.on_run(run)
 

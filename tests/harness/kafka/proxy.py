@@ -1,8 +1,8 @@
-"""A proxy between Kafka clients and a real Kafka, which does to requests what a test's rules say.
+"""A proxy between Kafka clients and a real Kafka that injects faults by a test's rules.
 
-One listening port stands for each broker. Responses that name brokers get the proxy's addresses
-(``kafka_wire``), so that clients stay on it whatever they connect to next, with any cluster, as it
-is. Everything runs on a thread of its own: tests may block, and clients may be other processes.
+It listens on one port per broker. Responses that name brokers get the proxy's addresses
+(``wire_format``), so that clients always connect through it and the cluster needs no configuration.
+Everything runs on a thread of its own: tests may block, and clients may be other processes.
 
 A rule names a request (API, client id, transactional id), a fault, and how often:
 
@@ -12,9 +12,9 @@ A rule names a request (API, client id, transactional id), a fault, and how ofte
         late.wait_hit()
         late.release()           # the copy goes to the broker, its response to ``late.answers``
 
-A held request holds back what its connection sends after it, as a slow network does; other
-connections go on. What was held when the client closed its connection still goes to the broker on
-release, over a connection of its own.
+A held request blocks the later requests of its connection, as a slow network does; other
+connections continue. If the client disconnects, a held request still goes to the broker on release,
+over a new connection.
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ from harness.kafka.wire_format import (
     with_failed_read,
     with_unknown_topic,
 )
-from harness.loop_thread import LoopThread, close_entrance, turns
+from harness.loop_thread import LoopThread, close_listener, yield_to_loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
 FIRST_COPY_ID = 0x7F00_0000
-"""Correlation ids of copies; clients count from 1 and do not come so far."""
+"""The base of the correlation ids of duplicates; clients count from 1 and never reach it."""
 
 
 class KafkaProxy:
@@ -71,9 +71,9 @@ class KafkaProxy:
             for host, _, port in (item.strip().rpartition(":") for item in bootstrap.split(","))
         ]
         self.counts: Counter[int] = Counter()
-        """Requests that came, by API."""
+        """Requests received, by API."""
         self.passed: Counter[int] = Counter()
-        """Requests and copies that went on to a broker, by API."""
+        """Requests and duplicates forwarded to a broker, by API."""
         self.failures: list[str] = []
         """Errors of the proxy itself; a test that ends with any fails."""
         self._rules: list[Rule] = []
@@ -81,7 +81,7 @@ class KafkaProxy:
         self._addresses: dict[Address, Address] = {}
         self._links: set[_Link] = set()
         self._serving: set[asyncio.Task[None]] = set()
-        """The loop itself does not keep tasks from the garbage collector."""
+        """Strong references, because the loop holds only weak references to tasks."""
         self._open = asyncio.Event()
         self._loop = LoopThread()
 
@@ -113,15 +113,15 @@ class KafkaProxy:
         times: int = 1,
         delay_s: float = 0.0,
     ) -> Rule:
-        """Add a rule; of several that fit, the first one made applies.
+        """Add a rule; if several match a request, the oldest applies.
 
         Args:
             api: which requests; None: all.
             fault: what happens to them.
             client_id, transactional_id: shell patterns; a request without one has "".
             where: a further condition; it runs on the proxy's thread.
-            skip: how many matching requests go on unharmed first.
-            times: how many meet the fault.
+            skip: how many matching requests pass unchanged first.
+            times: how many requests the fault applies to.
             delay_s: for the delaying faults.
         """
 
@@ -152,11 +152,11 @@ class KafkaProxy:
         self._loop.do(lambda: [link.close() for link in list(self._links)])
 
     def block(self) -> None:
-        """Pass nothing on in either direction, without closing anything, until ``unblock``."""
+        """Stop forwarding in both directions, without closing connections, until ``unblock``."""
         self._loop.do(self._open.clear)
 
     def unblock(self) -> None:
-        """Pass everything on again, what came meanwhile included."""
+        """Resume forwarding, including the traffic that arrived meanwhile."""
         self._loop.do(self._open.set)
 
     async def _start(self) -> None:
@@ -169,17 +169,17 @@ class KafkaProxy:
             each.let_go()
         self._open.set()
         for listener in self._listeners.values():
-            await close_entrance(listener)
+            await close_listener(listener)
         for link in list(self._links):
             link.close()
         rest = asyncio.all_tasks() - {asyncio.current_task()}
         for task in rest:
             task.cancel()
         await asyncio.gather(*rest, return_exceptions=True)
-        await turns()
+        await yield_to_loop()
 
     async def _proxied(self, upstream: Address) -> Address:
-        """The proxy's address for a broker; the first time a port is opened for it."""
+        """Return the proxy's address for a broker, opening a port on first use."""
         if upstream not in self._addresses:
 
             async def accept(reader, writer) -> None:
@@ -206,7 +206,7 @@ class KafkaProxy:
             link.close()
 
     def _note(self, outcome: BaseException | None) -> None:
-        """Remember an error, unless it is a connection's ordinary end."""
+        """Record an error, unless it is a normal disconnect."""
         ordinary = (OSError, asyncio.IncompleteReadError, asyncio.CancelledError)
         if outcome is not None and not isinstance(outcome, ordinary):
             self.failures.append(f"{type(outcome).__name__}: {outcome}")
@@ -226,8 +226,8 @@ class KafkaProxy:
 
 
 @dataclass(slots=True)
-class _Awaited:
-    """A request that a broker has still to answer; a copy's answer goes to its rule."""
+class _PendingRequest:
+    """A request that awaits the broker's response; a duplicate's response goes to its rule."""
 
     request: Request
     rule: Rule | None = None
@@ -243,7 +243,7 @@ class _Link:
         self.client_reader, self.client_writer = reader, writer
         self.broker_reader: asyncio.StreamReader | None = None
         self.broker_writer: asyncio.StreamWriter | None = None
-        self.awaited: dict[int, _Awaited] = {}
+        self.awaited: dict[int, _PendingRequest] = {}
         self.travelling: deque[bytes] = deque()
         self.copies = 0
         self.background: set[asyncio.Task[None]] = set()
@@ -290,7 +290,7 @@ class _Link:
 
     async def _pass_on(self, request: Request, rule: Rule | None) -> None:
         if request.expects_response:
-            self.awaited[request.correlation_id] = _Awaited(request, rule)
+            self.awaited[request.correlation_id] = _PendingRequest(request, rule)
         self.proxy.passed[request.api] += 1
         if self.broker_writer.is_closing() or self.client_reader.at_eof():
             await self._send_apart(request, rule)
@@ -300,7 +300,7 @@ class _Link:
     async def _send_copy(self, request: Request, rule: Rule) -> None:
         self.copies += 1
         correlation_id = FIRST_COPY_ID + self.copies
-        self.awaited[correlation_id] = _Awaited(request, rule, is_copy=True)
+        self.awaited[correlation_id] = _PendingRequest(request, rule, is_copy=True)
         self.proxy.passed[request.api] += 1
         frame = with_correlation_id(request.frame, correlation_id)
         await _write_frame(self.broker_writer, frame)
@@ -314,13 +314,13 @@ class _Link:
             await self._send_copy(request, rule)
 
     async def _send_apart(self, request: Request, rule: Rule | None) -> None:
-        """Send over a connection of its own what outlived its connection, and read the answer."""
+        """Send a request that outlived its connection over a new one, and read the response."""
         reader, writer = await asyncio.open_connection(*self.upstream)
         try:
             await _write_frame(writer, request.frame)
             response = await _read_frame(reader) if request.expects_response else b""
             if rule is not None and response:
-                rule.answered(_code(request, response))
+                rule.answered(_read_error_code(request, response))
         finally:
             writer.close()
 
@@ -330,11 +330,11 @@ class _Link:
             awaited = self.awaited.pop(int.from_bytes(response[:4], "big"))
             rule = awaited.rule
             if awaited.is_copy:
-                rule.answered(_code(awaited.request, response))
+                rule.answered(_read_error_code(awaited.request, response))
                 continue
             fault = rule.fault if rule is not None else Fault.COUNT
             if fault in RESPONSE_FAULTS:
-                rule.answered(_code(awaited.request, response))
+                rule.answered(_read_error_code(awaited.request, response))
             if fault is Fault.DROP_RESPONSE:
                 continue
             if fault is Fault.CUT_AFTER:
@@ -359,7 +359,7 @@ class _Link:
             self.client_writer.write(len(response).to_bytes(4, "big") + response)
 
 
-def _code(request: Request, response: bytes) -> int:
+def _read_error_code(request: Request, response: bytes) -> int:
     with_code = {Api.END_TXN, Api.ADD_OFFSETS_TO_TXN, Api.INIT_PRODUCER_ID}
     return error_code(request, response) if request.api in with_code else 0
 

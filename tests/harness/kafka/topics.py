@@ -1,4 +1,4 @@
-"""Fills topics, and reads them as a committed reader sees them."""
+"""Fills topics, and reads them as a ``read_committed`` consumer does."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
 
-HISTORY = {"retention.ms": "-1"}
+UNLIMITED_RETENTION = {"retention.ms": "-1"}
 """Settings of a topic that gets old timestamps, which Kafka's default retention would delete."""
 
 
 @functools.cache
 def keep_history(bootstrap, topic):
-    """Give a topic the settings `HISTORY`, as soon as it exists."""
+    """Wait until a topic exists, then apply `UNLIMITED_RETENTION` to it."""
     entries = [
         ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET)
-        for name, value in HISTORY.items()
+        for name, value in UNLIMITED_RETENTION.items()
     ]
     admin = AdminClient({"bootstrap.servers": bootstrap, "log_level": 0})
     while topic not in admin.list_topics(timeout=60).topics:
@@ -33,7 +33,7 @@ def keep_history(bootstrap, topic):
 
 
 class Record(NamedTuple):
-    """One record as a committed reader sees it."""
+    """One record as a ``read_committed`` consumer sees it."""
 
     number: int
     offset: int
@@ -43,7 +43,7 @@ class Record(NamedTuple):
     headers: list[tuple[str, bytes | None]]
 
 
-def records_of(bootstrap, topic, partitions=1):
+def read_committed_records(bootstrap, topic, partitions=1):
     """All committed records of a topic's first partitions, in order of partition and offset."""
     return [
         Record(run.number, *row)
@@ -62,12 +62,12 @@ def records_of(bootstrap, topic, partitions=1):
 
 
 def committed_values(bootstrap, topic, partitions=1):
-    """The values of these records."""
-    return [record.value for record in records_of(bootstrap, topic, partitions)]
+    """Return the values of all committed records in a topic's first partitions."""
+    return [record.value for record in read_committed_records(bootstrap, topic, partitions)]
 
 
 def produce(bootstrap, topic, records):
-    """Produce records, given by what ``Producer.produce`` takes besides the topic."""
+    """Produce records, each given as keyword arguments for ``Producer.produce``."""
     producer = Producer(
         {
             "bootstrap.servers": bootstrap,

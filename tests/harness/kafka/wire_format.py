@@ -1,9 +1,9 @@
 """As much of Kafka's wire format as a proxy needs: request headers, and responses with addresses.
 
-Requests are read, never changed, but for the correlation id of a copy. Responses that tell clients
-where brokers are get other addresses, so that clients stay on the proxy. Two API versions are
-capped in ApiVersions (Produce 9, Fetch 15), because later ones carry addresses of new leaders in
-tagged fields.
+Requests are read, never changed, but for the correlation id of a copy. Broker addresses in
+responses are rewritten, so that clients stay on the proxy. Two API versions are capped in
+ApiVersions (Produce 9, Fetch 15), because later ones carry addresses of new leaders in tagged
+fields.
 
 Source: https://kafka.apache.org/protocol, and the message definitions in
 ``clients/src/main/resources/common/message`` of Apache Kafka. Names of fields are theirs.
@@ -76,7 +76,7 @@ class Address(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A request's header, and what of its body decides faults; ``frame`` is without the length."""
+    """A request's header and the body fields rules match; ``frame`` lacks the length prefix."""
 
     api: int
     version: int
@@ -86,7 +86,7 @@ class Request:
     transactional_id: str | None = None
     producer_epoch: int | None = None
     is_commit: bool | None = None
-    """Of an EndTxn: True commits, False aborts."""
+    """For an EndTxn: True commits, False aborts."""
     expects_response: bool = True
 
 
@@ -208,7 +208,7 @@ def error_code(request: Request, response: bytes) -> int:
 
 
 def addresses(request: Request, response: bytes) -> list[Address]:
-    """Addresses that a response names, in order; port -1 stands for none."""
+    """Return the broker addresses in a response, in order, without placeholders (port -1)."""
     found: list[Address] = []
 
     def note(address: Address) -> Address:
@@ -229,7 +229,7 @@ def with_addresses(
 
 
 def with_unknown_topic(request: Request) -> bytes:
-    """A Produce request for a topic that does not exist, in place of its own."""
+    """Return a Produce request's frame with its topic changed to a nonexistent one."""
     assert request.version >= 9, "earlier versions have other strings"
     reader = Reader(request.frame)
     reader.at = 8
@@ -247,8 +247,9 @@ def with_unknown_topic(request: Request) -> bytes:
 def with_failed_read(request: Request, response: bytes) -> bytes:
     """A Fetch response whose first partition has UNKNOWN_SERVER_ERROR.
 
-    Before its code stand correlation id and tags, throttle time, error code, session id, the number
-    of topics, a topic id, the number of its partitions, and the partition's own number.
+    The error code is preceded by the correlation id and tags, throttle time, error code, session
+    id, the number of topics, a topic id, the number of its partitions, and the partition's own
+    number.
     """
     assert request.version >= 13, "earlier versions name topics"
     place = 4 + 1 + 4 + 2 + 4 + 1 + 16 + 1 + 4
@@ -262,30 +263,30 @@ def _after_header(request: Request, response: bytes) -> Reader:
     return reader
 
 
-def _swap(reader: Reader, writer: Writer, swap) -> None:
-    """Host and port, one after the other."""
+def _rewrite_address(reader: Reader, writer: Writer, swap) -> None:
+    """Read a host and a port, and write their replacements."""
     host, port = reader.string(), reader.number("i")
     address = swap(Address(host or "", port))
     writer.string(address.host)
     writer.number("i", address.port)
 
 
-def _metadata(request: Request, response: bytes, swap) -> bytes:
+def _rewrite_metadata(request: Request, response: bytes, swap) -> bytes:
     reader = _after_header(request, response)
     if request.version >= 3:
         reader.number("i")
-    return _brokers(reader, "" if request.version == 0 else "s", swap)
+    return _rewrite_brokers(reader, "" if request.version == 0 else "s", swap)
 
 
-def _brokers(reader: Reader, rest: str, swap) -> bytes:
-    """Replace addresses in a list of brokers; behind them stand a rack (s) and a flag (b)."""
+def _rewrite_brokers(reader: Reader, rest: str, swap) -> bytes:
+    """Replace a broker list's addresses; ``rest`` names fields after each: rack (s), flag (b)."""
     start = reader.at
     writer = Writer(flexible=reader.flexible)
     count = reader.array_length()
     writer.array_length(count)
     for _ in range(count):
         writer.number("i", reader.number("i"))
-        _swap(reader, writer, swap)
+        _rewrite_address(reader, writer, swap)
         begin = reader.at
         for form in rest:
             reader.string() if form == "s" else reader.number(form)
@@ -294,7 +295,7 @@ def _brokers(reader: Reader, rest: str, swap) -> bytes:
     return reader.data[:start] + bytes(writer.data) + reader.rest()
 
 
-def _describe_cluster(request: Request, response: bytes, swap) -> bytes:
+def _rewrite_describe_cluster(request: Request, response: bytes, swap) -> bytes:
     reader = _after_header(request, response)
     reader.number("i")
     reader.number("h")
@@ -303,10 +304,10 @@ def _describe_cluster(request: Request, response: bytes, swap) -> bytes:
         reader.number("b")
     reader.string()
     reader.number("i")
-    return _brokers(reader, "sb" if request.version >= 2 else "s", swap)
+    return _rewrite_brokers(reader, "sb" if request.version >= 2 else "s", swap)
 
 
-def _find_coordinator(request: Request, response: bytes, swap) -> bytes:
+def _rewrite_find_coordinator(request: Request, response: bytes, swap) -> bytes:
     reader = _after_header(request, response)
     writer = Writer(flexible=reader.flexible)
     if request.version >= 1:
@@ -317,7 +318,7 @@ def _find_coordinator(request: Request, response: bytes, swap) -> bytes:
             reader.string()
         reader.number("i")
         start = reader.at
-        _swap(reader, writer, swap)
+        _rewrite_address(reader, writer, swap)
         return response[:start] + bytes(writer.data) + reader.rest()
     start = reader.at
     count = reader.array_length()
@@ -325,7 +326,7 @@ def _find_coordinator(request: Request, response: bytes, swap) -> bytes:
     for _ in range(count):
         writer.string(reader.string())
         writer.number("i", reader.number("i"))
-        _swap(reader, writer, swap)
+        _rewrite_address(reader, writer, swap)
         begin = reader.at
         reader.number("h")
         reader.string()
@@ -334,7 +335,7 @@ def _find_coordinator(request: Request, response: bytes, swap) -> bytes:
     return response[:start] + bytes(writer.data) + reader.rest()
 
 
-def _api_versions(request: Request, response: bytes, _) -> bytes:
+def _cap_api_versions(request: Request, response: bytes, _) -> bytes:
     # The header of this response has no tagged fields in any version (KIP-511).
     reader = Reader(response, flexible=is_flexible(request.api, request.version))
     reader.number("i")
@@ -350,8 +351,8 @@ def _api_versions(request: Request, response: bytes, _) -> bytes:
 
 
 _REWRITERS = {
-    Api.METADATA: _metadata,
-    Api.DESCRIBE_CLUSTER: _describe_cluster,
-    Api.FIND_COORDINATOR: _find_coordinator,
-    Api.API_VERSIONS: _api_versions,
+    Api.METADATA: _rewrite_metadata,
+    Api.DESCRIBE_CLUSTER: _rewrite_describe_cluster,
+    Api.FIND_COORDINATOR: _rewrite_find_coordinator,
+    Api.API_VERSIONS: _cap_api_versions,
 }

@@ -17,7 +17,7 @@ import aiohttp
 class Tab:
     """One page of the browser.
 
-    ``complaints``: what it logged as an error and what was thrown in it.
+    ``complaints``: the page's logged errors and uncaught exceptions.
     """
 
     def __init__(self, socket: aiohttp.ClientWebSocketResponse) -> None:
@@ -77,7 +77,7 @@ class Tab:
 
     async def until(self, expression: str) -> None:
         """Wait until an expression is true."""
-        while not await self.value(expression):  # noqa: ASYNC110 - the page tells nobody
+        while not await self.value(expression):  # noqa: ASYNC110 - no event to await
             await asyncio.sleep(0.05)
 
     async def screenshot(self, file: Path) -> None:
@@ -116,7 +116,7 @@ class Browser:
 
 @asynccontextmanager
 async def running_browser(program: str):
-    """Start a browser with a profile of its own, and end it."""
+    """Run a browser with a temporary profile."""
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
         port_file = Path(profile) / "DevToolsActivePort"
         process = subprocess.Popen(  # noqa: ASYNC220 - milliseconds

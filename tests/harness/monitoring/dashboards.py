@@ -1,4 +1,4 @@
-"""The committed dashboards and rules, as tests read them: every query, and what it names."""
+"""Parses the committed dashboards and rules into their queries and the metrics that these use."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Query(NamedTuple):
 
 
 class Rule(NamedTuple):
-    """A recording rule or an alert, with the text that stands under its name."""
+    """A recording rule or an alert, with the YAML text below its name."""
 
     kind: str
     name: str
@@ -41,7 +41,7 @@ class Rule(NamedTuple):
     text: str
 
 
-def boards():
+def load_dashboards():
     return [json.loads(path.read_text("utf-8")) for path in DASHBOARDS]
 
 
@@ -52,7 +52,7 @@ def panels(board):
 def queries():
     return [
         Query(board["title"], panel["title"], target["expr"])
-        for board in boards()
+        for board in load_dashboards()
         for panel in panels(board)
         for target in panel["targets"]
     ]
@@ -70,7 +70,7 @@ def rules(text=None):
 
 
 def selectors(expr):
-    """What a query selects: names of metrics, with their matchers."""
+    """Return the selectors of a query: metric names with their label matchers."""
     return _NAMED.findall(expr)
 
 

@@ -1,4 +1,4 @@
-"""Documents of status pages, as a worker and a member in the middle of their work show them."""
+"""Sample status page data of a busy worker and of a coordinator node."""
 
 from __future__ import annotations
 
@@ -6,36 +6,41 @@ import math
 import time
 
 from onceflow.ids import TaskId
-from onceflow.observe.health import Health, Heartbeat, TaskState, WorkerState
-from onceflow.observe.node_monitoring import MemberFacts, MemberIdentity, MemberSeen, MemberView
+from onceflow.observe.health import HeartbeatSource, TaskState, WorkerHealth, WorkerState
+from onceflow.observe.node_monitoring import (
+    NodeIdentity,
+    NodeMonitor,
+    NodeReport,
+    NodeStatusDetails,
+)
 from onceflow.observe.status_snapshot import (
-    CrewRow,
-    Diagram,
-    Edge,
+    ConsumerGroupRow,
+    CoordinatorClusterRow,
+    CoordinatorNodeRow,
+    DiagramEdge,
+    DiagramNode,
     EndedEpoch,
-    GroupRow,
-    Identity,
     InDoubtRow,
-    MemberRow,
-    Node,
     NodeKind,
     PartitionRow,
     PartitionState,
-    Rows,
-    WorkerBoard,
+    TopologyDiagram,
+    TruncatedRows,
     WorkerFacts,
+    WorkerIdentity,
     WorkerRow,
-    first_of,
+    WorkerStatusBoard,
+    truncate_rows,
 )
 
 NOW_S = 1_795_540_000.0
 
-NASTY = "<script>alert('x')</script>&\"'"
+MARKUP_NAME = "<script>alert('x')</script>&\"'"
 """A name that must not become part of the page's markup."""
 
 
-def identity() -> Identity:
-    return Identity(
+def identity() -> WorkerIdentity:
+    return WorkerIdentity(
         app="flights",
         worker_id="worker-0",
         incarnation="c7Qx0aTr4wYz",
@@ -48,18 +53,20 @@ def identity() -> Identity:
     )
 
 
-def topology(name: str = "airports") -> Diagram:
+def topology(name: str = "airports") -> TopologyDiagram:
     nodes = [
-        Node("topic:flights", NodeKind.TOPIC, "flights", "6 partitions"),
-        Node("topic:weather", NodeKind.TOPIC, "weather", "6 partitions"),
-        Node("agent:shop.enrich", NodeKind.AGENT, "shop.enrich"),
-        Node("agent:shop.count", NodeKind.AGENT, "shop.count", "2 actors"),
-        Node("table:weather-by-hour", NodeKind.TABLE, "weather-by-hour", "Table"),
-        Node("table:delays", NodeKind.TABLE, "delays", "windowed aggregate"),
-        Node("topic:enriched", NodeKind.TOPIC, "enriched-flights-of-the-day", "6 partitions"),
-        Node("topic:delays", NodeKind.TOPIC, "delays-per-hour", "6 partitions"),
-        Node("sink:a", NodeKind.SINK, name, "PostgreSQL, two-phase"),
-        Node("sink:b", NodeKind.SINK, "sqlite_1f3a", "SQLite shop.db, outbox", "statistics"),
+        DiagramNode("topic:flights", NodeKind.TOPIC, "flights", "6 partitions"),
+        DiagramNode("topic:weather", NodeKind.TOPIC, "weather", "6 partitions"),
+        DiagramNode("agent:shop.enrich", NodeKind.AGENT, "shop.enrich"),
+        DiagramNode("agent:shop.count", NodeKind.AGENT, "shop.count", "2 actors"),
+        DiagramNode("table:weather-by-hour", NodeKind.TABLE, "weather-by-hour", "Table"),
+        DiagramNode("table:delays", NodeKind.TABLE, "delays", "windowed aggregate"),
+        DiagramNode(
+            "topic:enriched", NodeKind.TOPIC, "enriched-flights-of-the-day", "6 partitions"
+        ),
+        DiagramNode("topic:delays", NodeKind.TOPIC, "delays-per-hour", "6 partitions"),
+        DiagramNode("sink:a", NodeKind.SINK, name, "PostgreSQL, two-phase"),
+        DiagramNode("sink:b", NodeKind.SINK, "sqlite_1f3a", "SQLite shop.db, outbox", "statistics"),
     ]
     ways = [
         ("topic:flights", "agent:shop.enrich"),
@@ -72,12 +79,12 @@ def topology(name: str = "airports") -> Diagram:
         ("agent:shop.count", "sink:a"),
         ("agent:shop.count", "sink:b"),
     ]
-    return Diagram(len(nodes), tuple(nodes), tuple(Edge(*way) for way in ways))
+    return TopologyDiagram(len(nodes), tuple(nodes), tuple(DiagramEdge(*way) for way in ways))
 
 
-def members(reachable: int = 3) -> tuple[MemberRow, ...]:
+def members(reachable: int = 3) -> tuple[CoordinatorNodeRow, ...]:
     return tuple(
-        MemberRow(
+        CoordinatorNodeRow(
             id=number,
             role="leader" if number == 2 else "follower",
             is_leader=number == 2,
@@ -91,15 +98,15 @@ def members(reachable: int = 3) -> tuple[MemberRow, ...]:
     )
 
 
-def crew(left: tuple[str, ...] = ()) -> CrewRow:
+def sample_workers(left: tuple[str, ...] = ()) -> ConsumerGroupRow:
     rows = [
         WorkerRow(f"worker-{number}", "onceflow-0.1.0", f"10.0.1.{number}", 6 - number, number == 0)
         for number in range(3)
     ]
-    return CrewRow("stable", "", first_of(rows), first_of(left))
+    return ConsumerGroupRow("stable", "", truncate_rows(rows), truncate_rows(left))
 
 
-def ended_epochs(board: WorkerBoard, count: int = 24) -> None:
+def add_ended_epochs(board: WorkerStatusBoard, count: int = 24) -> None:
     for number in range(1, count + 1):
         phases = {
             "process": 0.075 + 0.001 * (number * 7 % 23),
@@ -120,7 +127,7 @@ def ended_epochs(board: WorkerBoard, count: int = 24) -> None:
             phases,
             records,
         )
-        board.ended(ended)
+        board.record_epoch(ended)
 
 
 def partition(number: int, state: PartitionState = PartitionState.RUNNING, why: str = ""):
@@ -138,55 +145,57 @@ def partition(number: int, state: PartitionState = PartitionState.RUNNING, why: 
     )
 
 
-def board_with_past(health: Health, lag: int) -> WorkerBoard:
-    """Return the board of a worker that has run for a while, and ends with so many waiting."""
+def board_with_history(health: WorkerHealth, lag: int) -> WorkerStatusBoard:
+    """Return the status of a worker that has run for ten minutes and now has this lag."""
     shift_s = [-600.0]
-    board = WorkerBoard(health, clock=lambda: time.monotonic() + shift_s[0])
+    board = WorkerStatusBoard(health, clock=lambda: time.monotonic() + shift_s[0])
     for step in range(121):
         shift_s[0] = -600.0 + 5 * step
         busy = 1 + math.sin(step / 9) / 3 + (step * 37 % 11) / 60
-        board.ended(EndedEpoch(step, "committed", NOW_S, 0.1, 0.0, {}, int(58_000 * busy)))
-        board.sample(lag if step > 90 else lag // 20 + step * 13 % 29)
+        board.record_epoch(EndedEpoch(step, "committed", NOW_S, 0.1, 0.0, {}, int(58_000 * busy)))
+        board.sample_lag(lag if step > 90 else lag // 20 + step * 13 % 29)
     return board
 
 
-def calm_worker() -> WorkerBoard:
+def healthy_worker() -> WorkerStatusBoard:
     """A worker that keeps up."""
-    health = Health()
-    for source in Heartbeat:
-        health.beat(source)
-    health.assigned([TaskId(6, number) for number in range(6)])
+    health = WorkerHealth()
+    for source in HeartbeatSource:
+        health.record_heartbeat(source)
+    health.set_assigned_tasks([TaskId(6, number) for number in range(6)])
     for number in range(6):
         health.task(TaskId(6, number), TaskState.RUNNING)
     health.worker(WorkerState.RUNNING)
     health.committed()
-    board = board_with_past(health, 2259)
-    board.identify(identity())
-    board.draw(topology())
-    ended_epochs(board)
+    board = board_with_history(health, 2259)
+    board.set_identity(identity())
+    board.set_topology(topology())
+    add_ended_epochs(board)
     rows = [partition(number) for number in range(6)]
-    group = GroupRow("onceflow", True, 0, 0, 14, members())
-    board.publish(WorkerFacts(first_of(rows), 0, 2259, 0.8, group=group, crew=crew()))
+    group = CoordinatorClusterRow("onceflow", True, 0, 0, 14, members())
+    board.publish(
+        WorkerFacts(truncate_rows(rows), 0, 2259, 0.8, group=group, crew=sample_workers())
+    )
     return board
 
 
-def troubled_worker(name: str = "airports") -> WorkerBoard:
-    """A worker with everything that can be the matter at once."""
-    health = Health()
-    health.assigned([TaskId(6, number) for number in range(6)])
+def troubled_worker(name: str = "airports") -> WorkerStatusBoard:
+    """A worker that has every kind of problem at the same time."""
+    health = WorkerHealth()
+    health.set_assigned_tasks([TaskId(6, number) for number in range(6)])
     for number in range(5):
         health.task(TaskId(6, number), TaskState.RUNNING)
     health.task(TaskId(6, 5), TaskState.RESTORING, 4_211_007)
     health.worker(WorkerState.RESTORING)
     health.committed()
-    board = board_with_past(health, 2259)
-    board.identify(identity())
-    board.draw(topology(name))
-    ended_epochs(board)
-    board.restoring("6_5", "weather-by-hour", 9_800_000)
-    board.restoring("6_5", "weather-by-hour", 4_211_007)
+    board = board_with_history(health, 2259)
+    board.set_identity(identity())
+    board.set_topology(topology(name))
+    add_ended_epochs(board)
+    board.update_restore_progress("6_5", "weather-by-hour", 9_800_000)
+    board.update_restore_progress("6_5", "weather-by-hour", 4_211_007)
     why = f"ValueError: no such airport {name}"
-    board.dead_letter("flights", 3, 1_201_007, f"airline.{name}", why, NOW_S)
+    board.record_dead_letter("flights", 3, 1_201_007, f"airline.{name}", why, NOW_S)
     rows = [
         partition(0, PartitionState.HELD, "a sink is not accepting its rows"),
         partition(
@@ -204,18 +213,26 @@ def troubled_worker(name: str = "airports") -> WorkerBoard:
         participants=(name, "statistics"),
         command="onceflow txn show 18199@c7Qx0aTr4wYz --endpoints 10.0.0.1:7401,10.0.0.2:7401",
     )
-    group = GroupRow("onceflow", True, 3, 0, 14, members(2))
+    group = CoordinatorClusterRow("onceflow", True, 3, 0, 14, members(2))
     board.publish(
-        WorkerFacts(first_of(rows), 2, 2259, 41.0, first_of([doubt]), group, crew(("weather[4]",)))
+        WorkerFacts(
+            truncate_rows(rows),
+            2,
+            2259,
+            41.0,
+            truncate_rows([doubt]),
+            group,
+            sample_workers(("weather[4]",)),
+        )
     )
     return board
 
 
-def leading_member() -> MemberView:
-    """A member that leads."""
-    view = MemberView(MemberIdentity("payments", "2", "raft", "0.1.0"), max_lag_entries=1000)
+def leading_member() -> NodeMonitor:
+    """A coordinator node that is the leader."""
+    view = NodeMonitor(NodeIdentity("payments", "2", "raft", "0.1.0"), max_lag_entries=1000)
     for term, raft_leader in ((12, 1), (13, None), (14, 2)):
-        seen = MemberSeen(
+        seen = NodeStatusDetails(
             id=2,
             cluster="payments",
             engine="raft",
@@ -231,10 +248,10 @@ def leading_member() -> MemberView:
             sessions=5,
             clients=4,
             members=members(),
-            in_doubt=Rows(),
+            in_doubt=TruncatedRows(),
             heuristic=0,
             contradicted=0,
             workers=4,
         )
-        view.publish(MemberFacts({}, raft_leader, 0, seen=seen), NOW_S + term)
+        view.publish(NodeReport({}, raft_leader, 0, seen=seen), NOW_S + term)
     return view

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from harness.databases.server_process import ServerProcess
-from harness.programs.prerequisites import needed
+from harness.programs.prerequisites import require_program
 
 _CONFIGURATION = """
 global: {scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s}
@@ -28,7 +28,7 @@ _JOB = """
 @pytest.fixture(scope="session")
 def prometheus_programs():
     """The directory of ``prometheus`` and ``promtool``."""
-    return Path(needed("promtool")).parent
+    return Path(require_program("promtool")).parent
 
 
 class PrometheusServer:
@@ -77,7 +77,7 @@ class PrometheusServer:
         return True
 
     def ask(self, path, **parameters):
-        """Call the API; returns the answer's ``data``."""
+        """Call the API and return the response's ``data``."""
         url = f"http://127.0.0.1:{self.process.port}/api/v1/{path}"
         if parameters:
             url += "?" + urllib.parse.urlencode(parameters)

@@ -1,4 +1,4 @@
-"""Certificates for tests, made by ``openssl``: authorities, and what they sign for 127.0.0.1."""
+"""Test CAs and their certificates for 127.0.0.1, created with ``openssl``."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ def _openssl(*arguments: str | Path) -> None:
     subprocess.run(["openssl", *arguments], check=True, capture_output=True, timeout=60)
 
 
-class Authority:
-    """Signs certificates; its own lies in ``directory`` beside them."""
+class CertificateAuthority:
+    """A CA that stores its own certificate and those that it signs in ``directory``."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self._directory, self._name = directory, name
@@ -29,9 +29,12 @@ class Authority:
         )  # fmt: skip
 
     def files(
-        self, name: str, trusts: Authority | None = None, names: str = "IP:127.0.0.1,DNS:localhost"
+        self,
+        name: str,
+        trusts: CertificateAuthority | None = None,
+        names: str = "IP:127.0.0.1,DNS:localhost",
     ) -> TlsFiles:
-        """A certificate with its key, for who trusts this authority or another one."""
+        """Issue a certificate and key for a peer that trusts ``trusts`` (default: this CA)."""
         key = self._directory / f"{self._name}-{name}.key"
         request = key.with_suffix(".csr")
         certificate = key.with_suffix(".pem")

@@ -16,22 +16,23 @@ from pathlib import Path
 _ARCHIVE = r"^(?:deb|URIs:)[^#\n]*?(https?://\S+/debian/?)\s"
 
 
-class NotObtained(Exception):  # noqa: N818 - named by what happened
-    """A package cannot be had here; the text says why and what would help."""
+class PackageUnavailable(Exception):  # noqa: N818 - named by what happened
+    """A package cannot be obtained on this machine; the message gives the cause and a remedy."""
 
 
-def unpacked(cache, *packages, release=None):
-    """Fetch and unpack packages once, with all they depend on that is not installed here.
+def ensure_unpacked(cache, *packages, release=None):
+    """Fetch and unpack packages once, with their dependencies that are not installed.
 
-    Those of another ``release`` of Debian come alone, because their libraries would not fit.
-
-    Returns the root of what they hold; ``libraries(root)`` is for LD_LIBRARY_PATH.
+    Packages of another Debian ``release`` come without dependencies, whose libraries would be
+    incompatible. Return the root of the unpacked files; ``libraries(root)`` is for LD_LIBRARY_PATH.
     """
     named = hashlib.sha256(b"\0".join(name.encode() for name in packages)).hexdigest()[:12]
     root = Path(cache) / f"debian-{named}"
     for tool in ("apt-get", "dpkg"):
         if not root.exists() and shutil.which(tool) is None:
-            raise NotObtained(f"{tool} is missing; {packages[0]} comes from Debian's packages")
+            raise PackageUnavailable(
+                f"{tool} is missing; {packages[0]} comes from Debian's packages"
+            )
     root.parent.mkdir(parents=True, exist_ok=True)
     with (root.parent / "lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -57,7 +58,7 @@ def mirror():
             found = re.search(_ARCHIVE, path.read_text(), re.MULTILINE)
             if found:
                 return found[1]
-    raise NotObtained("apt is configured with no archive of Debian")
+    raise PackageUnavailable("apt is configured with no archive of Debian")
 
 
 def _unpack(names, work, release):
@@ -76,7 +77,7 @@ def _unpack(names, work, release):
         (work / "sources.list").write_text(f"deb [{signed}] {mirror()} {release} main\n")
         options |= {"Dir::Etc::SourceList": work / "sources.list", "Dir::Etc::SourceParts": "-"}
     apt = ["apt-get", "-q", *(f"-o{name}={value}" for name, value in options.items())]
-    # It complains on the terminal: one of several mirrors may be broken, and not be needed.
+    # Errors are only printed: one of several mirrors may be broken but not needed.
     subprocess.run([*apt, "update"], stdout=subprocess.DEVNULL, check=False)
     needed = {*names}
     if release is None:
@@ -87,11 +88,11 @@ def _unpack(names, work, release):
         _run(["dpkg", "-x", str(package), str(work / "root")], work)
     for link in (work / "root").rglob("*"):
         if link.is_symlink() and (target := str(link.readlink())).startswith("/"):
-            _lead_inside(link, target, work / "root")
+            _relativize_symlink(link, target, work / "root")
 
 
-def _lead_inside(link, target, root):
-    """Make a link that names a path of the machine relative, if the packages have that path."""
+def _relativize_symlink(link, target, root):
+    """Make an absolute symlink relative if its target exists in the unpacked packages."""
     if (root / target[1:]).exists():
         link.unlink()
         link.symlink_to("../" * (len(link.relative_to(root).parts) - 1) + target[1:])
@@ -101,5 +102,5 @@ def _run(command, directory):
     done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
     if done.returncode:
         said = done.stderr.strip()[-300:] or "no reason given"
-        raise NotObtained(f"{command[0]} cannot get them: {said}")
+        raise PackageUnavailable(f"{command[0]} cannot get them: {said}")
     return done.stdout

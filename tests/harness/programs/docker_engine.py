@@ -2,8 +2,8 @@
 
 Where no engine runs, two are started. One builds images on the machine's network, because package
 indexes are reached there. The other one runs them in a network namespace of its own, so that its
-bridges, ports and rules are none of the machine's. Where no image registry is reached, the base
-images are stand-ins: see ``tests/containers``.
+bridges, ports and firewall rules do not affect the machine. Where no image registry is reached, the
+base images are stand-ins: see ``tests/containers``.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ import subprocess
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from harness.programs.debian_packages import NotObtained, libraries, mirror, unpacked
-from harness.programs.prerequisites import CACHE, without
+from harness.programs.debian_packages import PackageUnavailable, ensure_unpacked, libraries, mirror
+from harness.programs.prerequisites import CACHE, skip_or_fail
 from harness.waiting import until
-from onceflow.localkafka.jars import classpath, find_java
+from onceflow.localkafka.jars import find_java, prepare_classpath
 
 STAND_INS = Path(__file__).parents[2] / "containers"
 PYTHON, KAFKA = "python:3.11.14-slim-bookworm", "apache/kafka:4.4.0"
@@ -30,17 +30,17 @@ NAMESPACE = "onceflow-tests"
 
 
 class Docker:
-    """Calls ``docker`` with the variables that lead to one engine."""
+    """Calls ``docker`` with the environment variables that select one engine."""
 
     def __init__(self, environ=None):
         self.environ = {**os.environ, **(environ or {})}
 
     def __call__(self, *arguments, **options):
-        """Run a command; its output."""
+        """Run a command that must succeed, and return its output."""
         return self.attempt(*arguments, check=True, **options).stdout
 
     def attempt(self, *arguments, check=False, **options):
-        """Run a command; how it ended."""
+        """Run a command and return the completed process."""
         command = ["docker", *map(str, arguments)]
         options = {"env": self.environ, "capture_output": True, "text": True, **options}
         done = subprocess.run(command, check=False, **options)
@@ -63,17 +63,17 @@ def engines(folder):
         yield own, own
         return
     if os.geteuid() != 0:
-        without("no Docker engine with compose runs here, and only root can start one")
+        skip_or_fail("no Docker engine with compose runs here, and only root can start one")
     try:
-        programs = unpacked(CACHE, *ENGINE, release=WITH_COMPOSE)
-        tools = unpacked(CACHE, "runc", "iptables", "mmdebstrap")
-    except NotObtained as why:
-        without(f"no Docker engine runs here, and none can be started: {why}")
+        programs = ensure_unpacked(CACHE, *ENGINE, release=WITH_COMPOSE)
+        tools = ensure_unpacked(CACHE, "runc", "iptables", "mmdebstrap")
+    except PackageUnavailable as why:
+        skip_or_fail(f"no Docker engine runs here, and none can be started: {why}")
     plugins = folder / "client/cli-plugins"
     plugins.mkdir(parents=True)
     for each in programs.glob("usr/libexec/docker/cli-plugins/*"):
         (plugins / each.name).symlink_to(each)
-    # An installation would choose what goes by these names.
+    # An installation would create these symlinks.
     for name in ("iptables", "ip6tables"):
         (folder / "client" / name).symlink_to(tools / f"usr/sbin/{name}-nft")
     places = [root / part for root in (programs, tools) for part in ("usr/bin", "usr/sbin")]
@@ -127,7 +127,7 @@ def _engine(folder, environ, command):
         until(lambda: docker.answers() or process.poll() is not None)
         if process.poll() is not None:
             *_, why = (folder / "log").read_text().splitlines()
-            without(f"the Docker engine ended at once: {why}")
+            skip_or_fail(f"the Docker engine ended at once: {why}")
         yield docker
     finally:
         process.terminate()
@@ -136,8 +136,8 @@ def _engine(folder, environ, command):
             subprocess.run(["umount", mounted], check=False, capture_output=True)
 
 
-def make_bases(docker, folder):
-    """Have the images that ``docker/`` begins with: from their registry, else stand-ins."""
+def ensure_base_images(docker, folder):
+    """Pull the base images that ``docker/`` uses, or build stand-ins if that fails."""
     if all(docker.attempt("pull", each).returncode == 0 for each in (PYTHON, KAFKA)):
         return
     root = folder / "debian.tar"
@@ -152,6 +152,6 @@ def make_bases(docker, folder):
         if name == "python":
             shutil.copy("/etc/ssl/certs/ca-certificates.crt", place)
         else:
-            jars = Path(classpath(find_java(), lambda _: None)).parent
+            jars = Path(prepare_classpath(find_java(), lambda _: None)).parent
             shutil.copytree(jars, place / "libs")
         docker("build", "--network=host", f"--tag={tag}", place)

@@ -1,7 +1,7 @@
 """Programs that tests need beside Python: found on this machine, or unpacked without installing.
 
 ``make`` runs this module before it installs or tests anything, so it needs no more than Python.
-What can neither be found nor unpacked is named there, with the one command that installs it.
+It lists the programs that it can neither find nor unpack, with the command that installs them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from harness.programs.debian_packages import NotObtained, libraries, unpacked
+from harness.programs.debian_packages import PackageUnavailable, ensure_unpacked, libraries
 
 CACHE = Path.home() / ".cache/onceflow/programs"
 """For all clones of the repository; the Makefile has its ``bin`` in PATH as well."""
@@ -24,16 +24,16 @@ BESIDE_PATH = (
     "/usr/libexec",
     *sorted(map(str, Path("/usr/lib").glob("postgresql/*/bin"))),
 )
-"""Where systems keep servers that nobody is to start by hand."""
+"""Directories outside of PATH in which systems install servers."""
 
 
 @dataclass(frozen=True)
 class Package:
-    """One of Debian's packages.
+    """A Debian package.
 
-    Fields: its name, the folder of its programs, those that tests start, and what they have to be
-    given where they are not installed: variables and last arguments, in which $root is the folder
-    that stands for the machine's.
+    Fields: its name, the folder of its programs, the programs that tests start, and the environment
+    variables and trailing arguments that they need when unpacked instead of installed. In the last
+    two, $root is the root of the unpacked files.
     """
 
     name: str
@@ -66,7 +66,7 @@ MYSQL = "mysqld-8.4"
 """MySQL's server, for long tests. The name has the version, because MariaDB has a mysqld too."""
 
 OTHER_NAMES = {"chromium": ("chromium-browser", "google-chrome")}
-"""Programs that do as well."""
+"""Alternative names under which a program is accepted."""
 
 INSTALL = {
     "apt-get": ("apt-get update && apt-get install --no-install-recommends", {}),
@@ -80,11 +80,12 @@ INSTALL = {
     ),
     "brew": ("brew install", {"mariadb-server": "mariadb", "mariadb-client": "mariadb"}),
 }
-"""By the system's program: how it installs, and its names of packages that differ from Debian's."""
+"""For each package manager: its install command, and the package names that differ from Debian's.
+"""
 
 
 def search_path():
-    """PATH, where systems keep servers, and what was unpacked."""
+    """Return PATH, extended by the server directories and the unpacked programs."""
     places = (os.environ.get("PATH", os.defpath), *reversed(BESIDE_PATH), str(CACHE / "bin"))
     return os.pathsep.join(places)
 
@@ -96,28 +97,28 @@ def find(program):
     return next(filter(None, found), None)
 
 
-def needed(program):
-    """The path of a program that a test needs."""
+def require_program(program):
+    """Return the path of a program; skip or fail the test if it is missing."""
     is_regular = any(program in each.programs for each in PACKAGES)
     target = "programs" if is_regular else "long-programs"
-    return find(program) or without(f"{program} is missing: `make {target}` gets it")
+    return find(program) or skip_or_fail(f"{program} is missing: `make {target}` gets it")
 
 
-def without(reason) -> NoReturn:
-    """End a test that lacks a program: as skipped, but as failed with CI=true."""
+def skip_or_fail(reason) -> NoReturn:
+    """Skip a test that lacks a prerequisite, or fail it if CI=true."""
     import pytest  # noqa: PLC0415 - not there yet when make runs this module
 
     (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(reason)
 
 
 def missing(names=()):
-    """The packages of which a program is found nowhere; ``names`` picks some of all."""
+    """Return the packages that have a missing program; ``names`` selects the packages to check."""
     asked = [each for each in PACKAGES + LONG_PACKAGES if each.name in names] if names else PACKAGES
     return [each for each in asked if not all(map(find, each.programs))]
 
 
 def install_command(packages):
-    """What installs packages on this system."""
+    """Return the command that installs the packages on this system."""
     manager = next(filter(shutil.which, INSTALL), "apt-get")
     command, renamed = INSTALL[manager]
     return " ".join(
@@ -126,15 +127,15 @@ def install_command(packages):
 
 
 def unpack(packages):
-    """Unpack packages, and write what starts their programs."""
-    root = unpacked(CACHE, *(each.name for each in packages))
+    """Unpack packages, and write a launcher script for each of their programs."""
+    root = ensure_unpacked(CACHE, *(each.name for each in packages))
     beginning = f"#!/bin/sh\nroot='{root}'\nexport LD_LIBRARY_PATH='{libraries(root)}'"
     (CACHE / "bin").mkdir(exist_ok=True)
     for package in packages:
         for program in package.programs:
             path = next(root.glob(f"{package.folder}/{program}"), None)
             if path is None:
-                raise NotObtained(f"the package {package.name} has no program {program}")
+                raise PackageUnavailable(f"the package {package.name} has no program {program}")
             launcher = CACHE / "bin" / program
             launcher.write_text(
                 f"{beginning} {package.variables}\nexec '{path}' \"$@\" {package.arguments}\n"
@@ -169,7 +170,7 @@ def main(names):
     print(f"unpacking, without installing: {listed}. The first time takes some minutes", flush=True)
     try:
         unpack(packages)
-    except NotObtained as why:
+    except PackageUnavailable as why:
         print(
             f"{why}\nMissing: {listed}. Install them: {install_command(packages)}", file=sys.stderr
         )

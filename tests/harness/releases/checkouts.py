@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.releases.archives import SAFELY
+from harness.releases.archives import EXTRACT_OPTIONS
 
 REPOSITORY = Path(__file__).parents[3]
 PATHS = "app/onceflow", "consensus/onceflow_consensus", "pyproject.toml"
@@ -28,7 +28,7 @@ def unpack_release(release, directory):
             f"`git fetch --unshallow`. git says: {packed.stderr.decode()}"
         )
     with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
-        archive.extractall(directory, **SAFELY)
+        archive.extractall(directory, **EXTRACT_OPTIONS)
     _write_metadata(directory)
 
 

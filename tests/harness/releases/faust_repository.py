@@ -1,8 +1,8 @@
-"""A copy of Faust's own repository, which a long run gets by the variable FAUST_REPO.
+"""A clone of Faust's repository, which long tests find through the variable FAUST_REPO.
 
-Its tests and examples need packages that nothing else here does, some of versions that our own
-tests could not use. They are installed into a folder of the cache, which only the processes of
-those tests and examples look into.
+Its tests and examples need packages that nothing else here does, some in versions that our own
+tests cannot use. They are installed into a cache folder that only those tests and examples import
+from.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ PACKAGES = (
     "statsd==4.0.1",
     "uvicorn==0.58.0",
 )
-"""What they need beside the locked packages."""
+"""The packages that Faust's tests and examples need in addition to the locked ones."""
 
 CACHE = Path(__file__).parents[3] / ".cache" / "faust-repository"
 BROKER = re.compile(r"(?:aio)?kafka://[\w.:]*")
 
 
-def given():
-    """The folder that FAUST_REPO names; a test that needs it is skipped without one."""
+def require_faust_repo():
+    """Return the folder that FAUST_REPO names; skip the test if the variable is not set."""
     if "FAUST_REPO" not in os.environ:
         pytest.skip(
             "FAUST_REPO names no copy of Faust's repository: git clone "
@@ -58,9 +58,9 @@ def given():
     return repository
 
 
-def copied(part, place, bootstrap=None):
+def copy_faust_folder(part, place, bootstrap=None):
     """Copy a folder of the repository, with the URL of each broker changed; returns the copy."""
-    copy = Path(shutil.copytree(given() / part, place / part))
+    copy = Path(shutil.copytree(require_faust_repo() / part, place / part))
     if bootstrap is not None:
         for path in copy.rglob("*.py"):
             path.write_text(BROKER.sub(f"onceflow://{bootstrap}", path.read_text()))

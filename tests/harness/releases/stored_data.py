@@ -14,14 +14,14 @@ SETTINGS = {
     "transactional.id.expiration.ms": MINUTES_MAX,
     "log.cleaner.delete.retention.ms": str(2**62),
 }
-"""An archive is older than what Kafka keeps of a group that stands still, and of deleted rows."""
+"""An archive is older than Kafka's default retention of inactive groups and of tombstones."""
 
 
 def unpack(version, directory):
-    """Put the files that a version stored into a directory, with those of its broker in kafka."""
+    """Unpack the files that a version stored; its broker's files go into ``kafka``."""
     archives.unpack(ARCHIVES / f"{version}.tar.xz", directory)
 
 
-def kept_kafka(directory):
+def archived_kafka(directory):
     """The broker of an unpacked archive, not yet started."""
     return LocalKafka(directory / "kafka", settings=SETTINGS)

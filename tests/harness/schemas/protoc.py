@@ -1,4 +1,4 @@
-"""protoc, which says what the texts of tests mean."""
+"""Runs protoc, the reference for what the tests' .proto sources mean."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ INCLUDED = (
     Path(protoc.__file__).parent / "_proto",
     Path(find_spec("google.type").submodule_search_locations[0]).parents[1],
 )
-"""Folders with the files of Google's."""
+"""Folders with Google's .proto files."""
 
 
-def descriptors_of(texts: dict[str, str], *names: str) -> list[Any]:
-    """Return what protoc makes of some files, each behind what it imports.
+def compile_descriptors(texts: dict[str, str], *names: str) -> list[Any]:
+    """Compile files with protoc and return their descriptors, each after its imports.
 
     Args:
-        texts: the files, by their names.
-        names: of further ones, which Google or Confluent have.
+        texts: the sources, by file name.
+        names: additional files, from those that Google or Confluent provide.
     """
     known = descriptor_pb2.FileDescriptorSet()
     for each in (descriptor_pb2, meta_pb2, decimal_pb2):
@@ -43,8 +43,8 @@ def descriptors_of(texts: dict[str, str], *names: str) -> list[Any]:
     return [*found.file]
 
 
-def pool_of(files: list[Any]) -> DescriptorPool:
-    """Return a pool with some files. Classes of its messages are those that protoc would write."""
+def build_descriptor_pool(files: list[Any]) -> DescriptorPool:
+    """Return a pool of the files, whose message classes are those that protoc would generate."""
     pool = DescriptorPool()
     for each in files:
         pool.Add(each)

@@ -1,4 +1,4 @@
-"""Writers and readers of values with schemas: ours, and Confluent's, and a registry in memory."""
+"""onceflow's and Confluent's serializers for values with schemas, on an in-memory registry."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from confluent_kafka.schema_registry.json_schema import JSONDeserializer, JSONSe
 from confluent_kafka.serialization import MessageField, SerializationContext
 
 import onceflow
-from onceflow.engine.clients.context import context_of
+from onceflow.engine.clients.context import get_context
 from onceflow.engine.serde.schema_codec import TopicSchemas
-from onceflow.schemas.registered_schema import of_number
+from onceflow.schemas.registered_schema import encode_schema_prefix
 
 SERIALIZERS = {"AVRO": "avro", "JSON": "json-schema", "PROTOBUF": "protobuf"}
 LATEST = {"auto.register.schemas": False, "use.latest.version": True}
@@ -22,7 +22,7 @@ LATEST = {"auto.register.schemas": False, "use.latest.version": True}
 
 @cache
 def _app(registration: str) -> onceflow.App:
-    """An app for all tests of a process: its registry reads the machine's certificates."""
+    """Return an app shared by all tests, since each registry client loads the CA certificates."""
     registry = {"schema_registry": "mock://tests", "schema_registration": registration}
     return onceflow.App("exchange", **registry)
 
@@ -30,14 +30,14 @@ def _app(registration: str) -> onceflow.App:
 _numbers = count()
 
 
-class Ours:
-    """The values of one topic, as agents send and get them.
+class OnceflowSerde:
+    """Writes and reads the values of one topic as agents do.
 
     Args:
         kind: the format, as the registry names it.
-        schema: that is registered for the topic; None lets the class do that.
-        model: the class of the values; None for mappings.
-        references: texts of schemas that it refers to, by their names.
+        schema: the schema to register for the topic; with None, that of ``model`` is registered.
+        model: the class of the values; None for dicts.
+        references: the sources of the referenced schemas, by name.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class Ours:
         self.subject = f"{self.topic}-value"
         app = _app("allow" if schema is None else "refuse")
         topic = app.topic(self.topic, value_type=model, value_serializer=SERIALIZERS[kind])
-        self._schemas = context_of(app).schemas
+        self._schemas = get_context(app).schemas
         self.client = self._schemas.registry._client
         self.prefix = b""
         if schema is not None:
@@ -61,30 +61,30 @@ class Ours:
                 self.client.register_schema(subject, Schema(text, kind))
                 known.append(SchemaReference(name, subject, 1))
             number = self.client.register_schema(self.subject, Schema(schema, kind, known))
-            self.prefix = of_number(number)
-        self._part = TopicSchemas.of(app, topic.schema, self.topic).values
+            self.prefix = encode_schema_prefix(number)
+        self._part = TopicSchemas.from_faust_schema(app, topic.schema, self.topic).values
 
     def write(self, value: Any) -> bytes:
         if self._part.write is None:
-            self._part.write = self._schemas.writer(self._part.wish())
+            self._part.write = self._schemas.create_writer(self._part.build_writer_spec())
         return self._part.encode(value)
 
     def read(self, value: bytes) -> Any:
-        for prefix in self._schemas.lacking([value]):
-            self._schemas.learn(prefix)
+        for prefix in self._schemas.find_unknown_schema_prefixes([value]):
+            self._schemas.fetch_schema(prefix)
         return self._part.decode(value)
 
 
-class Confluent:
-    """Confluent's serializers for Python, with the registry and the schema of `Ours`."""
+class ConfluentSerde:
+    """Confluent's serializers for Python, with the registry and the schema of `OnceflowSerde`."""
 
-    def __init__(self, kind: str, ours: Ours) -> None:
+    def __init__(self, kind: str, ours: OnceflowSerde) -> None:
         self._context = SerializationContext(ours.topic, MessageField.VALUE)
         if kind == "AVRO":
             self._write = AvroSerializer(ours.client, conf=LATEST)
             self._read = AvroDeserializer(ours.client)
         else:
-            # Its checks calculate with floats, and ask the network for schemas with an "$id".
+            # Its validation uses floats, and fetches schemas with an "$id" from the network.
             conf = {"validate": False}
             self._write = JSONSerializer(None, ours.client, conf=LATEST | conf)
             self._read = JSONDeserializer(None, schema_registry_client=ours.client, conf=conf)

@@ -2,18 +2,18 @@
 ``faust -A harness.sinks.fault_app worker``.
 
 Two agents read the same input, one appends and one replaces by key, each into sinks of its own, so
-that an epoch has several participants. What a row says of its key's state shows lost and doubled
-records.
+that an epoch has several participants. Each row contains its key's running state, which reveals
+lost and duplicated records.
 
 Environment: FAULT_APP (application id and prefix of its topics), FAULT_BROKER (its broker URL).
-Where rows go; each agent writes to all that are named: SINK_SQLITE (a file of participants for
-tests), SINK_POSTGRES (a connection string), SINK_MARIADB (a dsn), SINK_FILES (a directory, with
-SINK_ROLL_S as ``roll_interval_s``), and with rows that follow Kafka's decision SINK_OUTBOX_SQLITE
-(a file) and SINK_OUTBOX_POSTGRES (a connection string). With SINK_TOPICS they go to topics, and two
-more agents count windows and regrouped records; an input may tell them to end the process
-(``poison``), or to block it once for FAULT_STALL_S seconds (``stall``, noted in FAULT_STALL_FILE).
-SINK_STOP (``before:n`` or ``after:n``): the process stops itself, as by SIGSTOP, before or after
-the n-th PREPARE of the first sink, or the n-th time that an outbox's rows are written.
+Each agent writes to all destinations that are set: SINK_SQLITE (the file of the test participants),
+SINK_POSTGRES (a connection string), SINK_MARIADB (a dsn), SINK_FILES (a directory, with SINK_ROLL_S
+as ``roll_interval_s``), and for outbox delivery SINK_OUTBOX_SQLITE (a file) and
+SINK_OUTBOX_POSTGRES (a connection string). With SINK_TOPICS rows go to topics, and two more agents
+count windows and repartitioned records; an input can make them kill the process (``poison``), or to
+block it once for FAULT_STALL_S seconds (``stall``, recorded in FAULT_STALL_FILE). SINK_STOP
+(``before:n`` or ``after:n``): the process stops itself, as by SIGSTOP, before or after the n-th
+PREPARE of the first sink, or the n-th time that an outbox's rows are written.
 """
 
 from __future__ import annotations
@@ -99,7 +99,8 @@ KINDS = {
     "SINK_OUTBOX_SQLITE": lambda path: tables(SQLite, path, "sq_"),
     "SINK_OUTBOX_POSTGRES": lambda dsn: tables(PostgreSQL, dsn, "po_", **OUTBOX),
 }
-"""The appending and the replacing sink for each place that the environment may name."""
+"""Factories of the appending and the upserting sink, by the environment variable that enables them.
+"""
 
 made = [make(os.environ[variable]) for variable, make in KINDS.items() if variable in os.environ]
 appending = [log for log, _ in made]
@@ -107,19 +108,19 @@ replacing = [latest for _, latest in made if latest is not None]
 
 
 def stop_at(moment):
-    """Stop this process as SINK_STOP says; it goes on when somebody continues it."""
+    """Send SIGSTOP at the point that SINK_STOP specifies; return after SIGCONT."""
     wanted, _, passing = os.environ["SINK_STOP"].partition(":")
     if wanted == moment:
         stop_at.passed += 1
         if stop_at.passed == int(passing):
-            # Sent to the process, it would let this thread go on until another one has taken it.
+            # Signal this thread: it would keep running until another one took a process signal.
             signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
 
 
 stop_at.passed = 0
 
 if "SINK_STOP" in os.environ and any(each.startswith("SINK_OUTBOX") for each in os.environ):
-    # A stopped process must not hold the file by its other sink, whose thread stops with it.
+    # The other sink's thread must not hold the database lock when the process stops.
     turn = threading.Lock()
 
     def take_turns(sink, passes):
@@ -158,7 +159,7 @@ elif "SINK_STOP" in os.environ:
 
 @app.agent(inputs, name="counting", sink=appending)
 async def counting(stream):
-    """Yield a row for each record: where it stands, and how many and how much its key has."""
+    """Yield a row for each record: its partition and offset, and its key's count and total."""
     async for event in stream.events():
         value, message = event.value, event.message
         key = value["k"]
@@ -176,8 +177,8 @@ async def keeping_latest(stream):
         yield {"k": value["k"], "c": seen[value["k"]]}
 
 
-def obey(word):
-    """Do to the process what an input says."""
+def run_input_command(word):
+    """Kill or stall the process if the input record requests it."""
     if word == "poison":
         os._exit(9)
     if word == "stall":
@@ -196,7 +197,7 @@ if "SINK_TOPICS" in os.environ:
     async def windowing(stream):
         async for value in stream:
             windows[value["k"]] += 1
-            obey(value["word"])
+            run_input_command(value["word"])
 
     @app.agent(inputs, name="grouping")
     async def grouping(stream):

@@ -1,7 +1,8 @@
-"""Random runs of workers with sinks on real systems: which systems, which faults, from a seed.
+"""Seeded plans for random fault runs on real systems: which sinks to use and which faults to
+inject.
 
-A plan is decided before the run begins; the machine's speed changes when a fault meets the
-application, not which faults there are.
+A plan is fixed before the run begins. The machine's speed affects when a fault hits the
+application, but not which faults occur.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ from harness.kafka.wire_format import Api
 from onceflow.decisions.commit.crash_points import CrashPoint
 
 SESSION_S = 6.0
-"""Of workers whose partitions others take over."""
-END_FAULTS = (
+"""The session timeout of workers whose partitions others take over."""
+END_TXN_FAULTS = (
     Wire.DELAY_REQUEST,
     Wire.DELAY_RESPONSE,
     Wire.CUT_BEFORE,
@@ -35,35 +36,45 @@ KINDS_OF_SINKS = ("postgres", "mariadb", "files", "outbox_sqlite", "outbox_postg
 DATABASES = {"postgres": "postgres", "outbox_postgres": "postgres", "mariadb": "mariadb"}
 """By kind of sink, the server that it needs."""
 
-OF_WORKERS = {"crash": 6, "kill": 2, "kill_all": 1, "leave": 1, "pause": 1, "zombie": 2, "join": 2}
-OF_NETWORK = {
+WORKER_FAULTS = {
+    "crash": 6,
+    "kill": 2,
+    "kill_all": 1,
+    "leave": 1,
+    "pause": 1,
+    "zombie": 2,
+    "join": 2,
+}
+NETWORK_FAULT_WEIGHTS = {
     "kafka_parted": 2,
     "kafka_cut": 1,
     "kafka_request": 2,
     "late_commit": 2,
     "group_parted": 1,
 }
-OF_DATABASES = {
+DATABASE_FAULTS = {
     "database_killed": 2,
     "database_paused": 1,
     "database_restarted": 1,
     "database_parted": 2,
 }
-OF_MEMBERS = {"member_killed": 1, "member_paused": 1}
-OF_THREE_MEMBERS = {"majority_lost": 1, "leader_moved": 1, "member_replaced": 1, "group_wiped": 1}
-OF_BROKERS = {"broker_killed": 1, "broker_stopped": 1, "broker_paused": 1}
-"""Kinds of faults with their weights. A broker ends only where others remain."""
+NODE_FAULTS = {"member_killed": 1, "member_paused": 1}
+THREE_NODE_FAULTS = {"majority_lost": 1, "leader_moved": 1, "member_replaced": 1, "group_wiped": 1}
+BROKER_FAULTS = {"broker_killed": 1, "broker_stopped": 1, "broker_paused": 1}
+"""Kinds of faults with their weights. A broker fails only if others remain."""
 
-WHILE = ("kill", "kill_all", "pause", "kafka_cut", "member_killed", "member_paused")
-"""What may happen while another fault lasts."""
+CONCURRENT_FAULTS = ("kill", "kill_all", "pause", "kafka_cut", "member_killed", "member_paused")
+"""The faults that may occur during another fault."""
 
 
 @dataclass(frozen=True)
 class Fault:
-    """One fault: what, to whom, and details that its kind needs.
+    """One planned fault: its kind, its target, and the parameters that its kind needs.
 
-    seconds: how long it lasts, of those that last. number: picks a broker, member or database.
-    meanwhile: a second fault that happens while this one lasts.
+    Fields:
+        seconds: the duration, for faults that have one.
+        number: selects a broker, coordinator node or database.
+        meanwhile: a second fault that occurs during this one.
     """
 
     kind: str
@@ -80,7 +91,7 @@ class Fault:
 
 @dataclass(frozen=True)
 class SinkPlan:
-    """One run."""
+    """The sinks, topology and faults of one run."""
 
     sinks: tuple[str, ...]
     roll_s: float
@@ -104,33 +115,33 @@ def make_sink_plan(run):
         "brokers": chance.choice((1, 1, 3)),
         "members": chance.choice((1, 3, 3)),
         "protocol": protocol,
-        # Under KIP-848 a static member that comes back early is refused: its place is taken.
+        # Under KIP-848 a static member that rejoins early is rejected: its id is still in use.
         "static": protocol == "classic" and chance.random() < 0.6,
         "workers": tuple("ab"[: chance.choice((1, 2, 2))]),
     }
-    others = OF_NETWORK | OF_MEMBERS
+    others = NETWORK_FAULT_WEIGHTS | NODE_FAULTS
     if any(sink in DATABASES for sink in sinks):
-        others = others | OF_DATABASES
+        others = others | DATABASE_FAULTS
     if plan["members"] > 1:
-        others = others | OF_THREE_MEMBERS
+        others = others | THREE_NODE_FAULTS
     if plan["brokers"] > 1:
-        others = others | OF_BROKERS
-    # Not about workers alone, in most runs.
-    sorts = [OF_WORKERS, others, *chance.sample((OF_WORKERS, others, others), 1)]
+        others = others | BROKER_FAULTS
+    # Most runs also get faults other than worker faults.
+    sorts = [WORKER_FAULTS, others, *chance.sample((WORKER_FAULTS, others, others), 1)]
     sorts = chance.sample(sorts, chance.choice((2, 3)))
-    faults = tuple(_fault(chance, kinds, plan["workers"]) for kinds in sorts)
+    faults = tuple(_plan_fault(chance, kinds, plan["workers"]) for kinds in sorts)
     return SinkPlan(**plan, faults=faults)
 
 
-def _fault(chance, kinds, workers):
-    fault = _alone(chance, kinds, workers)
-    if fault.kind in OF_WORKERS or chance.random() < 0.6:
+def _plan_fault(chance, kinds, workers):
+    fault = _plan_single_fault(chance, kinds, workers)
+    if fault.kind in WORKER_FAULTS or chance.random() < 0.6:
         return fault
-    within = {each: 1 for each in WHILE if each != fault.kind}
-    return replace(fault, meanwhile=_alone(chance, within, workers))
+    within = {each: 1 for each in CONCURRENT_FAULTS if each != fault.kind}
+    return replace(fault, meanwhile=_plan_single_fault(chance, within, workers))
 
 
-def _alone(chance, kinds, workers):
+def _plan_single_fault(chance, kinds, workers):
     kind = chance.choices(list(kinds), list(kinds.values()))[0]
     api = chance.choice((Api.END_TXN, *REQUESTS))
     longest_s = SESSION_S + 2.0 if kind.endswith("_parted") else 4.0
@@ -143,5 +154,5 @@ def _alone(chance, kinds, workers):
         point=chance.choice(list(CrashPoint)).value,
         passing=chance.randrange(1, 6),
         api=int(api),
-        fault=chance.choice(END_FAULTS if api is Api.END_TXN else END_FAULTS[:4]).name,
+        fault=chance.choice(END_TXN_FAULTS if api is Api.END_TXN else END_TXN_FAULTS[:4]).name,
     )

@@ -1,4 +1,4 @@
-"""One run of the application of fault tests: input, workers, and what they must leave behind."""
+"""One run of the fault test application: its input, its workers and its expected results."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from typing import NamedTuple
 
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from harness.kafka.topics import HISTORY, produce
+from harness.kafka.topics import UNLIMITED_RETENTION, produce
 from harness.waiting import until
-from harness.workers.app_workers import FAR, Worker
-from onceflow.decisions.commit.marker import parse
+from harness.workers.app_workers import LONG_TIMEOUTS, Worker
+from onceflow.decisions.commit.marker import parse_marker
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsets, Stability
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability
 from onceflow.sinks.gid import Scope
 
 TESTS = Path(__file__).resolve().parents[2]
@@ -29,14 +29,14 @@ GROUPS = 7
 BEGUN_MS = 1_700_000_000_000
 STEP_MS = 50
 """Event time from one input to the next."""
-NEAR = {
+SHORT_TIMEOUTS = {
     "ONCEFLOW_SESSION_TIMEOUT_MS": "6000",
-    # The transaction timeout is twice this: what a half-way claim leaves open ends in 10 s.
+    # The transaction timeout is twice this: an interrupted claim times out in 10 s.
     "ONCEFLOW_RECORD_BOUND_S": "5",
     "ONCEFLOW_REVOKE_BOUND_S": "3",
 }
-"""Bounds of workers that are about them: others must notice that such a one is gone."""
-NEVER = (
+"""Short timeouts, for tests in which other workers must notice that a worker is gone."""
+FORBIDDEN_LOG_TEXTS = (
     "store_rebuilt",
     "INV-",
     "Traceback",
@@ -45,32 +45,32 @@ NEVER = (
     "heuristic_outcome",
     "coordinator_refused",
 )
-"""What no log may show, unless a case is about it."""
-LEFT = {1, 3, 4}
-"""A worker that was stopped, or whose sink was, may find its partitions in other hands."""
-ENDED = {0, 9, 15}
-"""In order, or by a kill."""
+"""Strings that no log may contain, unless a test allows them."""
+TAKEOVER_EXIT_CODES = {1, 3, 4}
+"""Exit codes of a worker that lost its partitions while it, or its sink, was stopped."""
+STOPPED_EXIT_CODES = {0, 9, 15}
+"""Exit codes after a clean shutdown or a kill."""
 
 
-class Sent(NamedTuple):
-    """One input."""
+class InputRecord(NamedTuple):
+    """One input record."""
 
     number: int
     partition: int
     key: str
     group: str
     word: str | None
-    """What it tells its agent to do to the process."""
+    """A command that makes the agent kill or stall the process."""
 
 
 class SinkRun:
     """The application with its sinks in all of ``stores``; a context manager.
 
     Args:
-        allowed: parts of ``NEVER`` that this case is about.
-        static: whether workers are static members, which come back without waiting for a session;
-            the others' bounds are near.
-        supervised: whether workers that leave are started again.
+        allowed: entries of ``FORBIDDEN_LOG_TEXTS`` that this test expects.
+        static: whether workers are static members, which rejoin without waiting for a session
+            timeout. Other workers get short timeouts.
+        supervised: whether workers that exit are restarted.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ class SinkRun:
             "ONCEFLOW_LOG_FORMAT": "json",
             "ONCEFLOW_COORDINATOR": f"127.0.0.1:{self._closed_port.getsockname()[1]}",
             "FAULT_APP": self.app_id,
-            "FAULT_BROKER": through(self.bootstrap),
+            "FAULT_BROKER": format_broker_url(self.bootstrap),
             "FAULT_PARTITIONS": str(PARTITIONS),
             **environ,
         }
@@ -104,12 +104,12 @@ class SinkRun:
         self.started = []
         self.sent = []
         self.begun_ms = BEGUN_MS
-        self._offsets = CommittedOffsets(ClientConfig(self.bootstrap))
+        self._offsets = CommittedOffsetReader(ClientConfig(self.bootstrap))
 
     def tuning(self):
         """The timeouts and limits of the workers that differ from the defaults."""
         return {
-            **(FAR if self.static else NEAR),
+            **(LONG_TIMEOUTS if self.static else SHORT_TIMEOUTS),
             "ONCEFLOW_STATE_MEMORY_BYTES": str(32 << 20),
             # Small epochs: a backlog takes many of them, on a machine of any speed.
             "ONCEFLOW_RUN_RECORDS": "10",
@@ -121,7 +121,7 @@ class SinkRun:
         names = [f"{self.app_id}-{name}" for name in ("in", "log", "latest", "grouped")]
         copies = len(self.kafka.brokers)
         made = admin.create_topics(
-            [NewTopic(name, PARTITIONS, copies, config=HISTORY) for name in names]
+            [NewTopic(name, PARTITIONS, copies, config=UNLIMITED_RETENTION) for name in names]
         )
         for each in made.values():
             each.result()
@@ -142,7 +142,7 @@ class SinkRun:
 
         Args:
             records: how many.
-            special: words by input number that the application obeys (``poison``, ``stall``).
+            special: commands for the application, by input number (``poison``, ``stall``).
         """
         produce(self.bootstrap, f"{self.app_id}-in", self.next_inputs(records, special))
 
@@ -151,7 +151,9 @@ class SinkRun:
         rows = []
         for number in range(len(self.sent), len(self.sent) + records):
             key, group = f"k{number % KEYS}", f"g{number % GROUPS}"
-            sent = Sent(number, number % KEYS % PARTITIONS, key, group, (special or {}).get(number))
+            sent = InputRecord(
+                number, number % KEYS % PARTITIONS, key, group, (special or {}).get(number)
+            )
             self.sent.append(sent)
             value = {"k": key, "v": number, "g": group, "word": sent.word}
             rows.append(
@@ -165,7 +167,7 @@ class SinkRun:
         return rows
 
     def worker(self, name="a", *, program="harness.sinks.fault_app", **environ):
-        """Start worker ``name``; a second time it is the same one, on its data, started again."""
+        """Start worker ``name``; a name used before restarts that worker on its data."""
         if self.static:
             environ.setdefault("ONCEFLOW_WORKER_ID", name)
         environ = self.environ | self.environ_of(name) | environ
@@ -175,35 +177,35 @@ class SinkRun:
         return worker
 
     def environ_of(self, _):
-        """What one worker's environment has of its own; to be overridden."""
+        """Return the environment variables specific to one worker; to be overridden."""
         return {}
 
     @property
     def shown(self):
-        """Of how many inputs all sinks show the rows, as far as they do so at once."""
+        """The number of inputs whose rows are visible in all sinks that publish immediately."""
         return min(store.shown() for store in self.stores if store.shows_at_once)
 
     @property
     def due(self):
-        """How many inputs have rows in the end."""
+        """The number of inputs that must eventually have rows."""
         return sum(sent.word != "poison" for sent in self.sent)
 
     def wait_rows(self, count=None):
-        """Wait until the sinks show the rows of so many inputs; of all by default."""
+        """Wait until the sinks have the rows of ``count`` inputs (default: all)."""
         count = self.due if count is None else count
         self.until(lambda: self.shown >= count)
 
     def wait_more(self, rows):
-        """Wait for so many rows more, or all that there will be."""
+        """Wait for ``rows`` more rows, or for all remaining ones."""
         self.wait_rows(min(self.shown + rows, self.due))
 
     def until(self, event):
-        """Wait until something is so, which a worker must still do."""
+        """Wait until ``event()`` is true; fail if no worker is left running."""
 
         def has_come():
             if self.supervised:
                 self._revive()
-            # Looked at first: what the last one did before its end counts.
+            # Check this first, so that the last worker's final output still counts.
             has_ended = not any(worker.running for worker in self.workers.values())
             done = event()
             assert done or not has_ended, "no worker runs"
@@ -212,36 +214,38 @@ class SinkRun:
         until(has_come, self.tails)
 
     def _revive(self):
-        """Start every worker that does not run; none may have left without a reason."""
+        """Restart every worker that has exited; fail on an unexpected exit code."""
         for name, worker in list(self.workers.items()):
             if not worker.running:
                 code = worker.wait()
-                assert code in LEFT | ENDED, f"{name} left with {code}:\n{worker.tail()}"
+                assert code in TAKEOVER_EXIT_CODES | STOPPED_EXIT_CODES, (
+                    f"{name} left with {code}:\n{worker.tail()}"
+                )
                 self.worker(name)
 
     def tails(self):
-        """What the workers said last."""
+        """Return the end of each worker's log."""
         told = [f"--- {name}\n{worker.tail()}" for name, worker in self.workers.items()]
         return "\n".join([f"{self.shown} of {self.due} rows", *told])
 
     def owners(self):
-        """Incarnations by the partition of the input that they claimed last."""
+        """Return the incarnation that last claimed each input partition."""
         wanted = frozenset(Partition(f"{self.app_id}-in", number) for number in range(PARTITIONS))
-        found = self._offsets.read(self.app_id, wanted, Stability.LATEST)
-        markers = {partition.number: parse(at.metadata) for partition, at in found.items()}
+        found = self._offsets.read_blocking(self.app_id, wanted, OffsetStability.LATEST)
+        markers = {partition.number: parse_marker(at.metadata) for partition, at in found.items()}
         return {number: marker and marker.incarnation for number, marker in markers.items()}
 
     @property
     def is_settled(self):
-        """Whether all workers live, and own all partitions between them."""
+        """Whether all workers are running and together own all partitions."""
         living = {worker.incarnation() for worker in self.workers.values() if worker.running}
         return len(living) == len(self.workers) and set(self.owners().values()) == living
 
     def finish(self):
-        """Wait for all rows, stop the workers in order, verify."""
+        """Wait for all rows, stop the workers cleanly, and verify the results."""
         self.wait_rows()
         self.wait_resolved()
-        # Who was started last may not have claimed anything yet, and then has nothing to release.
+        # The newest worker may not have claimed its partitions yet, and would not release them.
         self.until(self._is_owned)
         living = [worker for worker in self.workers.values() if worker.running]
         for worker in living:
@@ -257,14 +261,14 @@ class SinkRun:
         return set(self.owners().values()) <= living
 
     def wait_resolved(self):
-        """Wait for what workers still have to do when all rows are there; to be overridden."""
+        """Wait for work that remains after all rows are visible; to be overridden."""
 
     def problems(self):
-        """Everything in sinks and logs that is not exactly-once."""
+        """Return the exactly-once violations in the sinks, and the forbidden log lines."""
         expected, counts = self.expected()
         problems = []
         for store in self.stores:
-            found = differences(store, expected, counts)
+            found = find_differences(store, expected, counts)
             problems += [f"{type(store).__name__}: {each}" for each in found[:10]]
         problems += [
             f"log of {worker.name}: {line[:600]}"
@@ -275,12 +279,12 @@ class SinkRun:
         return problems[:20]
 
     def _is_problem(self, line):
-        found = {word for word in NEVER if word in line}
-        # What is allowed may bring its own traceback.
+        found = {word for word in FORBIDDEN_LOG_TEXTS if word in line}
+        # An allowed error may come with a traceback.
         return bool(found - self.allowed - ({"Traceback"} if found & self.allowed else set()))
 
     def expected(self):
-        """The batch computation: rows of the appending sink, and the replacing sink's counts."""
+        """Compute the expected rows of the appending sink and counts of the upserting sink."""
         counts, totals, offsets, rows = Counter(), Counter(), Counter(), []
         for sent in self.sent:
             offset = offsets[sent.partition]
@@ -292,7 +296,7 @@ class SinkRun:
         return Counter(rows), counts
 
     def resolved(self):
-        """What workers did with branches of others: (committed, rolled back)."""
+        """Return how many branches of other workers were (committed, rolled back)."""
         lines = [
             json.loads(line)
             for worker in self.started
@@ -305,13 +309,13 @@ class SinkRun:
         )
 
 
-def through(bootstrap):
+def format_broker_url(bootstrap):
     """The broker URL of a worker that reaches Kafka at these addresses."""
     return ";".join(f"onceflow://{each}" for each in bootstrap.split(","))
 
 
-def differences(store, expected, counts):
-    """What a store shows that is not the batch computation, or has prepared."""
+def find_differences(store, expected, counts):
+    """Return a store's differences from expected results, and its leftover prepared branches."""
     found, latest = Counter(store.log()), store.latest()
     problems = [f"row {row} is there {n} times" for row, n in found.items() if n > 1]
     problems += [f"row {row} is missing" for row in expected - found]

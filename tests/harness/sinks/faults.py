@@ -1,6 +1,6 @@
-"""Faults of random runs with sinks: each is a context manager that holds while the fault lasts.
+"""The faults of random runs with sinks; each is a context manager that is active during the fault.
 
-Nothing here reads from a database: it may stand still meanwhile.
+Nothing here reads from a database, because it may be frozen at the time.
 """
 
 from __future__ import annotations
@@ -8,21 +8,21 @@ from __future__ import annotations
 import time
 from contextlib import ExitStack, contextmanager
 
-from harness.consensus.fault_cluster import PARTED
+from harness.consensus.fault_cluster import NETWORK_FAULTS
 from harness.consensus.links import LinkState
 from harness.kafka.fault_rules import Fault
 from harness.kafka.wire_format import Api
 from harness.sinks.fault_plan import SESSION_S
-from harness.sinks.fault_run import ENDED, LEFT
+from harness.sinks.fault_run import STOPPED_EXIT_CODES, TAKEOVER_EXIT_CODES
 from harness.waiting import until
 
 ROWS = 100
-"""After so many a crash point counts as one that is not passed here."""
+"""A crash point that is not reached within this many rows is considered unreachable in this run."""
 
 
 @contextmanager
 def between(begin, end, *subject):
-    """Do one thing to the subject before the block, and the other one after it."""
+    """Call ``begin(*subject)`` before the block and ``end(*subject)`` after it."""
     begin(*subject)
     try:
         yield
@@ -34,7 +34,7 @@ def between(begin, end, *subject):
 def crash(run, fault):
     run.workers[fault.worker].kill()
     worker = run.worker(fault.worker, ONCEFLOW_CRASH_POINT=f"{fault.point}:{fault.passing}")
-    # A point that is not passed while the work goes on is an ordinary kill.
+    # If processing never reaches the crash point, this is an ordinary kill.
     enough = min(run.shown + ROWS, len(run.sent))
     until(lambda: not worker.running or run.shown >= enough, run.tails)
     worker.kill()
@@ -58,7 +58,9 @@ def kill_all(run, _):
 def leave(run, fault):
     worker = run.workers[fault.worker]
     code = worker.stop()
-    assert code in ENDED | LEFT, f"{worker.name} left with {code}:\n{worker.tail()}"
+    assert code in STOPPED_EXIT_CODES | TAKEOVER_EXIT_CODES, (
+        f"{worker.name} left with {code}:\n{worker.tail()}"
+    )
     yield
 
 
@@ -76,12 +78,14 @@ def zombie(run, fault):
 
 @contextmanager
 def join(run, _):
-    """Another worker comes, and goes in order."""
+    """Add a worker, and stop it cleanly afterwards."""
     worker = run.worker("d")
     yield
     del run.workers["d"]
     code = worker.stop()
-    assert code in ENDED | LEFT, f"{worker.name} left with {code}:\n{worker.tail()}"
+    assert code in STOPPED_EXIT_CODES | TAKEOVER_EXIT_CODES, (
+        f"{worker.name} left with {code}:\n{worker.tail()}"
+    )
 
 
 def kafka_parted(run, fault):
@@ -97,7 +101,7 @@ def kafka_cut(run, fault):
 
 @contextmanager
 def kafka_request(run, fault):
-    """Requests of a transaction are late, lost or doubled."""
+    """Delay, lose or duplicate requests of a transaction."""
     commits = fault.api == Api.END_TXN
     run.networks[fault.worker].kafka.rule(
         Api(fault.api),
@@ -111,7 +115,7 @@ def kafka_request(run, fault):
 
 @contextmanager
 def late_commit(run, fault):
-    """A commit is under way when its connection breaks; it is repeated, and arrives at last."""
+    """Break the connection of a pending commit; deliver the original request after the retry."""
     proxy, worker = run.networks[fault.worker].kafka, run.workers[fault.worker]
     commits = {"where": lambda request: bool(request.is_commit)}
     late = proxy.rule(Api.END_TXN, Fault.HOLD_REQUEST, **commits)
@@ -125,7 +129,7 @@ def late_commit(run, fault):
 
 @contextmanager
 def group_parted(run, fault):
-    run.group.part(PARTED[fault.number % 2])
+    run.group.part(NETWORK_FAULTS[fault.number % 2])
     try:
         yield
     finally:
@@ -194,7 +198,7 @@ def database_restarted(run, fault):
 @contextmanager
 def database_parted(run, fault):
     passage = run.networks[fault.worker].databases[database_of(run, fault)]
-    run.loop.do(passage.become, PARTED[fault.number % 2])
+    run.loop.do(passage.become, NETWORK_FAULTS[fault.number % 2])
     try:
         yield
     finally:
@@ -247,16 +251,16 @@ FAULTS = {
         broker_paused,
     )
 }
-"""By their names in plans."""
+"""The faults by the names that plans use."""
 
 
 @contextmanager
-def lasting(run, fault):
-    """Let a fault, and what is to happen meanwhile, last as long as it says."""
+def inject_fault(run, fault):
+    """Apply a fault and its concurrent fault, each for at least its planned duration."""
     began_s = time.monotonic()
     with ExitStack() as stack:
         stack.enter_context(FAULTS[fault.kind](run, fault))
         if fault.meanwhile is not None:
-            stack.enter_context(lasting(run, fault.meanwhile))
+            stack.enter_context(inject_fault(run, fault.meanwhile))
         yield
         time.sleep(max(0.0, began_s + fault.seconds - time.monotonic()))

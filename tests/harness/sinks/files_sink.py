@@ -1,8 +1,8 @@
-"""Reads what a files sink shows, and kills processes at each of its calls of the operating system.
+"""Reads the output of a files sink, and kills processes at each of its system calls.
 
 ``crash_runs`` forks one process per call: the child works on its sink until its n-th call that
 changes the disk, and there kills itself with SIGKILL, before the call or half-way through a write.
-What the child has said on its pipe by then is what a coordinator would know.
+The messages that the child has written to its pipe by then stand for a coordinator's knowledge.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def branch(incarnation: str, commit_epoch: int) -> BranchId:
 
 
 def visible_files(directory: pathlib.Path) -> list[pathlib.Path]:
-    """All files that readers see; what is hidden comes and goes while a worker looks."""
+    """Return the files that readers see, skipping the hidden folder, which changes concurrently."""
     found = []
     for folder, folders, names in os.walk(directory):
         folders[:] = [each for each in folders if each != ".onceflow"]
@@ -51,7 +51,7 @@ def visible_rows(directory: pathlib.Path) -> list[dict[str, Any]]:
     ]
 
 
-def hidden(directory: pathlib.Path, sink: Files) -> pathlib.Path:
+def hidden_directory(directory: pathlib.Path, sink: Files) -> pathlib.Path:
     return directory / ".onceflow" / SCOPE.scope / sink.name
 
 
@@ -59,23 +59,23 @@ def kill_self() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-class Moment(StrEnum):
+class KillTiming(StrEnum):
     BEFORE = "before"
-    """Before the n-th call that changes the disk; the one before it is done then."""
+    """Before the n-th call that changes the disk; the previous call has completed."""
     TORN = "torn"
     """When half of the n-th write is done."""
 
 
-class Counter:
+class KillCountdown:
     """Counts calls, and kills the process at one of them."""
 
-    def __init__(self, call: int, moment: Moment) -> None:
+    def __init__(self, call: int, moment: KillTiming) -> None:
         self.left = call
         self.moment = moment
 
     def around(self, function: Callable[..., Any]) -> Callable[..., Any]:
         def counted(*args: Any, **options: Any) -> Any:
-            if self.moment is Moment.BEFORE:
+            if self.moment is KillTiming.BEFORE:
                 self.left -= 1
             if self.left == 0:
                 kill_self()
@@ -87,22 +87,22 @@ class Counter:
 class KilledWriter(io.BufferedWriter):
     """A file whose writes count as calls."""
 
-    counter: Counter
+    counter: KillCountdown
 
     def writelines(self, lines: Any) -> None:
         data = b"".join(lines)
         self.counter.left -= 1
         if self.counter.left == 0:
-            if self.counter.moment is Moment.TORN:
+            if self.counter.moment is KillTiming.TORN:
                 self.write(data[: len(data) // 2])
                 self.flush()
             kill_self()
         self.write(data)
 
 
-def _count_calls(call: int, moment: Moment) -> None:
-    counter = Counter(call, moment)
-    # pathlib calls these; what is killed has its writes kept by the system, synced or not.
+def _count_calls(call: int, moment: KillTiming) -> None:
+    counter = KillCountdown(call, moment)
+    # pathlib calls these; the OS keeps a killed process's writes, synced or not.
     os.fsync = counter.around(lambda _: None)
     for name in ("rename", "link", "mkdir", "rmdir", "unlink"):
         setattr(os, name, counter.around(getattr(os, name)))
@@ -118,31 +118,31 @@ def _count_calls(call: int, moment: Moment) -> None:
     pathlib.Path.open = open_counted  # type: ignore[method-assign]
 
 
-def _say(writing: int, said: str) -> None:
+def _report_progress(writing: int, said: str) -> None:
     os.write(writing, said.encode() + b"\n")
 
 
 def crash_runs(
-    work: Callable[[Callable[[str], None]], None], moment: Moment, stride: int = 1
+    work: Callable[[Callable[[str], None]], None], moment: KillTiming, stride: int = 1
 ) -> Iterator[list[str]]:
     """Run ``work`` in processes that die at their first, second, ... call.
 
     Args:
-        work: is given a function by which it says what has happened.
-        moment: at which they die there.
+        work: receives a function with which it reports its progress.
+        moment: when during that call they die.
         stride: they die at every n-th call only.
 
     Yields:
-        What the process said until it died; after the run that came to its end, nothing more.
+        The reports of each process until it died. The first process that completes is the last.
     """
     for call in itertools.count(stride, stride):
         reading, writing = os.pipe()
         child = os.fork()
         if child == 0:
-            with suppress(BaseException):  # the code tells the parent
+            with suppress(BaseException):  # the exit code reports it
                 os.close(reading)
                 _count_calls(call, moment)
-                work(partial(_say, writing))
+                work(partial(_report_progress, writing))
                 os._exit(0)
             os._exit(1)
         os.close(writing)

@@ -4,42 +4,47 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from harness.consensus.fault_cluster import DecisionWatch, HostedOne, ThreeMembers, listed
-from harness.consensus.links import Passage
+from harness.consensus.fault_cluster import (
+    DecisionWatch,
+    HostedSingleNode,
+    ThreeNodeCluster,
+    list_transactions,
+)
+from harness.consensus.links import SingleLinkProxy
 from harness.kafka.proxy import KafkaProxy
 from harness.loop_thread import LoopThread
-from harness.sinks.fault_run import SinkRun, through
+from harness.sinks.fault_run import SinkRun, format_broker_url
 from harness.waiting import until
 
 
-class Network:
-    """What stands between one worker and the servers that it uses.
+class WorkerNetwork:
+    """The proxies between one worker and the servers that it uses.
 
     Attributes:
-        kafka: the proxy before the brokers.
-        databases: the passages before the database servers, by server.
-        environ: what the worker needs to come through.
+        kafka: the proxy in front of the brokers.
+        databases: the proxies in front of the database servers, by server.
+        environ: the variables that route the worker through the proxies.
     """
 
     def __init__(self, kafka, databases, stores):
         self.kafka = kafka
         self.databases = databases
-        self.environ = {"FAULT_BROKER": through(kafka.bootstrap)}
+        self.environ = {"FAULT_BROKER": format_broker_url(kafka.bootstrap)}
         for store in stores:
             if store.server is not None:
                 self.environ |= store.environ_through(databases[store.server].port)
 
 
-class SystemsRun(SinkRun):
-    """The run; a context manager.
+class ProxiedRun(SinkRun):
+    """A `SinkRun` with a coordinator cluster and proxied connections; a context manager.
 
     Args:
-        members: how many members the group has that keeps the record, 1 or 3.
+        members: the number of coordinator nodes, 1 or 3.
     """
 
     def __init__(self, kafka, directory, *stores, members=3, **options):
         super().__init__(kafka, directory, *stores, **options)
-        self._members = ThreeMembers if members > 1 else HostedOne
+        self._members = ThreeNodeCluster if members > 1 else HostedSingleNode
         self._stack = ExitStack()
         self.networks = {}
 
@@ -67,21 +72,21 @@ class SystemsRun(SinkRun):
     def environ_of(self, name):
         if name in self.networks:
             return self.networks[name].environ
-        databases = {server: Passage(server.process.port) for server in self.servers}
+        databases = {server: SingleLinkProxy(server.process.port) for server in self.servers}
         for passage in databases.values():
             self.loop.run(passage.open())
             self._stack.callback(lambda passage=passage: self.loop.run(passage.close()))
         proxy = self._stack.enter_context(KafkaProxy(self.bootstrap))
-        self.networks[name] = Network(proxy, databases, self.stores)
+        self.networks[name] = WorkerNetwork(proxy, databases, self.stores)
         return self.networks[name].environ
 
     def wait_resolved(self):
-        """Wait until the record has nothing in doubt.
+        """Wait until the transaction log has no transaction in doubt.
 
-        An owner whose successor died before it told the group is found by a scan: once a minute,
-        from when its lease has run out.
+        If a worker's successor died before reporting to the coordinator, a scan finds the worker's
+        transactions. It runs once a minute, after the worker's lease has expired.
         """
-        until(lambda: not listed(self.group.endpoints)["transactions"], self.tails)
+        until(lambda: not list_transactions(self.group.endpoints)["transactions"], self.tails)
 
     def problems(self):
         return super().problems() + self.watch.final()

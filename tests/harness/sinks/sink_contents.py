@@ -1,4 +1,4 @@
-"""What the sinks of the sink application hold, read without the product's code.
+"""Reads the contents of the sink application's sinks without using onceflow's code.
 
 Each store has the environment that makes the application write there, and reads back the rows of
 its appending sink (``log``), its replacing sink (``latest``), and the branches that are prepared.
@@ -18,7 +18,7 @@ NO_SUCH_TABLE = 1146
 
 
 def read_sqlite(path, query):
-    """Answer a query about a file; nothing while the worker has not made its tables."""
+    """Run a query on a SQLite file; return no rows until the worker has created its tables."""
     if not path.exists():
         return []
     connection = sqlite3.connect(path, timeout=10)
@@ -33,12 +33,12 @@ def read_sqlite(path, query):
 
 
 class Store:
-    """What all stores have; most only say how a table is read.
+    """Base class of the stores; most subclasses only define how a table is read.
 
     Attributes:
-        scope: that of the application, once it is known.
+        scope: the application's scope, once it is known.
         server: the database server, None for files.
-        shows_at_once: whether rows are shown without a worker's ordered end.
+        shows_at_once: whether rows become visible before the worker shuts down.
     """
 
     scope = None
@@ -46,7 +46,7 @@ class Store:
     shows_at_once = True
 
     def rows(self, table, columns):
-        """Rows of a table; none while no worker has made it."""
+        """Return the rows of a table, or none if no worker has created it yet."""
         raise NotImplementedError
 
     def log(self):
@@ -54,7 +54,7 @@ class Store:
         return self.rows("log", "p, o, k, c, t")
 
     def latest(self):
-        """What the replacing sink has, key to count; None if there is no such sink."""
+        """Return the replacing sink's count for each key; None if there is no such sink."""
         return dict(self.rows("latest", "k, c"))
 
     def prepared(self):
@@ -62,7 +62,7 @@ class Store:
         return []
 
     def shown(self):
-        """Of how many inputs the rows are there."""
+        """Return the number of inputs whose rows are visible."""
         rows, latest = len(self.log()), self.latest()
         return rows if latest is None else min(rows, sum(latest.values()))
 
@@ -99,7 +99,7 @@ class SqliteOutbox(Store):
 
 
 class PostgresStore(Store):
-    """The sinks are tables in a place of a real server."""
+    """The sinks are tables in a schema of a real PostgreSQL."""
 
     VARIABLE = "SINK_POSTGRES"
     PREFIX = ""
@@ -126,7 +126,7 @@ class PostgresStore(Store):
 
 
 class PostgresOutbox(PostgresStore):
-    """The sinks are two tables in a place of a real server, and prepare nothing."""
+    """The sinks are two tables in a schema of a real PostgreSQL, and prepare nothing."""
 
     VARIABLE = "SINK_OUTBOX_POSTGRES"
     PREFIX = "outbox_"

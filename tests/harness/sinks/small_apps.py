@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 
 
 def new_app(**options):
@@ -12,7 +12,7 @@ def new_app(**options):
 
 
 def copy_into(app, words, *sinks):
-    """Let an agent of the app make a row of each word, in all of these sinks."""
+    """Add an agent that writes a row for each word to all of these sinks."""
 
     @app.agent(words, sink=list(sinks))
     async def copy(stream):
@@ -32,7 +32,7 @@ async def feed(driver, *words, partition=0):
 
 
 def sample(app, name, **labels):
-    text = runtime_of(app).context.metrics.exposition().decode()
+    text = get_runtime(app).context.metrics.render_prometheus().decode()
     wanted = name + (
         "{" + ",".join(f'{k}="{v}"' for k, v in labels.items()) + "}" if labels else ""
     )

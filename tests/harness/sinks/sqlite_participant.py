@@ -35,11 +35,12 @@ class SqliteParticipant(Participant):
     """Appends JSON rows, or upserts them by one column.
 
     Args:
-        path: the file; made by ``open``.
+        path: the file; created by ``open``.
         key: the column that rows are upserted by; None appends.
-        refuse: rows with this value in any column are refused by ``prepare``, with all culprits.
-        lasting: whether it says that they always would be.
-        refuse_silently: the same without telling which row it was.
+        refuse: rows with this value in any column are rejected by ``prepare``, which names all
+            culprits.
+        lasting: whether the rejection is reported as permanent.
+        refuse_silently: like ``refuse``, but without naming the culprit.
     """
 
     def __init__(
@@ -77,7 +78,7 @@ class SqliteParticipant(Participant):
                 connection.execute(statement)
 
     def break_connection(self):
-        """Let the call that is under way, or the next one, lose its connection."""
+        """Make the current or the next call lose its connection."""
         self._is_broken = True
 
     @contextmanager
@@ -92,7 +93,7 @@ class SqliteParticipant(Participant):
                 self._connection = sqlite3.connect(
                     self.path, timeout=60.0, isolation_level=None, check_same_thread=False
                 )
-                # Processes are killed in tests, and the machine goes on: nothing needs a sync.
+                # Tests kill processes but not the machine, so nothing needs a sync.
                 self._connection.execute("PRAGMA synchronous=OFF")
             self._connection.execute("BEGIN IMMEDIATE")
             yield self._connection

@@ -10,18 +10,18 @@ import json
 import time
 from collections import Counter, defaultdict
 
-from harness.kafka.topics import records_of
+from harness.kafka.topics import read_committed_records
 from harness.sinks.fault_run import PARTITIONS, STEP_MS, SinkRun
 from harness.sinks.sink_contents import Store
-from onceflow.decisions.commit.marker import Handover, parse
+from onceflow.decisions.commit.marker import ReleaseState, parse_marker
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsets, Stability
-from onceflow.state.database import MemoryBudget
-from onceflow.state.keys import from_changelog
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability
+from onceflow.state.database import StoreMemoryBudget
+from onceflow.state.keys import from_changelog_key
 from onceflow.state.task_store import StoreIdentity, TaskStore
 
 TABLES = ("totals", "windows", "seen", "groups")
@@ -40,7 +40,7 @@ class TopicStore(Store):
         self._rows = {name: defaultdict(list) for name in ("log", "latest", "grouped")}
 
     def _follow(self):
-        """Take what was committed since the last look."""
+        """Read the records that were committed since the last call."""
         if not self._next:
             self._next = {
                 Partition(f"{self.app_id}-{name}", number): LOG_START
@@ -56,7 +56,7 @@ class TopicStore(Store):
                     kept += map(json.loads, run.values)
                     self._next[run.partition] = run.offsets[-1] + 1
         except OnceflowError:
-            # A broker went away, perhaps: read on where it stopped, at the next look.
+            # A broker may be down. The next call resumes from the same offsets.
             self.close()
 
     def close(self):
@@ -74,17 +74,17 @@ class TopicStore(Store):
         ]
 
     def latest(self):
-        """What the last row of each key says."""
+        """Return the count in the last row of each key."""
         self._follow()
         return {row["k"]: row["c"] for rows in self._rows["latest"].values() for row in rows}
 
     def grouped(self):
-        """Outputs of regrouped records, in their order."""
+        """Return the outputs of the repartitioned records, in order."""
         self._follow()
         return [row for _, rows in sorted(self._rows["grouped"].items()) for row in rows]
 
     def shown(self):
-        """Also of regrouped records, which take an epoch more."""
+        """Also count the outputs of repartitioned records, which take one more epoch."""
         return min(super().shown(), len(self.grouped()))
 
 
@@ -100,7 +100,7 @@ class TopicRun(SinkRun):
 
     def wait_idle(self):
         """Wait until everything sent so far is processed, and no transaction is open."""
-        traces, topic = Traces(self), f"{self.app_id}-in"
+        traces, topic = RunStateChecker(self), f"{self.app_id}-in"
         sources = frozenset(
             Partition(name, number)
             for name in (topic, f"grouping-{topic}-g-repartition")
@@ -109,14 +109,14 @@ class TopicRun(SinkRun):
         self.wait_rows()
         for table in TABLES:
             traces.read(f"{table}-changelog")
-        self._offsets.read(self.app_id, sources, Stability.STABLE)
+        self._offsets.read_blocking(self.app_id, sources, OffsetStability.STABLE)
 
     def problems(self):
-        return super().problems() + Traces(self).problems()
+        return super().problems() + RunStateChecker(self).problems()
 
 
-class Traces:
-    """All that a finished run left behind, besides its rows."""
+class RunStateChecker:
+    """Checks the output order, changelogs, offsets and state stores of a finished run."""
 
     def __init__(self, run):
         self.run = run
@@ -124,7 +124,7 @@ class Traces:
         self.found = []
 
     def problems(self):
-        """Check everything; returns the problems, in words."""
+        """Run all checks and return descriptions of the problems."""
         self._order()
         self._grouped()
         asyncio.run(self.describe())
@@ -136,7 +136,7 @@ class Traces:
 
     def read(self, name):
         """All records of a topic; its end is not reached while a transaction is open."""
-        return records_of(self.run.bootstrap, f"{self.run.app_id}-{name}", PARTITIONS)
+        return read_committed_records(self.run.bootstrap, f"{self.run.app_id}-{name}", PARTITIONS)
 
     def _order(self):
         places = [row[:2] for row in self.run.store.log()]
@@ -193,27 +193,27 @@ class Traces:
 
     async def describe(self):
         """Learn the identity of the application's stores."""
-        admin = Admin(ClientConfig(self.run.bootstrap))
+        admin = KafkaAdmin(ClientConfig(self.run.bootstrap))
         try:
             names = {table: f"{self.run.app_id}-{table}-changelog" for table in TABLES}
-            topics = await admin.topics(names.values())
+            topics = await admin.describe_topics(names.values())
             ids = {table: topics[name].topic_id for table, name in names.items()}
-            self.identity = StoreIdentity(self.run.app_id, await admin.cluster_id(), ids)
+            self.identity = StoreIdentity(self.run.app_id, await admin.fetch_cluster_id(), ids)
         finally:
             admin.close()
 
     async def _offsets(self):
-        """Committed behind the last record of the input, and given up in order."""
+        """Check that each input partition is committed to its end and was released cleanly."""
         ends = Counter(sent.partition for sent in self.run.sent)
         wanted = {Partition(f"{self.run.app_id}-in", number): n for number, n in ends.items()}
-        reader = CommittedOffsets(ClientConfig(self.run.bootstrap))
-        found = await reader.committed(self.run.app_id, wanted, Stability.STABLE)
+        reader = CommittedOffsetReader(ClientConfig(self.run.bootstrap))
+        found = await reader.fetch_committed(self.run.app_id, wanted, OffsetStability.STABLE)
         await asyncio.to_thread(reader.close)
         for partition, offset in wanted.items():
-            marker = parse(found[partition].metadata)
+            marker = parse_marker(found[partition].metadata)
             if found[partition].offset != offset:
                 self.found.append(f"{partition} is committed at {found[partition].offset}")
-            if marker is None or marker.released is not Handover.RELEASED:
+            if marker is None or marker.released is not ReleaseState.RELEASED:
                 self.found.append(f"{partition} was not released: {found[partition].metadata}")
 
     def _stores(self):
@@ -226,7 +226,7 @@ class Traces:
                 marker.parent,
                 self.identity,
                 TABLES,
-                MemoryBudget(64 << 20),
+                StoreMemoryBudget(64 << 20),
                 now_ms=time.time_ns() // 1_000_000,
                 trusted_for_ms=3_600_000,
             )
@@ -243,11 +243,11 @@ class Traces:
             self.found.append(f"no worker has the whole state of tasks {missing}")
 
     def _is_whole(self, path, number, store, table):
-        """Whether a table has all of its changelog; what it has must be the fold of it."""
+        """Check a table against its changelog; return whether it has applied all of it."""
         records = [each for each in self.changelogs[table] if each.number == number]
         position = store.changelog_position(table) or 0
         rows = {
-            from_changelog(each.key) if table == "windows" else each.key: each.value
+            from_changelog_key(each.key) if table == "windows" else each.key: each.value
             for each in records
             if each.offset < position
         }

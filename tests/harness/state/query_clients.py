@@ -1,8 +1,8 @@
-"""Clients that write rows through a topic and read them from workers, and note what they see.
+"""Clients that write table entries through a topic, query them from workers, and record a history.
 
-A write ends when a worker says that its record is committed. What strong reads return is judged by
-the checker of linearizability. A weak read hands back the position of the last one, and must not go
-back in the order in which the topic has the writes.
+A write completes when a worker confirms that its record is committed. Strong reads are checked for
+linearizability. A weak read passes the position of the previous one, and must not return a value
+that is older in the topic's order.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ import aiohttp
 from confluent_kafka import Producer
 
 from onceflow_consensus.testing.history import parse_history
-from onceflow_consensus.testing.linearizability import check_linearizability
+from onceflow_consensus.testing.linearizability import find_linearizability_violation
 
 TOKEN = "a token for rows of tables"
-ANSWER_S = 15
+RESPONSE_TIMEOUT_S = 15
 PAUSE_S = 0.02
 """Between two reads of a client, so that workers also get to do something else."""
 HEADERS = {"Authorization": f"Bearer {TOKEN}"}
@@ -38,12 +38,12 @@ def free_ports(count):
     return ports
 
 
-class RowClients:
-    """Reads and writes ``table`` of an application while a test does harm to its workers.
+class QueryClients:
+    """Reads and writes ``table`` of an application while a test injects faults into its workers.
 
     Attributes:
         done: successful operations so far.
-        ports: of the workers that are asked.
+        ports: the ports of the workers to query.
     """
 
     def __init__(self, bootstrap, topic, table, ports, *, keys, seed=0):
@@ -58,13 +58,13 @@ class RowClients:
         self._chance = random.Random(seed)
         self._values, self._processes = itertools.count(1), itertools.count(1)
         self._offsets = {}
-        """Per value the offset of its record: values of a key have the order of their offsets."""
+        """The offset of each value's record; offsets define the order of a key's values."""
         self._is_over = False
         self._tasks = []
 
     async def __aenter__(self):
         self._session = aiohttp.ClientSession(
-            headers=HEADERS, timeout=aiohttp.ClientTimeout(total=ANSWER_S)
+            headers=HEADERS, timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S)
         )
         return self
 
@@ -107,7 +107,7 @@ class RowClients:
                 await self._read_weak(key, seen)
 
     async def _ask(self, key, **query):
-        """Ask any worker; None without an answer."""
+        """Query a random worker; return None if there is no usable response."""
         url = f"http://127.0.0.1:{self._chance.choice(self.ports)}/state/{self._table}/{key}"
         try:
             async with self._session.get(url, params=query) as response:
@@ -117,7 +117,7 @@ class RowClients:
             return None
 
     async def write(self, process, key):
-        """Write a new value; returns whether its fate is known."""
+        """Write a new value; return whether the outcome is known."""
         value, sent = next(self._values), asyncio.get_running_loop().create_future()
         self.note(process, "invoke", "write", key, value)
 
@@ -138,7 +138,7 @@ class RowClients:
         return False
 
     async def _delivered(self, value):
-        """The offset of a value; a reader may see it before its writer knows."""
+        """Wait for a value's offset; a reader may see the value before its delivery report."""
         while value not in self._offsets:
             self._producer.poll(0)
             await asyncio.sleep(0.001)
@@ -169,10 +169,10 @@ class RowClients:
         await asyncio.sleep(PAUSE_S)
 
     def ask_frozen(self, port):
-        """Send a strong question for each key to a worker that stands still; see `told`."""
+        """Send a strong query for each key to a frozen worker; `told` collects the responses."""
         asked = []
         for key in self.keys:
-            connection = http.client.HTTPConnection("127.0.0.1", port, timeout=ANSWER_S)
+            connection = http.client.HTTPConnection("127.0.0.1", port, timeout=RESPONSE_TIMEOUT_S)
             process = next(self._processes)
             self.note(process, "invoke", "read", key, None)
             connection.request("GET", f"/state/{self._table}/{key}?read=strong", headers=HEADERS)
@@ -180,7 +180,7 @@ class RowClients:
         return asked
 
     def told(self, asked):
-        """Note the answers to `ask_frozen`; the worker may leave without any."""
+        """Record the responses to `ask_frozen`; the worker may exit without responding."""
         for process, key, connection in asked:
             found = None
             with suppress(ConnectionError), closing(connection):
@@ -190,6 +190,6 @@ class RowClients:
             self._noted(process, key, found)
 
     def wrong(self):
-        """Return what is not linearizable."""
+        """Return the linearizability violations in the history."""
         text = "\n".join(json.dumps(line) for line in self.lines)
-        return [each.text() for each in check_linearizability(parse_history(text))]
+        return [each.describe() for each in find_linearizability_violation(parse_history(text))]

@@ -13,14 +13,14 @@ from pathlib import Path
 
 from harness.state.task_stores import TABLES, open_store
 from onceflow.limits import STORE_MEMORY_BYTES_MIN
-from onceflow.state.database import MemoryBudget
-from onceflow.state.task_store import Changes
+from onceflow.state.database import StoreMemoryBudget
+from onceflow.state.task_store import TableChanges
 
 EPOCH_MS = 250
 """Time that passes per epoch: flushes by age come every 20 epochs, others by memory."""
 
 
-def epoch_changes(number: int) -> dict[str, Changes]:
+def epoch_changes(number: int) -> dict[str, TableChanges]:
     chance = random.Random(number)
     changes = {}
     for table in TABLES:
@@ -32,12 +32,12 @@ def epoch_changes(number: int) -> dict[str, Changes]:
         if chance.random() < 0.15:
             start = chance.randrange(400)
             ranges.append((b"%04d" % start, b"%04d" % (start + chance.randrange(60))))
-        changes[table] = Changes(list(rows.items()), ranges, number + 1)
+        changes[table] = TableChanges(list(rows.items()), ranges, number + 1)
     return changes
 
 
 def fold(end: int) -> dict[str, dict[bytes, bytes]]:
-    """What each table must hold after the epochs below ``end``."""
+    """Return the expected contents of each table after the epochs below ``end``."""
     tables: dict[str, dict[bytes, bytes]] = {table: {} for table in TABLES}
     for number in range(end):
         for table, change in epoch_changes(number).items():
@@ -54,7 +54,7 @@ def fold(end: int) -> dict[str, dict[bytes, bytes]]:
 
 
 def main(path: Path, now_ms: int) -> None:
-    store = open_store(path, now_ms=now_ms, budget=MemoryBudget(STORE_MEMORY_BYTES_MIN))
+    store = open_store(path, now_ms=now_ms, budget=StoreMemoryBudget(STORE_MEMORY_BYTES_MIN))
     number = store.changelog_position(TABLES[0]) or 0
     while True:
         now_ms += EPOCH_MS

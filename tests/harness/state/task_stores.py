@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from onceflow.state.database import MemoryBudget
+from onceflow.state.database import StoreMemoryBudget
 from onceflow.state.task_store import StoreIdentity, TaskStore
 
 if TYPE_CHECKING:
@@ -23,13 +23,13 @@ def open_store(
     now_ms: int = 1_000,
     identity: StoreIdentity = IDENTITY,
     tables: Sequence[str] = TABLES,
-    budget: MemoryBudget | None = None,
+    budget: StoreMemoryBudget | None = None,
 ) -> TaskStore:
     return TaskStore.open(
         path,
         identity,
         tables,
-        budget or MemoryBudget(BUDGET_BYTES),
+        budget or StoreMemoryBudget(BUDGET_BYTES),
         now_ms=now_ms,
         trusted_for_ms=TRUSTED_FOR_MS,
     )

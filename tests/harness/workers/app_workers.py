@@ -1,4 +1,4 @@
-"""Worker processes of applications under test: started as a user does, ended as faults do.
+"""Worker processes of applications under test, started as a user would and stopped as faults would.
 
 Small applications are text that a test writes to a file. Such a module finds the broker's URL in
 BROKER, an id of its own in APP, and names its topics by that. Workers have data directories of
@@ -17,28 +17,29 @@ from itertools import count
 from pathlib import Path
 from textwrap import dedent
 
-from harness.kafka.topics import keep_history, produce, records_of
+from harness.kafka.topics import keep_history, produce, read_committed_records
 from harness.waiting import until
-from harness.workers.fork_server import Started, script
+from harness.workers.fork_server import ForkedProcess, script
 from onceflow.errors import OnceflowError
 
-FAR = {
+LONG_TIMEOUTS = {
     "ONCEFLOW_SESSION_TIMEOUT_MS": "300000",
     "ONCEFLOW_RECORD_BOUND_S": "450",
     "ONCEFLOW_REVOKE_BOUND_S": "60",
 }
-"""Bounds so far away that no clock of the product decides what happens in a test. A worker that
-was killed must come back under its name: nobody else notices that it is gone."""
+"""Timeouts so long that none of them affects a test. A killed worker must be restarted under the
+same name, because no other worker notices that it is gone.
+"""
 READ_S = 0.2
 """Pause before a topic is read again."""
-IDLE = re.compile(r"Starting\.\.\.|Stopping\.\.\.|^[|+]")
+LOG_NOISE = re.compile(r"Starting\.\.\.|Stopping\.\.\.|^[|+]")
 
 
 class Program:
     """An application of a test: writes its module, starts workers of it, talks to its topics.
 
     Args:
-        static: whether a worker is a static member by its name, with bounds that are far away.
+        static: whether a worker is a static member by its name, with very long timeouts.
     """
 
     def __init__(self, directory, source, *, bootstrap, app_id, static=False):
@@ -50,20 +51,22 @@ class Program:
         (self.directory / "program.py").write_text(dedent(source))
 
     def start(self, name, *, scheme="onceflow", **environ):
-        """Start a worker; ``name`` is its data directory's."""
+        """Start a worker; ``name`` is also the name of its data directory."""
         if self.static:
-            environ = {**FAR, "ONCEFLOW_WORKER_ID": name, **environ}
+            environ = {**LONG_TIMEOUTS, "ONCEFLOW_WORKER_ID": name, **environ}
         environ = {"BROKER": f"{scheme}://{self.bootstrap}", "APP": self.app_id, **environ}
         return self._started(Worker, name, environ)
 
     def run(self, name, **environ):
         """Start a bounded run: `worker --until-end`. Its data directory is the application's."""
-        environ = {**FAR, "ONCEFLOW_WORKER_ID": name, **environ} if self.static else environ
+        environ = (
+            {**LONG_TIMEOUTS, "ONCEFLOW_WORKER_ID": name, **environ} if self.static else environ
+        )
         environ = {"BROKER": f"onceflow://{self.bootstrap}", "APP": self.app_id, **environ}
         return self._started(BoundedRun, name, environ)
 
     def command(self, *words, **environ):
-        """Run ``onceflow WORDS MODULE:APP`` to its end; the output of one that went well."""
+        """Run ``onceflow WORDS MODULE:APP``, assert that it succeeds, and return its output."""
         environ = {"BROKER": f"onceflow://{self.bootstrap}", "WORDS": " ".join(words), **environ}
         command = self._started(Command, "command", environ)
         assert command.wait() == 0, command.tail()
@@ -75,7 +78,7 @@ class Program:
         return worker
 
     def stop_all(self):
-        """Kill what still runs."""
+        """Kill all workers that are still running."""
         for worker in self.workers:
             worker.kill()
 
@@ -97,16 +100,16 @@ class Program:
 
     def read(self, topic, partitions=1):
         """All records of a topic as (partition, key, value), in order of partition and offset."""
-        found = records_of(self.bootstrap, topic, partitions)
+        found = read_committed_records(self.bootstrap, topic, partitions)
         return [(record.number, record.key, record.value) for record in found]
 
     def wait_values(self, topic, wanted, partitions=1):
-        """Wait until a topic holds as many values, and return its rows."""
+        """Wait until a topic has at least ``wanted`` records, and return them."""
         rows = []
 
         def are_there():
             nonlocal rows
-            # Looked at first: what the last worker did before its end counts.
+            # Check this first, so that the last worker's final output still counts.
             has_ended = self.workers and not any(worker.running for worker in self.workers)
             # The topic may not be there yet, and a transaction may hold readers back.
             with suppress(OnceflowError):
@@ -120,15 +123,15 @@ class Program:
         return rows
 
     def tails(self):
-        """What the workers said last."""
+        """Return the end of each worker's log."""
         return "\n".join(f"--- {worker.name}\n{worker.tail()}" for worker in self.workers)
 
 
 class Worker:
-    """One process of ``faust -A program worker``. Started again, it is another one of these.
+    """One process of ``faust -A program worker``. A restart creates a new instance.
 
     Args:
-        name: its data directory's, unless DATADIR in ``environ`` names another one.
+        name: also the name of its data directory, unless DATADIR in ``environ`` names another one.
         directory: where data directories, logs and process ids are.
         program: the module of its application, or the script that runs it.
         place: the directory in which it is started.
@@ -141,7 +144,7 @@ class Worker:
             path for n in count(1) if not (path := directory / f"{name}-{n}.log").exists()
         )
         self.log_path.touch()
-        self._process = Started(
+        self._process = ForkedProcess(
             self.command(program, environ),
             # Faust takes --datadir from the command line when it is imported, which it was before.
             env={**os.environ, **environ, "APP_DATADIR": str(self.directory)},
@@ -151,7 +154,7 @@ class Worker:
         )
 
     def command(self, program, environ):
-        """What is started."""
+        """Return the command line."""
         started = [program] if program.endswith(".py") else [script("faust"), "-A", program]
         # Not -D: Faust takes the short form only after it has read the default.
         options = ["--datadir", str(self.directory), "worker", "-l", "info"]
@@ -185,12 +188,12 @@ class Worker:
         self._process.send_signal(signal.SIGTERM)
 
     def stop(self):
-        """SIGTERM, and wait for its end; the exit code."""
+        """Send SIGTERM, wait for the exit, and return the exit code."""
         self.terminate()
         return self.wait()
 
     def wait(self):
-        """Wait for its end; the exit code, the number for a signal."""
+        """Wait for the exit; return the exit code or the signal number."""
         return self._process.wait(self.tail)
 
     def wait_killed(self):
@@ -210,12 +213,12 @@ class Worker:
         until(is_there, self.tail)
 
     def wait_frozen(self):
-        """Wait until it stands still, as by a SIGSTOP that it sent to itself."""
+        """Wait until the process is stopped, for example by a SIGSTOP that it sent to itself."""
         stat = Path(f"/proc/{self.pid}/stat")
         until(lambda: stat.read_text().rpartition(")")[2].split()[0] == "T", self.tail)
 
     def wait_ready(self):
-        """Wait until it works on what it was assigned."""
+        """Wait until the worker logs that it is ready."""
         self.wait_log(r"Worker\]: Ready|Worker ready")
 
     def incarnation(self):
@@ -230,16 +233,16 @@ class Worker:
         return self.log_path.read_text(errors="replace")
 
     def tail(self, lines=30):
-        """The last lines of the log that tell something."""
-        told = [line[:500] for line in self.log().splitlines() if not IDLE.search(line)]
+        """Return the last lines of the log, without banners and progress messages."""
+        told = [line[:500] for line in self.log().splitlines() if not LOG_NOISE.search(line)]
         return "\n".join(told[-lines:])
 
 
 class BoundedRun(Worker):
-    """One command ``onceflow worker program:app --until-end``; OPTIONS may have more of them."""
+    """One command ``onceflow worker program:app --until-end``; OPTIONS adds further options."""
 
     def command(self, program, environ):
-        """What is started."""
+        """Return the command line."""
         options = environ.get("OPTIONS", "").split()
         return [script("onceflow"), "worker", f"{program}:app", "--until-end", *options]
 
@@ -248,7 +251,7 @@ class Command(Worker):
     """One command; the first of its WORDS is its name."""
 
     def command(self, program, environ):
-        """What is started."""
+        """Return the command line."""
         name, *options = environ["WORDS"].split()
         return [script("onceflow"), name, f"{program}:app", *options]
 

@@ -1,7 +1,7 @@
 """Starts Python processes as forks of one that has imported Faust and the engine.
 
 A test run starts a hundred workers, and each would import them for a second of processor time. This
-file is also the program of the process that forks. It has one thread, so that a fork is whole.
+file is also the program of the process that forks. It has one thread, so that forking is safe.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from pathlib import Path
 
 from harness.waiting import until
 
-IMPORTED = (
+PRELOADED_MODULES = (
     "faust.cli.faust",
     "onceflow.engine.adapter.worker",
     "onceflow.cli.meta_serve",
@@ -41,12 +41,12 @@ PR_SET_PDEATHSIG = 1
 
 
 def script(name):
-    """Where a command is installed."""
+    """Return the path of an installed command."""
     return str(Path(sys.executable).with_name(name))
 
 
-class Started:
-    """A Python script that was started, with its arguments; it ends with the tests."""
+class ForkedProcess:
+    """A Python script that runs in a fork; it exits at the latest when the test run does."""
 
     def __init__(self, command, *, env, cwd, log, pid_file, error_log=None):
         self._pid_file = pid_file
@@ -60,7 +60,7 @@ class Started:
             "pid_file": str(pid_file),
             "code_file": str(self._code_file),
         }
-        nursery().stdin.write(json.dumps(request).encode() + b"\n")
+        get_fork_server().stdin.write(json.dumps(request).encode() + b"\n")
 
     @property
     def returncode(self):
@@ -78,13 +78,13 @@ class Started:
 
     def send_signal(self, number):
         """Send a signal, if it runs."""
-        # It may end at any moment; as long as it is not collected, nobody else has its number.
+        # It may exit at any time, but its pid is not reused until it has been reaped.
         with suppress(ProcessLookupError):
             if self.is_running:
                 os.kill(self.pid, number)
 
     def wait(self, told=str):
-        """Wait for the end; the exit code."""
+        """Wait for the exit and return the exit code."""
         until(lambda: not self.is_running, told)
         return self.returncode
 
@@ -95,7 +95,7 @@ def run_script(command, *, env=None, cwd=None):
         stdout, stderr, pid_file = (Path(name, each) for each in ("stdout", "stderr", "script.pid"))
         stdout.touch()
         stderr.touch()
-        process = Started(
+        process = ForkedProcess(
             command,
             env=dict(env or os.environ),
             cwd=cwd or Path.cwd(),
@@ -113,8 +113,8 @@ def run_script(command, *, env=None, cwd=None):
 
 
 @cache
-def nursery():
-    """The process that forks; it ends when the tests close its input, however they end."""
+def get_fork_server():
+    """Return the fork server, started on first use. It exits when the test run closes its input."""
     # Workers import the same onceflow as the tests, also if PYTHONPATH selects another copy.
     paths = str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")
     return subprocess.Popen(
@@ -126,15 +126,15 @@ def nursery():
     )
 
 
-def write(path, number):
-    """Write a file that is either whole or not there."""
+def write_atomically(path, number):
+    """Write a number to a file atomically."""
     partial = Path(path).with_suffix(".part")
     partial.write_text(str(number))
     partial.rename(path)
 
 
-def become(request, libc):
-    """Be the process that was asked for."""
+def run_in_child(request, libc):
+    """Set up the forked child as requested, and run its script."""
     libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     os.setsid()
     signal.set_wakeup_fd(-1)
@@ -152,7 +152,7 @@ def become(request, libc):
 
 
 def main():
-    """Fork for each line of the input; write what became of each child."""
+    """Fork a child for each input line, and write each child's pid and exit code to files."""
     libc = ctypes.CDLL(None)
     ended, tell = os.pipe()
     os.set_blocking(tell, False)
@@ -165,10 +165,10 @@ def main():
         if ended in readable:
             os.read(ended, 4096)
             for pid in list(code_files):
-                # Looked at first: as long as it is not collected, nobody else gets its number.
+                # Write the exit code before reaping, so that the pid cannot be reused earlier.
                 status = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
                 if status is not None:
-                    write(code_files.pop(pid), status.si_status)
+                    write_atomically(code_files.pop(pid), status.si_status)
                     os.waitpid(pid, 0)
         if 0 in readable:
             read = os.read(0, 1 << 20)
@@ -180,15 +180,15 @@ def main():
                 if not pid:
                     os.close(ended)
                     os.close(tell)
-                    become(request, libc)
+                    run_in_child(request, libc)
                     return
                 code_files[pid] = request["code_file"]
-                write(request["pid_file"], pid)
+                write_atomically(request["pid_file"], pid)
 
 
 if __name__ == "__main__":
     gc.disable()
-    for module in IMPORTED:
+    for module in PRELOADED_MODULES:
         import_module(module)
     gc.freeze()
     gc.enable()

@@ -10,13 +10,13 @@ from http.client import HTTPConnection
 
 from confluent_kafka import Producer
 
-from harness.kafka.topics import records_of
+from harness.kafka.topics import read_committed_records
 from harness.sinks.fault_run import PARTITIONS
-from harness.sinks.proxied_run import SystemsRun
+from harness.sinks.proxied_run import ProxiedRun
 from harness.sinks.sink_contents import PostgresOutbox, PostgresStore
-from harness.sinks.topic_contents import TopicStore, Traces
+from harness.sinks.topic_contents import RunStateChecker, TopicStore
 from harness.waiting import until
-from onceflow.localkafka.cluster_config import free_ports
+from onceflow.localkafka.cluster_config import find_free_ports
 
 WORKERS = ("a", "b")
 FEED_RECORDS = 5
@@ -72,7 +72,7 @@ class Load:
                 self._producer.produce(f"{self._run.app_id}-in", **record)
 
 
-class LoadedRun(SystemsRun):
+class LoadedRun(ProxiedRun):
     """Two workers with tables, output topics, and two-phase and outbox sinks in PostgreSQL.
 
     Entering the context starts the load. Every wait fails as soon as a worker has exited.
@@ -82,7 +82,7 @@ class LoadedRun(SystemsRun):
         self._databases = PostgresStore(place), PostgresOutbox(place)
         topics = TopicStore(kafka.bootstrap)
         super().__init__(kafka, directory, topics, *self._databases, members=1, static=False)
-        self._http_ports = dict(zip(WORKERS, free_ports(len(WORKERS)), strict=True))
+        self._http_ports = dict(zip(WORKERS, find_free_ports(len(WORKERS)), strict=True))
         self._load = Load(self)
         self.begun_ms = time.time_ns() // 1_000_000 - INPUT_AGE_MS
 
@@ -124,7 +124,7 @@ class LoadedRun(SystemsRun):
         until(has_come, self.tails)
 
     def tails(self):
-        """What the workers logged last. It does not count the output, because Kafka may be down."""
+        """Return the end of each worker's log, without row counts, because Kafka may be down."""
         return "\n".join(f"--- {name}\n{worker.tail()}" for name, worker in self.workers.items())
 
     def wait_caught_up(self):
@@ -152,7 +152,7 @@ class LoadedRun(SystemsRun):
         super().finish()
 
     def problems(self):
-        inputs = records_of(self.bootstrap, f"{self.app_id}-in", PARTITIONS)
+        inputs = read_committed_records(self.bootstrap, f"{self.app_id}-in", PARTITIONS)
         if len(inputs) != len(self.sent):
             return [f"the test produced {len(self.sent)} inputs, but Kafka has {len(inputs)}"]
-        return super().problems() + Traces(self).problems()
+        return super().problems() + RunStateChecker(self).problems()

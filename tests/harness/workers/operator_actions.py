@@ -1,7 +1,7 @@
-"""What people do to an application while it works, and what may come of it.
+"""Actions that operators take on a running application, and their acceptable outcomes.
 
-Either its results are right, or a worker leaves and names the cause. It never ends with 0 and wrong
-numbers, and never stands still without a word.
+Either the results are correct, or a worker exits and names the cause. The application never exits
+with 0 and wrong counts, and never stalls without a message.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
-from harness.kafka.topics import records_of
+from harness.kafka.topics import read_committed_records
 from harness.waiting import until
 from harness.workers.app_workers import Program
 
@@ -53,12 +53,12 @@ SOURCE = """
     for name in ("in",) if "LESS" in os.environ else ("in", "more"):
         app.agent(topic(name), name=name)(count)
 """
-STILL_S = 30
-"""After so long without a new result, a worker is stopped. What it says then counts."""
+STALL_TIMEOUT_S = 30
+"""After this long without a new result, the worker is stopped and its exit is evaluated."""
 
 
-class Operated:
-    """An application under load, whose results are counted beside it."""
+class AppUnderLoad:
+    """An application under load, whose expected results the test counts independently."""
 
     def __init__(self, folder, bootstrap, app_id, seed):
         self.random = random.Random(seed)
@@ -103,9 +103,9 @@ class Operated:
         producer.flush()
 
     def results(self):
-        """The counts that were told, by key."""
+        """Return the emitted counts, by key."""
         found = defaultdict(list)
-        for record in records_of(self.bootstrap, self.name("out"), 2):
+        for record in read_committed_records(self.bootstrap, self.name("out"), 2):
             found[record.key.decode()].append(int(record.value))
         return found
 
@@ -114,11 +114,11 @@ class Operated:
         return sum(map(len, self.results().values())) if is_made else 0
 
     def wait_for(self, more):
-        """Let so many more results come."""
+        """Wait for ``more`` additional results."""
         self.wait_until(self.count() + more)
 
     def wait_until(self, wanted):
-        """Wait for so many results, unless no worker is left, or nothing comes any more."""
+        """Wait for ``wanted`` results in total, or until the worker exits or stalls."""
         seen, since_s = -1, time.monotonic()
 
         def is_over():
@@ -132,13 +132,13 @@ class Operated:
 
     @staticmethod
     def _stands(since_s):
-        return time.monotonic() - since_s > STILL_S
+        return time.monotonic() - since_s > STALL_TIMEOUT_S
 
     def restart(self, **environ):
         self.worker = self.program.start("one", **environ)
 
     def verdict(self):
-        """End the load and the application; return what is wrong, "" if nothing is."""
+        """Stop the load and the application; return a description of the problem, or ""."""
         self._is_over.set()
         self._load.join()
         self.wait_until(sum(self.sent.values()))
@@ -157,9 +157,11 @@ class Operated:
         return f"exit code 0, wrong counts: {wrong}, of {self.there()} records" if wrong else ""
 
     def there(self):
-        """How many records the topics have by key: less than were sent if Kafka has lost some."""
+        """Count the input records by key; there are fewer than were sent if Kafka lost some."""
         names = map(self.name, ("in", "more"))
-        records = [each for name in names for each in records_of(self.bootstrap, name, 2)]
+        records = [
+            each for name in names for each in read_committed_records(self.bootstrap, name, 2)
+        ]
         return Counter(record.key.decode() for record in records)
 
     def _living(self):
@@ -168,7 +170,7 @@ class Operated:
 
 
 def make_again(app, topic="in"):
-    """Delete a topic and make it again."""
+    """Delete a topic and recreate it."""
     name = app.name(topic)
     app.admin.delete_topics([name])[name].result()
 
@@ -227,7 +229,7 @@ def lose_disk(app):
 
 
 def restore_disk(app):
-    """Start the worker with the data directory of a while ago."""
+    """Start the worker with an older backup of its data directory."""
     app.worker.stop()
     backup = app.folder / "backup"
     shutil.copytree(app.worker.directory, backup)
@@ -240,7 +242,7 @@ def restore_disk(app):
 
 
 def set_offsets_back(app):
-    """Let the application begin at its first records with Kafka's own tool."""
+    """Reset the group's offsets to the beginning with Kafka's own tool."""
     app.worker.stop()
     offsets = [TopicPartition(app.name("in"), number, 0) for number in (0, 1)]
     wish = ConsumerGroupTopicPartitions(app.app_id, offsets)
@@ -250,7 +252,7 @@ def set_offsets_back(app):
 
 
 def change_while_nobody_looks(change):
-    """Return an act that changes topics between two workers, of which the second has no data."""
+    """Return an action that changes topics while the worker is stopped, and deletes its data."""
 
     def act(app):
         app.worker.stop()
@@ -263,12 +265,12 @@ def change_while_nobody_looks(change):
 
 
 def add_partitions_everywhere(app):
-    """Add partitions to all topics whose partitions belong together."""
+    """Add partitions to all co-partitioned topics."""
     for name in map(app.name, ("in", "more", "counts-changelog")):
         app.admin.create_partitions([NewPartitions(name, 4)])[name].result()
 
 
-ACTS = (
+OPERATOR_ACTIONS = (
     make_again,
     add_partitions,
     shorten_changelog,
@@ -282,10 +284,10 @@ ACTS = (
 )
 
 
-def operated(folder, bootstrap, app_id, seed, act):
-    """Do something to an application under load; return what is wrong then, "" if nothing is."""
+def check_operator_action(folder, bootstrap, app_id, seed, act):
+    """Apply an action to an application under load; return a description of the problem, or ""."""
     folder.mkdir()
-    app = Operated(folder, bootstrap, app_id, seed)
+    app = AppUnderLoad(folder, bootstrap, app_id, seed)
     try:
         app.wait_for(app.random.randrange(100))
         act(app)

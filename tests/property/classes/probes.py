@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 import onceflow
-from harness.commands.in_memory import World
+from harness.commands.in_memory import RestartableApp
 from onceflow.errors import ConfigError
 from onceflow.testing import WorkerFailed
 from property.classes.field_types import FIELD_TYPES
@@ -96,7 +96,7 @@ class Probe:
         return found
 
 
-class Bench(World):
+class Bench(RestartableApp):
     """An application with the declarations of all probes, which can be started repeatedly."""
 
     def __init__(self, place: Place, probes: list[Probe], directory: Path, monkeypatch) -> None:

@@ -15,16 +15,16 @@ from faust.exceptions import DecodeError
 
 from harness.commands.command_line import run_command
 from harness.sampling import seeds
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.tables.row_layouts import RowWish, forms_of_key, shape_of
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.tables.row_layouts import RowFilter, create_row_decoder, iter_key_encodings
 from onceflow.errors import ConfigError
 from onceflow.kafka import changelog_reader
-from onceflow.operate.records.line_encoder import LineForm, LineWriter
-from onceflow.operate.records.line_parser import Fields, Line
+from onceflow.operate.records.line_encoder import LineFormat, LineToRecordEncoder
+from onceflow.operate.records.line_parser import InputLine, KeyTimeExtractor
 from onceflow.operate.state import table_reader
-from onceflow.operate.state.table_reader import StateSource, read_state
-from onceflow.operate.state_edit import plan_change
-from onceflow.testing.memory_clients import Entry, MemoryReader
+from onceflow.operate.state.table_reader import TableChangelogSource, read_state_from_changelog
+from onceflow.operate.state_edit import plan_state_edit
+from onceflow.testing.memory_clients import MemoryReader, PendingRecord
 from property.classes.generation import SEEDS, samples
 from property.classes.oracle import (
     attempt,
@@ -94,8 +94,10 @@ class TopicSend(Place):
         app = bench.make_app()
         async with bench.start() as driver:
             for probe in bench.probes:
-                writer = LineWriter(app, probe.name, LineForm(Fields(None, None)))
-                record = await writer.record(Line(1, json.dumps(*input_of(probe.sample))))
+                writer = LineToRecordEncoder(
+                    app, probe.name, LineFormat(KeyTimeExtractor(None, None))
+                )
+                record = await writer.encode_line(InputLine(1, json.dumps(*input_of(probe.sample))))
                 await driver.feed(probe.name, record.value)
             await bench.settle(driver, "input")
 
@@ -105,11 +107,13 @@ def stopped_app(bench):
     bench.monkeypatch.setattr(
         changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(bench.log, at)
     )
-    bench.monkeypatch.setattr(table_reader, "reader_pool", nullcontext)
+    bench.monkeypatch.setattr(table_reader, "open_reader_pool", nullcontext)
     app = bench.make_app()
     return app, {
-        each.name: StateSource(each.name, each.changelog_topic_name, shape_of(each), (0,))
-        for each in runtime_of(app).state_registry.sources()
+        each.name: TableChangelogSource(
+            each.name, each.changelog_topic_name, create_row_decoder(each), (0,)
+        )
+        for each in get_runtime(app).state_registry.list_state_sources()
     }
 
 
@@ -128,9 +132,11 @@ class StateGet(Place):
         async with bench.start() as driver:
             await bench.step(driver, "write")
         _, tables = stopped_app(bench)
-        wish = RowWish(keys=frozenset(forms_of_key("k")))
+        wish = RowFilter(keys=frozenset(iter_key_encodings("k")))
         for probe in bench.live_probes:
-            for row in read_state(None, tables[probe.name], wish, 1, lambda *_: None).rows:
+            for row in read_state_from_changelog(
+                None, tables[probe.name], wish, 1, lambda *_: None
+            ).rows:
                 probe.see("shown", canonical(row.value))
 
 
@@ -164,14 +170,16 @@ class StateSet(Place):
         for probe in bench.probes:
             try:
                 typed = json.dumps(as_typed(probe.sample))
-                change = plan_change(app, tables[probe.name], "k", typed)
+                change = plan_state_edit(app, tables[probe.name], "k", typed)
             except ConfigError as error:
                 probe.errors["state set"] = f"ConfigError: {error}"
             except DecodeError as error:
                 probe.errors["state set"] = f"a traceback: {error}"
             else:
                 topic, number = change.partition
-                bench.log.add([Entry(topic, change.key, change.row, number, None, None)], {})
+                bench.log.add(
+                    [PendingRecord(topic, change.key, change.row, number, None, None)], {}
+                )
         bench.lose_stores()
         async with bench.start() as driver:
             await bench.step(driver, "read")

@@ -1,4 +1,4 @@
-"""Every case of etcd-raft that stands beside this file, and proof that a difference is seen."""
+"""Runs every etcd-raft case in this directory, and checks that differences are detected."""
 
 from __future__ import annotations
 
@@ -57,9 +57,9 @@ def test_the_cases_that_are_expected_are_there_and_no_others():
 @pytest.mark.parametrize("name", sorted(EXPECTED_DIRECTIVES))
 def test_every_directive_of_the_case_gives_what_etcd_gives(name):
     text = (HERE / name).read_text(encoding="utf-8")
-    assert len(casefile.parse(text)) == EXPECTED_DIRECTIVES[name]
+    assert len(casefile.parse_directives(text)) == EXPECTED_DIRECTIVES[name]
     kind = KINDS[name.partition("/")[0]]
-    differences = casefile.run_text(kind, text)
+    differences = casefile.run_case_directives(kind, text)
     assert [difference for _, difference in differences] == []
 
 
@@ -84,7 +84,7 @@ def test_the_command_passes_on_the_unchanged_files(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_the_command_refuses_an_unknown_directive_and_argument_and_a_missing_file(kind, tmp_path):
+def test_the_command_rejects_an_unknown_directive_and_argument_and_a_missing_file(kind, tmp_path):
     unknown = tmp_path / "unknown.txt"
     unknown.write_text("conjure 1\n----\nok\n", encoding="utf-8")
     assert run_command(kind, unknown).returncode == 2
@@ -142,11 +142,13 @@ def falsehoods(kind, expected):
 
 @pytest.mark.parametrize("name", sorted(EXPECTED_DIRECTIVES))
 def test_any_changed_value_and_any_missing_line_is_reported(name):
-    """Each on its own; the engine gives what it gives, and the comparison must differ."""
+    """Each change is applied separately. The engine's output is unchanged, so the comparison must
+    fail.
+    """
     kind = KINDS[name.partition("/")[0]]
     runner = kind.new_runner()
     changed_values = 0
-    for directive in casefile.parse((HERE / name).read_text(encoding="utf-8")):
+    for directive in casefile.parse_directives((HERE / name).read_text(encoding="utf-8")):
         got = kind.project(runner(directive))
         assert kind.project(directive.expected) == got
         for false in falsehoods(kind.name, directive.expected):
@@ -155,17 +157,25 @@ def test_any_changed_value_and_any_missing_line_is_reported(name):
     assert changed_values > 0
 
 
-def test_log_lines_and_must_sync_are_not_compared_but_lost_and_doubled_messages_are():
+def test_log_lines_and_must_sync_are_ignored_but_lost_and_duplicate_messages_are_not():
     base = "> 1 handling Ready\n  Ready MustSync=true:\n  Messages:\n  1->2 MsgApp Term:1\n"
-    assert interaction.project(base) == interaction.project(
+    assert interaction.normalize_case_output(base) == interaction.normalize_case_output(
         base.replace("true", "false").replace("  Messages", "  INFO 1 said\n  Messages")
     )
-    assert interaction.project(base) != interaction.project(base + "  1->2 MsgApp Term:1\n")
+    assert interaction.normalize_case_output(base) != interaction.normalize_case_output(
+        base + "  1->2 MsgApp Term:1\n"
+    )
     two = base + "  1->3 MsgApp Term:1 Entries:[\n    1/1 EntryNormal\n  ]\n"
     swapped = two.splitlines()
     swapped.append(swapped.pop(3))
-    assert interaction.project(two) == interaction.project("\n".join(swapped))
-    assert interaction.project("ok") == interaction.project("INFO 1 said") == ""
+    assert interaction.normalize_case_output(two) == interaction.normalize_case_output(
+        "\n".join(swapped)
+    )
+    assert (
+        interaction.normalize_case_output("ok")
+        == interaction.normalize_case_output("INFO 1 said")
+        == ""
+    )
 
 
 @pytest.mark.parametrize(

@@ -8,19 +8,19 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from onceflow.decisions.commit.marker import parse
-from onceflow.decisions.event_time.bounded_run import RunUntil
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.commit.marker import parse_marker
+from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import DataAtRisk, OutcomeUnknown, Unanswered, Unreachable
-from onceflow.operate.agent_pause import Pause, tell_workers
-from onceflow.operate.reset.execute import WRITER, look
-from onceflow.operate.reset.planning import ResetWish
-from onceflow.operate.state.table_reader import find_source
-from onceflow.operate.state_edit import do_change, plan_change
+from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
+from onceflow.operate.reset.execute import RESET_WRITER_NAME, collect_app_state
+from onceflow.operate.reset.planning import ResetRequest
+from onceflow.operate.state.table_reader import find_table_changelog
+from onceflow.operate.state_edit import apply_state_edit, plan_state_edit
 from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import Simulation
-from onceflow.simulation.sinks import Database
-from onceflow.simulation.worker import Worker, WorkerUnavailable
+from onceflow.simulation.sinks import SimulatedDatabase
+from onceflow.simulation.worker import SimulatedWorker, WorkerUnavailable
 from simulation.workers.ledger import Ledger
 from simulation.workers.model import APP_ID, AgentPause, Query, StateEdit
 from simulation.workers.program import Program
@@ -54,7 +54,7 @@ class QueryClient:
             for worker in simulation.workers:
                 self._send(query, worker)
 
-    def _send(self, query: Query, worker: Worker) -> None:
+    def _send(self, query: Query, worker: SimulatedWorker) -> None:
         async def look_up(app: Any) -> int | None:
             table = app.tables[query.table]
             return (await table.lookup(query.key, read="strong", wait=QUERY_WAIT_S)).value
@@ -64,18 +64,20 @@ class QueryClient:
         try:
             value = worker.call(look_up, timeout_s=10 * QUERY_WAIT_S)
         except (Unanswered, WorkerUnavailable):
-            self._simulation.scheduler.count("program.query_unanswered")
+            self._simulation.scheduler.count_path("program.query_unanswered")
             return
-        self._simulation.scheduler.count("program.query_answered")
+        self._simulation.scheduler.count_path("program.query_answered")
         for partition, committed in self._simulation.kafka.committed(APP_ID).items():
             try:
-                parse(committed.metadata)
+                parse_marker(committed.metadata)
             except DataAtRisk as error:  # Commands and earlier versions would exit with it.
-                self._simulation.report("strong query: invalid metadata", f"{partition}: {error}")
+                self._simulation.report_problem(
+                    "strong query: invalid metadata", f"{partition}: {error}"
+                )
         if value not in history[first:]:
             kind = "stale value" if value in history else "uncommitted value"
             detail = f"{worker} answered {query} with {value}, expected one of {history[first:]}"
-            self._simulation.report(f"strong query: {kind}", detail)
+            self._simulation.report_problem(f"strong query: {kind}", detail)
 
 
 class Operator:
@@ -92,18 +94,18 @@ class Operator:
         agent = next(each for each in ledger.plan.agents if each.name == pause.agent)
         simulation.sleep(pause.at_s)
         simulation.wait_until(lambda: ledger.commits, STOP_S)  # the application's topics exist
-        self._send_pause(pause.agent, Pause.BEGINS)
+        self._send_pause(pause.agent, PauseAction.PAUSE)
         simulation.sleep(PAUSE_NOTICED_S)
         consumed = ledger.consumed[ledger.source_topic(agent) or ""]
         count = len(consumed)
         simulation.sleep(pause.duration_s - PAUSE_NOTICED_S)
         if consumed[count:] and not ledger.plan.faults:
-            simulation.report("paused agent made progress", str(consumed[count:]))
-        self._send_pause(pause.agent, Pause.ENDS)
+            simulation.report_problem("paused agent made progress", str(consumed[count:]))
+        self._send_pause(pause.agent, PauseAction.RESUME)
 
-    def _send_pause(self, agent: str, pause: Pause) -> None:
+    def _send_pause(self, agent: str, pause: PauseAction) -> None:
         async def command() -> None:
-            tell_workers(self._program.make_app(), agent, pause, "operator")
+            pause_or_resume_agent(self._program.make_app(), agent, pause, "operator")
 
         while True:
             with suppress(Unreachable, OutcomeUnknown):  # The operator repeats it after an outage.
@@ -114,21 +116,21 @@ class Operator:
         [worker] = self._simulation.workers
 
         async def finish(app: Any) -> None:
-            ending = runtime_of(app).ending
-            ending.until = RunUntil.CLOSED
-            await ending.reached()
+            ending = get_runtime(app).bounded_run
+            ending.until = WorkerExitCondition.CLOSED
+            await ending.run_to_end()
 
         self._simulation.wait_until(
-            lambda: worker.runtime and worker.runtime.context.subscribed, STOP_S
+            lambda: worker.runtime and worker.runtime.context.subscribed_partitions, STOP_S
         )
         process, is_finished = worker.process, False
         try:
             worker.call(finish, 2 * STOP_S)
         except WorkerUnavailable as error:  # After an exit, the next process continues.
             if process is not None and process.is_alive:
-                self._simulation.report("bounded run: never ended", str(error))
+                self._simulation.report_problem("bounded run: never ended", str(error))
         else:
-            self._simulation.scheduler.count("program.bounded_run")
+            self._simulation.scheduler.count_path("program.bounded_run")
             is_finished = True
         worker.stop()
         return is_finished
@@ -136,11 +138,15 @@ class Operator:
     def add_commit(self, transaction: CommittedTransaction) -> None:
         """Note what an edit adds to a sum. Call this before the ledger has the transaction."""
         edit, ledger = self._ledger.plan.state_edit, self._ledger
-        if edit and transaction.transactional_id.endswith(WRITER) and transaction.records:
+        if (
+            edit
+            and transaction.transactional_id.endswith(RESET_WRITER_NAME)
+            and transaction.records
+        ):
             before = ledger.changelogs[edit.table].get(edit.key, 0)
             ledger.edits[edit.table, edit.key] = edit.value - before
 
-    def edit_state(self, edit: StateEdit, databases: list[Database]) -> None:
+    def edit_state(self, edit: StateEdit, databases: list[SimulatedDatabase]) -> None:
         """Stop all workers, set a value, and start the workers again."""
         simulation, workers = self._simulation, self._simulation.workers
         simulation.wait_until(lambda: self._ledger.offsets, STOP_S)
@@ -150,13 +156,13 @@ class Operator:
                     simulation.run_command(partial(self._set_state, edit))
                     break
                 except DataAtRisk:  # sessions and transactions of killed workers have to expire
-                    simulation.scheduler.count("program.state_set_refused")
+                    simulation.scheduler.count_path("program.state_set_refused")
             else:  # only a worker can resolve the transactions that are in doubt
                 for worker in workers:
                     worker.start()
             simulation.sleep(EDIT_RETRY_S)
         if not self._ledger.edits:
-            simulation.report("state set: never applied", str(edit))
+            simulation.report_problem("state set: never applied", str(edit))
         for worker in workers:
             worker.start()
 
@@ -173,6 +179,8 @@ class Operator:
 
     async def _set_state(self, edit: StateEdit) -> None:
         app = self._program.make_app()
-        source = await find_source(app, edit.table, None)
-        change = plan_change(app, source, edit.key, str(edit.value))
-        await asyncio.to_thread(do_change, app, change, await look(app, ResetWish(), []))
+        source = await find_table_changelog(app, edit.table, None)
+        change = plan_state_edit(app, source, edit.key, str(edit.value))
+        await asyncio.to_thread(
+            apply_state_edit, app, change, await collect_app_state(app, ResetRequest(), [])
+        )

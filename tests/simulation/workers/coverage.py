@@ -2,7 +2,7 @@
 
 A sweep that passes proves little if it never reached the code where faults hide. So a large sweep
 also fails if a path that is listed here was never reached, or if two of the `PAIRED` paths never
-occurred close together. A path is a name that was given to `Scheduler.count`.
+occurred close together. A path is a name that was given to `Scheduler.count_path`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections import Counter
 from itertools import combinations
 
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.upgrade.cutover import Stage
+from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.settings import OnError
 from onceflow.simulation.faults import FaultKind
 from simulation.workers.model import AIMED_STAGES, WRITES, Action, Side, Sink, Source, Step, Style
@@ -82,7 +82,7 @@ UPGRADE_PATHS = (
     *(f"upgrade.{action}" for action in Action),
     *(f"upgrade.{action}_killed" for action in (Action.CUTOVER, Action.ROLLBACK, Action.FINISH)),
     *(f"upgrade.command_killed.{request}" for request in WRITES),
-    *(f"upgrade.command_killed.{stage}" for stage in (Stage.FINISHES, Stage.READY)),
+    *(f"upgrade.command_killed.{stage}" for stage in (UpgradeStage.DRAINING, UpgradeStage.READY)),
     *(f"upgrade.fault.{side}.{stage}" for side in Side for stage in AIMED_STAGES),
     *(f"program.step.{step}" for step in Step),
     *(f"program.source.{source}" for source in Source),

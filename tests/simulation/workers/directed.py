@@ -17,16 +17,16 @@ import onceflow
 from onceflow.decisions.commit import branch_recovery
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.engine.delivery.branch_resolution import scan_branches
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.environment import env
 from onceflow.errors import ParticipantUnavailable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
-from onceflow.limits import COMMIT_S_MAX, TOPICS_LOOK_S
-from onceflow.operate.agent_pause import Pause, tell_workers
-from onceflow.simulation.kafka import Fate
+from onceflow.limits import COMMIT_S_MAX, TOPICS_CHECK_INTERVAL_S
+from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
+from onceflow.simulation.kafka import Fate, Network
 from onceflow.simulation.simulation import Simulation
-from onceflow.simulation.sinks import Database, TwoPhaseSink
-from onceflow.simulation.worker import Worker, WorkerUnavailable
+from onceflow.simulation.sinks import SimulatedDatabase, SimulatedTwoPhaseSink
+from onceflow.simulation.worker import SimulatedWorker, WorkerUnavailable
 from simulation.workers.directed_upgrades import (
     cutover_while_copy_is_held_back,
     outer_join_renamed_and_rebuilt,
@@ -53,12 +53,12 @@ class Script:
 
     def __init__(self, simulation: Simulation, partitions: int = 1) -> None:
         self.simulation = simulation
-        self.network = simulation.kafka.network
-        self.database = Database(simulation.scheduler)
+        self.network: Network = simulation.kafka.network
+        self.database = SimulatedDatabase(simulation.scheduler)
         self.group_protocol = "classic"
         self._partitions = partitions
         self._numbers: list[int] = []
-        self._sinks: list[TwoPhaseSink] = []
+        self._sinks: list[SimulatedTwoPhaseSink] = []
         for topic in ("a", "out"):
             simulation.kafka.create_topic(topic, partitions)
         ProtocolChecker(simulation, self.database).start()
@@ -85,12 +85,12 @@ class Script:
 
         return app
 
-    def start_worker(self) -> Worker:
+    def start_worker(self) -> SimulatedWorker:
         worker = self.simulation.add_worker(self._make_app)
         worker.start()
         return worker
 
-    def start_group(self, size: int) -> list[Worker]:
+    def start_group(self, size: int) -> list[SimulatedWorker]:
         """Start workers, and return them when each partition has had a row committed."""
         workers = [self.start_worker() for _ in range(size)]
         self.simulation.sleep(2)
@@ -106,9 +106,11 @@ class Script:
 
     def wait(self, condition: Callable[[], object]) -> None:
         if not self.simulation.wait_until(condition, PATIENCE_S):
-            self.simulation.report("stalled", f"{condition.__qualname__} never became true")
+            self.simulation.report_problem("stalled", f"{condition.__qualname__} never became true")
 
-    def once(self, point: CrashPoint, action: Callable[[Worker], object]) -> list[Worker]:
+    def once(
+        self, point: CrashPoint, action: Callable[[SimulatedWorker], object]
+    ) -> list[SimulatedWorker]:
         """Run an action on the next thread that reaches a point; the list then gets its worker."""
         simulation, reached = self.simulation, []
 
@@ -142,7 +144,7 @@ class Script:
             *compare("send and count", sent, [(each, 1) for each in self._numbers]),
             *compare("two_phase sink", rows, [each for each in self._numbers if each > 0]),
         ):
-            self.simulation.report(*problem)
+            self.simulation.report_problem(*problem)
 
     def has_read_all(self) -> bool:
         return not self.simulation.kafka.lag(APP_ID, ["a"])
@@ -171,13 +173,13 @@ def kill_at_each_step(simulation: Simulation) -> None:
     """A worker is killed at each step of a commit, and its successor at a step of the recovery."""
     script = Script(simulation)
     script.start_group(1)
-    points, random = [*CrashPoint], simulation.scheduler.random("script")
+    points, random = [*CrashPoint], simulation.scheduler.get_random("script")
     for point in points[: points.index(CrashPoint.AFTER_FINISH) + 1]:
-        killed = script.once(point, Worker.kill)
+        killed = script.once(point, SimulatedWorker.kill)
         script.append()
         script.wait(killed.__len__)
         if random.random() < 0.3:
-            script.once(random.choice(_RECOVERY_POINTS), Worker.kill)
+            script.once(random.choice(_RECOVERY_POINTS), SimulatedWorker.kill)
         script.wait(script.is_done)
     script.finish()
 
@@ -200,7 +202,7 @@ def zombie_sends_claim(simulation: Simulation) -> None:
     """A worker that no marker names loses its partition, rejoins, and then sends its claim."""
     script = Script(simulation)
 
-    def stall(zombie: Worker) -> None:
+    def stall(zombie: SimulatedWorker) -> None:
         script.network.isolate(zombie.process)
         script.start_worker()
         script.append()
@@ -217,10 +219,10 @@ def zombie_sends_claim(simulation: Simulation) -> None:
 def zombie_commits_claim(simulation: Simulation) -> None:
     """A worker that no marker names commits its claim while the next owner is taking over."""
     script = Script(simulation)
-    paused = script.once(CrashPoint.BEFORE_COMMIT, Worker.pause)
+    paused = script.once(CrashPoint.BEFORE_COMMIT, SimulatedWorker.pause)
     zombie = script.start_worker()
     script.wait(lambda: paused)
-    committed = simulation.scheduler.event()
+    committed = simulation.scheduler.create_event()
     simulation.kafka.on_commit.append(lambda _: committed.set())
     script.once(CrashPoint.BEFORE_CLAIM, lambda _: (zombie.resume(), committed.wait(1)))
     script.start_worker()
@@ -233,7 +235,7 @@ def claim_fails_and_partition_leaves(simulation: Simulation) -> None:
     """A worker restores a partition, cannot commit its claim, and loses it to another worker."""
     script = Script(simulation, partitions=2)
 
-    def lose_commits(worker: Worker) -> None:
+    def lose_commits(worker: SimulatedWorker) -> None:
         disturb = partial(script.network.disturb_all, worker.process, "EndTxn")
         disturb(Fate.REQUEST_LOST)
         simulation.scheduler.call_later(COMMIT_S_MAX + 1, disturb, None)
@@ -243,7 +245,7 @@ def claim_fails_and_partition_leaves(simulation: Simulation) -> None:
     script.start_worker()
     simulation.sleep(2 * EXPIRY_S)
     for problem in check_open_tasks(simulation.workers):
-        simulation.report(*problem)
+        simulation.report_problem(*problem)
     script.finish()
 
 
@@ -283,7 +285,7 @@ def outage_at_each_step(simulation: Simulation) -> None:
     """
     script = Script(simulation)
     [worker] = script.start_group(1)
-    health, random = worker.runtime.context.health, simulation.scheduler.random("script")
+    health, random = worker.runtime.context.health, simulation.scheduler.get_random("script")
     points = [*CrashPoint]
     in_commit = random.choice(points[: points.index(CrashPoint.AFTER_FINISH) + 1])
     for point in (in_commit, random.choice(_RECOVERY_POINTS)):
@@ -292,25 +294,27 @@ def outage_at_each_step(simulation: Simulation) -> None:
         script.append()
         script.wait(reached.__len__)
         simulation.sleep(OUTAGE_S)
-        if health.ready().ok or not health.live().ok:
-            simulation.report("wrong health in an outage", str(health.ready().document))
+        if health.check_readiness().ok or not health.check_liveness().ok:
+            simulation.report_problem(
+                "wrong health in an outage", str(health.check_readiness().document)
+            )
     script.network.start_broker()
     script.finish()
-    script.wait(lambda: health.ready().ok)
+    script.wait(lambda: health.check_readiness().ok)
 
 
 def stop_during_outage(simulation: Simulation) -> None:
     """SIGTERM ends a worker in order while the broker is down, within Kubernetes' grace period."""
     script = Script(simulation)
     [worker] = script.start_group(1)
-    random = simulation.scheduler.random("script")
+    random = simulation.scheduler.get_random("script")
     point = random.choice((CrashPoint.BEFORE_SEND_OFFSETS, CrashPoint.BEFORE_COMMIT))
     script.once(point, lambda _: script.network.stop_broker())
     script.append()
     simulation.sleep(random.choice((0.5, 5, 20, 50)))
     worker.stop()
     if not simulation.wait_until(worker.exits.__len__, STOP_S):
-        simulation.report("stalled", "the worker does not stop")
+        simulation.report_problem("stalled", "the worker does not stop")
     script.network.start_broker()
     script.finish()
 
@@ -333,7 +337,7 @@ def prepare_response_lost(simulation: Simulation) -> None:
     script = Script(simulation)
     script.start_group(1)
 
-    def disconnect(_: Worker) -> None:
+    def disconnect(_: SimulatedWorker) -> None:
         raise ParticipantUnavailable("the connection broke")
 
     script.once(CrashPoint.DURING_PREPARE, disconnect)
@@ -348,7 +352,7 @@ def sink_loses_rows(simulation: Simulation) -> None:
     script.once(CrashPoint.BEFORE_FINISH, lambda _: script.lose_prepared())
     script.append()
     if not simulation.wait_until(lambda: len(worker.exits) > 1, 2 * EXPIRY_S):
-        simulation.report("two_phase sink: rows lost silently", str(worker.exits))
+        simulation.report_problem("two_phase sink: rows lost silently", str(worker.exits))
 
 
 def scan_finds_orphan(simulation: Simulation) -> None:
@@ -364,9 +368,9 @@ def scan_during_commit(simulation: Simulation) -> None:
     script = Script(simulation, partitions=2)
     workers = script.start_group(2)
 
-    def scan(owner: Worker) -> None:
+    def scan(owner: SimulatedWorker) -> None:
         [other] = [each for each in workers if each is not owner]
-        other.call(lambda app: scan_branches(runtime_of(app).branches), PATIENCE_S)
+        other.call(lambda app: scan_branches(get_runtime(app).branches), PATIENCE_S)
 
     script.once(CrashPoint.AFTER_PREPARE, scan)
     script.finish()
@@ -379,14 +383,14 @@ def scan_during_claim(simulation: Simulation) -> None:
         script.start_group(3), key=lambda each: not each.runtime.membership.assigned
     )
     remove_late_branch = script.prepare_late(claimer.runtime.context.incarnation)
-    fenced, scanned = simulation.scheduler.event(), simulation.scheduler.event()
+    fenced, scanned = simulation.scheduler.create_event(), simulation.scheduler.create_event()
     prepared = script.once(CrashPoint.AFTER_PREPARE, lambda _: scanned.wait(3))
 
     async def scan(app: Any) -> None:
-        runtime = runtime_of(app)
+        runtime = get_runtime(app)
         steps = branch_recovery.scan_branches(runtime.context.incarnation)
         effect = next(steps)
-        while not isinstance(effect, branch_recovery.ScanEnded):
+        while not isinstance(effect, branch_recovery.OrphanScanFinished):
             answer = await runtime.branches.perform(effect)
             if isinstance(effect, branch_recovery.FenceIncarnations):
                 fenced.set()
@@ -412,18 +416,18 @@ def pause_while_idle(simulation: Simulation) -> None:
     """An idle worker notices a pause as quickly as a busy one."""
     script = Script(simulation)
     [worker] = script.start_group(1)
-    for pause in (Pause.BEGINS, Pause.ENDS):
+    for pause in (PauseAction.PAUSE, PauseAction.RESUME):
 
-        async def command(pause: Pause = pause) -> None:
-            tell_workers(script._make_app(), "copy", pause, "operator")
+        async def command(pause: PauseAction = pause) -> None:
+            pause_or_resume_agent(script._make_app(), "copy", pause, "operator")
 
         simulation.run_command(command)
-        is_wanted = pause is Pause.BEGINS
+        is_wanted = pause is PauseAction.PAUSE
         if not simulation.wait_until(
-            lambda is_wanted=is_wanted: bool(worker.runtime.inflow.paused) == is_wanted,
-            TOPICS_LOOK_S + 0.5,
+            lambda is_wanted=is_wanted: bool(worker.runtime.intake.paused) == is_wanted,
+            TOPICS_CHECK_INTERVAL_S + 0.5,
         ):
-            simulation.report("pause noticed late", pause.name)
+            simulation.report_problem("pause noticed late", pause.name)
     script.finish()
 
 
@@ -455,12 +459,12 @@ def stop_for_calls_ahead(simulation: Simulation) -> None:
     worker = simulation.add_worker(make_app)
     worker.start()
     if not simulation.wait_until(lambda: len(worker.exits) == 8, PATIENCE_S):
-        simulation.report("stalled", "the worker does not stop")
+        simulation.report_problem("stalled", "the worker does not stop")
     failing.clear()
     simulation.wait_until(lambda: not simulation.kafka.lag(APP_ID, ["a"]), PATIENCE_S)
     sent = [json.loads(each.value) for each in simulation.kafka.records("out")]
     for problem in compare("send", sent, [1, 2, 3]):
-        simulation.report(*problem)
+        simulation.report_problem(*problem)
 
 
 def new_topic_during_outage(simulation: Simulation) -> None:
@@ -485,7 +489,7 @@ def new_topic_during_outage(simulation: Simulation) -> None:
     simulation.add_worker(make_app).start()
     simulation.wait_until(lambda: not simulation.kafka.lag(APP_ID, ["a"]), OUTAGE_S + PATIENCE_S)
     for problem in compare("send", [len(simulation.kafka.records("named"))], [1]):
-        simulation.report(*problem)
+        simulation.report_problem(*problem)
 
 
 def _history_app(begin_s: int) -> Any:
@@ -527,7 +531,7 @@ def history_under_default_retention(simulation: Simulation) -> None:
             kafka.clean_logs()
     simulation.wait_until(lambda: not kafka.lag(APP_ID, ["a", "checked"]), PATIENCE_S)
     if simulation.scheduler.paths["kafka.retention"]:
-        simulation.report("lost", "retention deleted records that were written seconds ago")
+        simulation.report_problem("lost", "retention deleted records that were written seconds ago")
     wanted = {
         "out": [{"at": begin_s + second} for second in times_s],
         "late": [{"at": begin_s + 10}],
@@ -536,7 +540,7 @@ def history_under_default_retention(simulation: Simulation) -> None:
     for topic, values in wanted.items():
         found = [json.loads(each.value) for each in kafka.records(topic)]
         if found != values:
-            simulation.report("lost", f"{topic} has {found} instead of {values}")
+            simulation.report_problem("lost", f"{topic} has {found} instead of {values}")
 
 
 SCENARIOS = {

@@ -10,7 +10,7 @@ from typing import Any
 from confluent_kafka import Producer
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
 from onceflow.simulation.kafka import CommittedTransaction, Fate
 from onceflow.simulation.scheduler import START_WALL_S
@@ -84,12 +84,12 @@ class _Store:
         outputs = self._simulation.kafka.records("out")[-len(expected) :]
         found = [(each.key.decode(), *json.loads(each.value)) for each in outputs]
         for problem in compare("value", found, expected.items()):
-            self._simulation.report(*problem)
+            self._simulation.report_problem(*problem)
 
 
 def _switch(simulation: Simulation, command: Any, make_app: Any = _store_app) -> None:
     async def run() -> None:
-        await command(runtime_of(make_app(2)), CutoverOptions(wait_s=PATIENCE_S), lambda _: None)
+        await command(get_runtime(make_app(2)), CutoverOptions(wait_s=PATIENCE_S), lambda _: None)
 
     simulation.run_command(run)
 
@@ -165,7 +165,7 @@ def worker_learns_of_cutover_late(simulation: Simulation) -> None:
     topics = ["a", *internal_topics(kafka, 2)]
     simulation.wait_until(lambda: not kafka.lag(app_id(2), topics), PATIENCE_S)
     for problem in compare("send", [int(each.value) for each in kafka.records("out")], numbers):
-        simulation.report(*problem)
+        simulation.report_problem(*problem)
 
 
 def _plan(agent: Agent, topics: str, version: Version) -> Plan:

@@ -164,7 +164,9 @@ class Ledger:
             if end == start or "onceflow" in partition.topic or partition.topic.startswith("__"):
                 continue
             if end < start:
-                self._simulation.report("committed offset moved back", f"{partition}: {end}")
+                self._simulation.report_problem(
+                    "committed offset moved back", f"{partition}: {end}"
+                )
                 continue
             has_advanced, self.offsets[partition] = True, end
             # Transactions that share a partition can commit in another order than their offsets.

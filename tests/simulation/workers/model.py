@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum, auto
 
-from onceflow.decisions.upgrade.cutover import Stage
+from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.simulation.faults import Fault
 
 APP_ID = "sim"
@@ -134,7 +134,11 @@ class Side(StrEnum):
     NEW = auto()
 
 
-AIMED_STAGES = (Stage.FOLLOWS, *[Stage.FINISHES, Stage.READY] * 2, Stage.RESTS)
+AIMED_STAGES = (
+    UpgradeStage.SHADOW,
+    *[UpgradeStage.DRAINING, UpgradeStage.READY] * 2,
+    UpgradeStage.INACTIVE,
+)
 """The roles that the faults of a switch wait for. The two that pause the output count twice."""
 
 WRITES = (
@@ -293,7 +297,7 @@ class AimedFault:
 
     fault: Fault
     side: Side
-    stage: Stage | None = None
+    stage: UpgradeStage | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from onceflow.simulation.faults import FaultKind
-from onceflow.simulation.simulation import Problem
+from onceflow.simulation.simulation import GuaranteeViolation
 from simulation.workers.ledger import DeadLetter, Delivery, Ledger
 from simulation.workers.library import failure_of, passes_filter, weight
 from simulation.workers.model import (
@@ -38,15 +38,17 @@ Processed = dict[Agent, list[Delivery]]
 """Per agent the records whose effects must exist."""
 
 
-def compare(what: str, found: Iterable[Any], expected: Iterable[Any]) -> Iterator[Problem]:
+def compare(
+    what: str, found: Iterable[Any], expected: Iterable[Any]
+) -> Iterator[GuaranteeViolation]:
     """Compare two multisets."""
     found, expected = Counter(found), Counter(expected)
     if dict(found) == dict(expected):
         return
     if surplus := found - expected:
-        yield Problem(f"{what}: duplicated or unexpected", str(dict(surplus)))
+        yield GuaranteeViolation(f"{what}: duplicated or unexpected", str(dict(surplus)))
     if missing := expected - found:
-        yield Problem(f"{what}: lost", str(dict(missing)))
+        yield GuaranteeViolation(f"{what}: lost", str(dict(missing)))
 
 
 def tag_of(agent: Agent, delivery: Delivery) -> str:
@@ -79,7 +81,7 @@ def processed_records(ledger: Ledger) -> Processed:
     return processed
 
 
-def check_commit(ledger: Ledger, processed: Processed) -> Iterator[Problem]:
+def check_commit(ledger: Ledger, processed: Processed) -> Iterator[GuaranteeViolation]:
     """Check everything in Kafka that the given agents and the repartitions have written."""
     yield from _check_dead_letters(ledger)
     yield from _check_failed_records(ledger)
@@ -93,7 +95,7 @@ def check_commit(ledger: Ledger, processed: Processed) -> Iterator[Problem]:
         for table, entries in table_writes(processed, step).items():
             found = ledger.changelogs[table]
             for problem in check_table(ledger, step, table, entries, found):
-                yield Problem(f"changelog of {problem.kind}", problem.detail)
+                yield GuaranteeViolation(f"changelog of {problem.kind}", problem.detail)
 
 
 def table_writes(processed: Processed, step: Step) -> dict[str, dict[str, Delivery]]:
@@ -107,7 +109,7 @@ def table_writes(processed: Processed, step: Step) -> dict[str, dict[str, Delive
 
 def check_table(
     ledger: Ledger, step: Step, table: str, writes: dict[str, Delivery], found: dict[str, Any]
-) -> Iterator[Problem]:
+) -> Iterator[GuaranteeViolation]:
     """Check the entries of a table without windows."""
     if table in ledger.active.omitted:
         return
@@ -127,10 +129,12 @@ def check_table(
             if (tag := fired.fields[0]) in writes:
                 sums[fired.key] += weight(f"fee {tag}")
     if found != sums:
-        yield Problem(f"{step}: wrong sum", f"{table} has {found}, expected {sums}")
+        yield GuaranteeViolation(f"{step}: wrong sum", f"{table} has {found}, expected {sums}")
 
 
-def _check_sends(ledger: Ledger, agent: Agent, deliveries: list[Delivery]) -> Iterator[Problem]:
+def _check_sends(
+    ledger: Ledger, agent: Agent, deliveries: list[Delivery]
+) -> Iterator[GuaranteeViolation]:
     expected = [(each.key, tag_of(agent, each)) for each in deliveries]
     prefix = f"{agent.name}:"
     for step in agent.steps:
@@ -147,14 +151,16 @@ def _check_sends(ledger: Ledger, agent: Agent, deliveries: list[Delivery]) -> It
         # A stable sort by key keeps the order in which each key's records were sent.
         is_checked = agent.is_ordered and agent.source is not Source.JOIN_AT_ONCE and not problems
         if is_checked and _by_key(sent) != _by_key(expected):
-            yield Problem(f"{step}: out of order", f"{_by_key(sent)}, expected {_by_key(expected)}")
+            yield GuaranteeViolation(
+                f"{step}: out of order", f"{_by_key(sent)}, expected {_by_key(expected)}"
+            )
 
 
 def _by_key(entries: list[tuple[str, str]]) -> list[tuple[str, str]]:
     return sorted(entries, key=lambda entry: entry[0])
 
 
-def _check_repartitions(ledger: Ledger) -> Iterator[Problem]:
+def _check_repartitions(ledger: Ledger) -> Iterator[GuaranteeViolation]:
     owners = {ledger.source_topic(each): each for each in ledger.plan.agents}
     for topic in ledger.repartition_topics():
         owner = owners.get(topic)
@@ -169,22 +175,22 @@ def _check_repartitions(ledger: Ledger) -> Iterator[Problem]:
         yield from compare("repartitioned records", found, expected)
 
 
-def _check_dead_letters(ledger: Ledger) -> Iterator[Problem]:
+def _check_dead_letters(ledger: Ledger) -> Iterator[GuaranteeViolation]:
     letters = Counter((each.agent, each.position) for each in ledger.dead_letters)
     agents = {agent.name: agent for agent in ledger.plan.agents}
     for letter in ledger.dead_letters:
         consumed = ledger.consumed[common_name(letter.position.topic)]
         delivery = next((each for each in consumed if each.position == letter.position), None)
         if letters[letter.agent, letter.position] > 1:
-            yield Problem("dead letter: duplicated", str(letter))
+            yield GuaranteeViolation("dead letter: duplicated", str(letter))
         elif delivery is None:
             if not _is_sentinel_given_up(ledger, agents.get(letter.agent), letter):
-                yield Problem("dead letter: committed without its offset", str(letter))
+                yield GuaranteeViolation("dead letter: committed without its offset", str(letter))
         elif not _may_be_dead_lettered(ledger, agents.get(letter.agent), delivery, letter):
-            yield Problem("dead letter: of a good record", f"{delivery.id}: {letter}")
+            yield GuaranteeViolation("dead letter: of a good record", f"{delivery.id}: {letter}")
 
 
-def _check_failed_records(ledger: Ledger) -> Iterator[Problem]:
+def _check_failed_records(ledger: Ledger) -> Iterator[GuaranteeViolation]:
     letters = {(each.agent, each.position) for each in ledger.dead_letters}
     for agent in ledger.plan.agents:
         if agent.on_error == "skip":
@@ -194,7 +200,7 @@ def _check_failed_records(ledger: Ledger) -> Iterator[Problem]:
             consumed = [*consumed, *(e for e in ledger.consumed["a"] if _is_malformed(ledger, e))]
         for each in consumed:
             if _always_fails(ledger, agent, each) and (agent.name, each.position) not in letters:
-                yield Problem("dead letter: lost", tag_of(agent, each))
+                yield GuaranteeViolation("dead letter: lost", tag_of(agent, each))
 
 
 def _is_sentinel_given_up(ledger: Ledger, agent: Agent | None, letter: DeadLetter) -> bool:

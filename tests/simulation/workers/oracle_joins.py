@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import pairwise, takewhile
 from typing import Any
 
-from onceflow.simulation.simulation import Problem
+from onceflow.simulation.simulation import GuaranteeViolation
 from simulation.workers.inputs import partition_of
 from simulation.workers.ledger import Delivery, Ledger
 from simulation.workers.library import SENTINEL
@@ -44,7 +44,7 @@ def joined_records(ledger: Ledger, agent: Agent) -> list[Delivery]:
     return results
 
 
-def check_joins(ledger: Ledger, processed: Processed) -> Iterator[Problem]:
+def check_joins(ledger: Ledger, processed: Processed) -> Iterator[GuaranteeViolation]:
     """Check the stream-stream, stream-table and table-table joins of a program."""
     for agent, deliveries in processed.items():
         if agent.source in JOIN_SOURCES:
@@ -79,7 +79,7 @@ def _id_of(record: Record | None) -> str | None:
 
 def _check_lookups(
     ledger: Ledger, agent: Agent, step: Step, deliveries: list[Delivery]
-) -> Iterator[Problem]:
+) -> Iterator[GuaranteeViolation]:
     """Check that each lookup saw a prefix of the table's topic that includes what it waited for."""
     plan = ledger.plan
     results = dict(each.fields for each in ledger.outputs[step])
@@ -102,7 +102,7 @@ def _check_lookups(
         }
         if found not in possible:
             detail = f"{delivery.id} found {found}, expected one of {sorted(possible, key=str)}"
-            yield Problem(f"{step}: wrong value", detail)
+            yield GuaranteeViolation(f"{step}: wrong value", detail)
 
 
 def _awaited_changes(changes: list[Record], record: Record) -> int:
@@ -111,7 +111,7 @@ def _awaited_changes(changes: list[Record], record: Record) -> int:
     return len(list(earlier))
 
 
-def _check_table_join(ledger: Ledger) -> Iterator[Problem]:
+def _check_table_join(ledger: Ledger) -> Iterator[GuaranteeViolation]:
     plan, join = ledger.plan, ledger.plan.table_join
     lefts, rights = latest_records(plan, join.left), latest_records(plan, "right")
     expected = {}
@@ -127,8 +127,8 @@ def _check_table_join(ledger: Ledger) -> Iterator[Problem]:
             updates[each.key].append(each.fields[0])
     found = {key: pairs[-1] for key, pairs in updates.items() if pairs[-1]}
     if found != expected:
-        yield Problem("table join: wrong result", f"{found}, expected {expected}")
+        yield GuaranteeViolation("table join: wrong result", f"{found}, expected {expected}")
     for key, pairs in updates.items():
         # A foreign-key join may repeat a pair, but never a tombstone.
         if any(a == b and not (a and join.has_foreign_key) for a, b in pairwise(pairs)):
-            yield Problem("table join: update without a change", f"{key}: {pairs[1:]}")
+            yield GuaranteeViolation("table join: update without a change", f"{key}: {pairs[1:]}")

@@ -9,12 +9,12 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.tables.row_layouts import shape_of
-from onceflow.operate.state.table_reader import StateRow, StateSource, rows_of
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.tables.row_layouts import create_row_decoder
+from onceflow.operate.state.table_reader import StateRow, TableChangelogSource, materialize_rows
 from onceflow.simulation.kafka import Cluster
-from onceflow.simulation.simulation import Problem
-from onceflow.simulation.sinks import Database
+from onceflow.simulation.simulation import GuaranteeViolation
+from onceflow.simulation.sinks import SimulatedDatabase
 from simulation.workers.ledger import Ledger
 from simulation.workers.library import SENTINEL
 from simulation.workers.model import KEYS, PLAIN_TABLES, Plan, Sink, Step
@@ -37,7 +37,7 @@ async def read_stores(app: Any) -> Stores:
     }
 
 
-def merge_stores(plan: Plan, workers: list[Stores]) -> tuple[Stores, list[Problem]]:
+def merge_stores(plan: Plan, workers: list[Stores]) -> tuple[Stores, list[GuaranteeViolation]]:
     """Combine the partitions of all workers, and check that global tables are alike on all."""
     merged: Stores = {}
     problems = []
@@ -46,20 +46,26 @@ def merge_stores(plan: Plan, workers: list[Stores]) -> tuple[Stores, list[Proble
         for name, entries in stores.items():
             known = merged.setdefault(name, dict(entries) if name in replicated else {})
             if name in replicated and entries != known:
-                problems.append(Problem("global: replicas differ", f"{entries} and {known}"))
+                problems.append(
+                    GuaranteeViolation("global: replicas differ", f"{entries} and {known}")
+                )
             elif name not in replicated and known.keys() & entries.keys():
-                problems.append(Problem("store: key on two workers", f"{name}: {entries}"))
+                problems.append(
+                    GuaranteeViolation("store: key on two workers", f"{name}: {entries}")
+                )
             known |= entries
     return merged, problems
 
 
-def check_stores(ledger: Ledger, processed: Processed, stores: Stores) -> Iterator[Problem]:
+def check_stores(
+    ledger: Ledger, processed: Processed, stores: Stores
+) -> Iterator[GuaranteeViolation]:
     """Check the tables without windows, and that no window, timer or join state is left."""
     plan, unchecked = ledger.plan, dict(stores)
     for step in (*PLAIN_TABLES, Step.SET):
         for table, writes in table_writes(processed, step).items():
             for problem in check_table(ledger, step, table, writes, unchecked.pop(table, {})):
-                yield Problem(f"store of {problem.kind}", problem.detail)
+                yield GuaranteeViolation(f"store of {problem.kind}", problem.detail)
     for table in plan.tables_of(Step.DOWNSTREAM):
         del unchecked[f"{table}_total"]  # Nothing closes its last window.
     for table, expected in _followed_tables(plan).items():
@@ -68,7 +74,7 @@ def check_stores(ledger: Ledger, processed: Processed, stores: Stores) -> Iterat
             yield from compare("store of a followed table", found.items(), expected.items())
     for table, entries in unchecked.items():
         if entries and table not in plan.tables_of(Step.EXPIRING):
-            yield Problem("store: expired state is left", f"{table}: {entries}")
+            yield GuaranteeViolation("store: expired state is left", f"{table}: {entries}")
 
 
 def _followed_tables(plan: Plan) -> dict[str, dict[str, str]]:
@@ -82,10 +88,12 @@ def _followed_tables(plan: Plan) -> dict[str, dict[str, str]]:
     return tables | {"versions": {key: found for key, found in versions.items() if found}}
 
 
-def check_changelogs(ledger: Ledger, kafka: Cluster, app: Any, stores: Stores) -> Iterator[Problem]:
+def check_changelogs(
+    ledger: Ledger, kafka: Cluster, app: Any, stores: Stores
+) -> Iterator[GuaranteeViolation]:
     """Check that a restore would give the stores of the tables that `Ledger` does not follow."""
     plan = ledger.plan
-    for source in runtime_of(app).state_registry.sources():
+    for source in get_runtime(app).state_registry.list_state_sources():
         name = common_name(source.name)
         if name in plan.tables_of(Step.SET):
             found = [(row.key, row.value) for row in _changelog_rows(plan, kafka, source)]
@@ -100,24 +108,24 @@ def check_changelogs(ledger: Ledger, kafka: Cluster, app: Any, stores: Stores) -
 
 def _changelog_rows(plan: Plan, kafka: Cluster, table: Any) -> list[StateRow]:
     topic, numbers = str(table.changelog_topic_name), tuple(range(plan.partitions))
-    source = StateSource(table.name, topic, shape_of(table), numbers)
+    source = TableChangelogSource(table.name, topic, create_row_decoder(table), numbers)
     rows = []
     for number in numbers:
         records = [each for each in kafka.records(topic) if each.partition == number]
         changes = [each.key for each in records], [each.value for each in records]
-        rows += rows_of(source, number, [changes], ROWS_MAX)
+        rows += materialize_rows(source, number, [changes], ROWS_MAX)
     return [row for row in rows if f"{SENTINEL}-" not in str(row)]
 
 
 def check_sinks(
-    plan: Plan, processed: Processed, databases: dict[Sink, Database], directory: Path
-) -> Iterator[Problem]:
+    plan: Plan, processed: Processed, databases: dict[Sink, SimulatedDatabase], directory: Path
+) -> Iterator[GuaranteeViolation]:
     """Check that each sink has each row once, and that no transaction is in doubt."""
     for sink in plan.sinks:
         if sink in databases:
             found = [row["tag"] for row in databases[sink].rows]
             if prepared := databases[sink].prepared:
-                yield Problem(f"{sink} sink: transaction in doubt", str(prepared))
+                yield GuaranteeViolation(f"{sink} sink: transaction in doubt", str(prepared))
         elif sink is Sink.SQLITE:
             found = _sqlite_tags(directory / "rows.db")
         elif sink is Sink.FILES:

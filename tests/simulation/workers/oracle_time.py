@@ -11,7 +11,7 @@ from typing import Any
 
 from onceflow.ids import Partition
 from onceflow.simulation.faults import SKEW_S
-from onceflow.simulation.simulation import Problem
+from onceflow.simulation.simulation import GuaranteeViolation
 from simulation.workers.inputs import partition_of
 from simulation.workers.ledger import Delivery, Ledger, Output, ids_in
 from simulation.workers.library import SENTINEL, is_failing_callback, weight
@@ -40,7 +40,7 @@ Writes = dict[str, Delivery]
 
 def check_event_time(
     ledger: Ledger, processed: Processed, stores: dict[str, dict[Any, Any]]
-) -> Iterator[Problem]:
+) -> Iterator[GuaranteeViolation]:
     """Check all windowed tables, aggregates and timers."""
     for step in WITH_LATE_TOPIC:
         for table, writes in table_writes(processed, step).items():
@@ -60,7 +60,7 @@ def check_event_time(
                 yield from check_lateness(ledger, agent.table(step))
 
 
-def check_lateness(ledger: Ledger, table: str) -> Iterator[Problem]:
+def check_lateness(ledger: Ledger, table: str) -> Iterator[GuaranteeViolation]:
     """Check that each late record follows a record of its partition that is ``grace`` newer."""
     if ledger.plan.idle_after_s:  # the wall clock has advanced the watermark too
         return
@@ -69,12 +69,12 @@ def check_lateness(ledger: Ledger, table: str) -> Iterator[Problem]:
         own = next(each.position for each in consumed if each.id == late.id)
         earlier = [e.time_ms for e in consumed if e.position[:2] == own[:2] and e.position < own]
         if max(earlier, default=0) < ledger.records[late.id].time_ms + ledger.plan.grace_s * 1000:
-            yield Problem("late record within the grace period", f"{late.id} in {table}")
+            yield GuaranteeViolation("late record within the grace period", f"{late.id} in {table}")
 
 
 def _check_windows(
     ledger: Ledger, step: Step, table: str, writes: Writes, on_time: Writes
-) -> Iterator[Problem]:
+) -> Iterator[GuaranteeViolation]:
     if step in FIXED_WINDOWS:
         closed = _closed(ledger, table)
         found = [(key, start_ms, tag) for key, start_ms, _, tags in closed for tag in tags]
@@ -121,21 +121,25 @@ def _window_members(
 
 def _check_expiring(
     ledger: Ledger, table: str, writes: Writes, store: dict[Any, Any]
-) -> Iterator[Problem]:
+) -> Iterator[GuaranteeViolation]:
     windows = [(key, start_ms, tags) for key, start_ms, _, tags in _closed(ledger, table)]
     windows += [(key, round(start_s * 1000), tags) for (key, (start_s, _)), tags in store.items()]
     found = [(key, start_ms, tag) for key, start_ms, tags in windows for tag in tags]
     yield from compare("expiring", found, _window_members(ledger, Step.EXPIRING, table, writes))
 
 
-def _check_downstream(ledger: Ledger, table: str, store: dict[Any, Any]) -> Iterator[Problem]:
+def _check_downstream(
+    ledger: Ledger, table: str, store: dict[Any, Any]
+) -> Iterator[GuaranteeViolation]:
     """Check that no result was late for the second table, whose last window may still be open."""
     totals = [*(tags for *_, tags in _closed(ledger, f"{table}_total")), *store.values()]
     results = [tag for *_, tags in _closed(ledger, table) for tag in tags]
     yield from compare("downstream window", [tag for tags in totals for tag in tags], results)
 
 
-def _check_sessions(ledger: Ledger, step: Step, table: str, on_time: Writes) -> Iterator[Problem]:
+def _check_sessions(
+    ledger: Ledger, step: Step, table: str, on_time: Writes
+) -> Iterator[GuaranteeViolation]:
     closed = _closed(ledger, table)
     found = [(key, tag) for key, _, _, tags in closed for tag in tags]
     expected = [(each.key, tag) for tag, each in on_time.items()]
@@ -143,7 +147,9 @@ def _check_sessions(ledger: Ledger, step: Step, table: str, on_time: Writes) -> 
     for key, start_ms, end_ms, tags in closed:
         times_ms = sorted(on_time[tag].time_ms for tag in tags if tag in on_time)
         if len(times_ms) == len(tags) and not _is_session(times_ms, start_ms, end_ms):
-            yield Problem(f"{step}: wrong bounds", f"{key} {start_ms}..{end_ms} has {times_ms}")
+            yield GuaranteeViolation(
+                f"{step}: wrong bounds", f"{key} {start_ms}..{end_ms} has {times_ms}"
+            )
     if step is Step.CHAINED:
         # Each session reaches the second table twice: directly, and through a timer.
         rollups = _closed(ledger, f"{table}_rollup")
@@ -156,7 +162,7 @@ def _is_session(times_ms: list[int], start_ms: int, end_ms: int) -> bool:
     return not has_gap and times_ms[:1] == [start_ms] and times_ms[-1] + GAP_MS == end_ms
 
 
-def _check_sliding(ledger: Ledger, on_time: Writes) -> Iterator[Problem]:
+def _check_sliding(ledger: Ledger, on_time: Writes) -> Iterator[GuaranteeViolation]:
     """Check that each record saw the records before it in its window, in the order of time."""
     seen: list[tuple[str, Delivery]] = []
     for tag, found in (each.fields for each in ledger.outputs[Step.SLIDING]):
@@ -169,7 +175,9 @@ def _check_sliding(ledger: Ledger, on_time: Writes) -> Iterator[Problem]:
             if each.key == own.key and own.time_ms - WINDOW_MS <= each.time_ms <= own.time_ms
         ]
         if found.split() != window:
-            yield Problem("sliding: wrong value", f"{tag} saw {found!r}, expected {window}")
+            yield GuaranteeViolation(
+                "sliding: wrong value", f"{tag} saw {found!r}, expected {window}"
+            )
 
 
 def _aggregate_results(ledger: Ledger, topic: str) -> list[tuple[str, Any]]:
@@ -179,7 +187,9 @@ def _aggregate_results(ledger: Ledger, topic: str) -> list[tuple[str, Any]]:
     return [(key, value) for key, value in results if not key.startswith(SENTINEL)]
 
 
-def _check_aggregate(ledger: Ledger, step: Step, table: str, writes: Writes) -> Iterator[Problem]:
+def _check_aggregate(
+    ledger: Ledger, step: Step, table: str, writes: Writes
+) -> Iterator[GuaranteeViolation]:
     counts, sums = Counter[str](), Counter[str]()
     for key, start_ms, tag in _window_members(ledger, step, table, writes):
         counts[f"{key}@{start_ms}"] += 1
@@ -192,7 +202,9 @@ def _check_aggregate(ledger: Ledger, step: Step, table: str, writes: Writes) -> 
         yield from compare(f"{step}: {name}", found, expected)
 
 
-def _check_session_aggregate(ledger: Ledger, table: str, on_time: Writes) -> Iterator[Problem]:
+def _check_session_aggregate(
+    ledger: Ledger, table: str, on_time: Writes
+) -> Iterator[GuaranteeViolation]:
     final = _aggregate_results(ledger, f"final-{table}")
     counted = []
     for window, value in final:
@@ -209,7 +221,9 @@ def _check_session_aggregate(ledger: Ledger, table: str, on_time: Writes) -> Ite
         expected = {"end": end_ms, "n": len(members), "sum": sum(weight(e.id) for e in members)}
         times_ms = sorted(each.time_ms for each in members)
         if value != expected or not _is_session(times_ms, start_ms, end_ms):
-            yield Problem("session_aggregate: wrong result", f"{window}: {value} for {members}")
+            yield GuaranteeViolation(
+                "session_aggregate: wrong result", f"{window}: {value} for {members}"
+            )
     yield from compare("session_aggregate", counted, on_time.values())
     changes = dict(_aggregate_results(ledger, f"changes-{table}"))
     last = [(f"{key}-{value['end']}", value["sum"]) for key, value in changes.items() if value]
@@ -217,7 +231,9 @@ def _check_session_aggregate(ledger: Ledger, table: str, on_time: Writes) -> Ite
     yield from compare("session_aggregate: last changes", last, expected_changes)
 
 
-def _check_timers(ledger: Ledger, agent: Agent, deliveries: list[Delivery]) -> Iterator[Problem]:
+def _check_timers(
+    ledger: Ledger, agent: Agent, deliveries: list[Delivery]
+) -> Iterator[GuaranteeViolation]:
     plan = ledger.plan
     if Step.TIMER in agent.steps:
         share = plan.callback_failure_share if plan.skips_failed_callbacks else 0
@@ -234,7 +250,7 @@ def _check_timers(ledger: Ledger, agent: Agent, deliveries: list[Delivery]) -> I
 
 def _check_deadlines(
     ledger: Ledger, agent: Agent, step: Step, deliveries: list[Delivery]
-) -> Iterator[Problem]:
+) -> Iterator[GuaranteeViolation]:
     """Replay what an agent and its callback did: each timer fires once, as it was last set."""
     watermarks_ms = _watermarks_ms(ledger, agent, deliveries) if step is Step.DEADLINE else {}
     pending: dict[str, tuple[str, float]] = {}
@@ -247,15 +263,17 @@ def _check_deadlines(
         is_from_callback = pending_tag is not None and pending_tag.endswith("again")
         is_overdue = watermarks_ms.get(tag, 0) > due_s * 1000 + 1 and not is_from_callback
         if action == "fired" and pending_tag != tag:
-            yield Problem(f"{step}: fired twice, or after it was replaced", tag)
+            yield GuaranteeViolation(f"{step}: fired twice, or after it was replaced", tag)
         elif action == "fired" and _clock_s(ledger, agent, step, each) < due_s - 0.002:
-            yield Problem(f"{step}: fired early", tag)
+            yield GuaranteeViolation(f"{step}: fired early", tag)
         elif action == "set" and is_overdue:
-            yield Problem(f"{step}: replaced although it was due", f"{pending_tag} by {tag}")
+            yield GuaranteeViolation(
+                f"{step}: replaced although it was due", f"{pending_tag} by {tag}"
+            )
         if at_s is not None:
             pending[each.key] = tag, at_s + ledger.plan.grace_s * (step is Step.DEADLINE)
     if pending:
-        yield Problem(f"{step}: lost", str(pending))
+        yield GuaranteeViolation(f"{step}: lost", str(pending))
 
 
 def _clock_s(ledger: Ledger, agent: Agent, step: Step, output: Output) -> float:

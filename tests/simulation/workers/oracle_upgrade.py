@@ -6,15 +6,15 @@ from collections import defaultdict
 from collections.abc import Iterator
 from types import SimpleNamespace
 
-from onceflow.decisions.commit.marker import KeptPosition
-from onceflow.decisions.upgrade.cutover import Role, Stage
-from onceflow.engine.clients.context import positions_topic
-from onceflow.engine.clients.offset_backup import fold_positions
-from onceflow.engine.clients.upgrade_metadata import plan_in
-from onceflow.engine.clients.upgrade_role import begun_in, role_in
+from onceflow.decisions.commit.marker import OffsetBackupRecord
+from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
+from onceflow.engine.clients.context import offset_backup_topic_name
+from onceflow.engine.clients.offset_backup import apply_backup_records
+from onceflow.engine.clients.upgrade_metadata import find_standby_plan
+from onceflow.engine.clients.upgrade_role import find_role, find_version_info
 from onceflow.ids import Partition
 from onceflow.simulation.kafka import Cluster, CommittedTransaction, StoredRecord
-from onceflow.simulation.simulation import Problem, Simulation
+from onceflow.simulation.simulation import GuaranteeViolation, Simulation
 from simulation.workers.ledger import Ledger
 from simulation.workers.library import Service
 from simulation.workers.model import Version
@@ -22,7 +22,7 @@ from simulation.workers.oracle import compare
 from simulation.workers.upgrade_plan import renamable
 from simulation.workers.versions import app_id, common_name, internal_topics, owner_of
 
-ACTIVE_STAGES = (Stage.SPEAKS, Stage.FINISHES)
+ACTIVE_STAGES = (UpgradeStage.ACTIVE, UpgradeStage.DRAINING)
 
 
 class UpgradeChecker:
@@ -33,69 +33,71 @@ class UpgradeChecker:
     """
 
     def __init__(self, simulation: Simulation, ledger: Ledger, service: Service) -> None:
-        self.roles: dict[int, Role] = {}
+        self.roles: dict[int, UpgradeRole] = {}
         self._simulation = simulation
         self._ledger = ledger
         self._service = service
-        self._notes: defaultdict[int, dict[Partition, KeptPosition]] = defaultdict(dict)
+        self._notes: defaultdict[int, dict[Partition, OffsetBackupRecord]] = defaultdict(dict)
         self._received: dict[int, int] = {}
         """What `Service.received` was when each version was last deactivated."""
 
-    def check_commit(self, transaction: CommittedTransaction) -> Iterator[Problem]:
+    def check_commit(self, transaction: CommittedTransaction) -> Iterator[GuaranteeViolation]:
         """Take in a transaction that the ledger already has."""
         ledger, writer = self._ledger, owner_of(transaction.transactional_id)
         shared = {each.topic for each in transaction.records if owner_of(each.topic) is None}
         if shared and writer != ledger.active.number:
-            yield Problem("output of a version that is not active", f"{writer}: {sorted(shared)}")
+            yield GuaranteeViolation(
+                "output of a version that is not active", f"{writer}: {sorted(shared)}"
+            )
         for record in transaction.records:
             self._add_note(record)
         active = [number for number, role in self.roles.items() if role.stage in ACTIVE_STAGES]
         if self.roles and len(active) != 1:
-            yield Problem("not exactly one active version", str(self.roles))
+            yield GuaranteeViolation("not exactly one active version", str(self.roles))
         elif active and active != [ledger.active.number]:
             version = ledger.plan.versions[active[0] - 1]
             yield from self._check_cutover(ledger.active, version)
             self._received[ledger.active.number] = self._service.received[ledger.active.number]
             ledger.activate(version)
 
-    def check_finished(self, version: Version) -> Iterator[Problem]:
+    def check_finished(self, version: Version) -> Iterator[GuaranteeViolation]:
         """Check that Kafka has nothing of a version any more."""
         kafka = self._simulation.kafka
         self.roles.pop(version.number, None)
         if left := [name for name in kafka.topics() if owner_of(name) == version.number]:
-            yield Problem("finish: topics remain", str(left))
+            yield GuaranteeViolation("finish: topics remain", str(left))
         if offsets := kafka.committed(app_id(version.number)):
-            yield Problem("finish: offsets remain", str(sorted(offsets)))
+            yield GuaranteeViolation("finish: offsets remain", str(sorted(offsets)))
 
     def _add_note(self, record: StoredRecord) -> None:
         number = owner_of(record.topic)
-        if number is None or record.topic != positions_topic(app_id(number)):
+        if number is None or record.topic != offset_backup_topic_name(app_id(number)):
             return
         notes, partition = self._notes[number], Partition(record.topic, record.partition)
         run = SimpleNamespace(partition=partition, keys=[record.key], values=[record.value])
-        fold_positions(notes, run)
-        if number == 1 or begun_in(notes).after:
-            self.roles[number] = role_in(notes)
+        apply_backup_records(notes, run)
+        if number == 1 or find_version_info(notes).after:
+            self.roles[number] = find_role(notes)
 
-    def _check_cutover(self, old: Version, new: Version) -> Iterator[Problem]:
+    def _check_cutover(self, old: Version, new: Version) -> Iterator[GuaranteeViolation]:
         """Check the commit that makes ``new`` active, which in a rollback is the earlier one."""
         plan, kafka = self._ledger.plan, self._simulation.kafka
         yield from _check_offsets(kafka, old, new)
         later = max(old, new, key=lambda each: each.number)
-        standby_plan = plan_in(self._notes[new.number])
+        standby_plan = find_standby_plan(self._notes[new.number])
         carried = standby_plan.carried if standby_plan else {}
         for name, table in carried.items():
             copy, source = table.definition.changelog, table.source_changelog
             for problem in compare("carried table", _entries(kafka, copy), _entries(kafka, source)):
-                yield Problem(problem.kind, f"{name}: {problem.detail}")
+                yield GuaranteeViolation(problem.kind, f"{name}: {problem.detail}")
         if plan.carries_all(later):
             if missing := set(renamable(plan)).difference(later.omitted, map(common_name, carried)):
-                yield Problem("table was not carried", f"{missing} in {standby_plan}")
+                yield GuaranteeViolation("table was not carried", f"{missing} in {standby_plan}")
             # A zombie processes records until it finds out that it has lost its partitions.
             may_have_zombie = new.number in self._received and plan.all_faults
             is_idle = self._service.received[new.number] == self._received.get(new.number, 0)
             if not (is_idle or may_have_zombie):
-                yield Problem("agent of a standby received records", app_id(new.number))
+                yield GuaranteeViolation("agent of a standby received records", app_id(new.number))
 
 
 def _entries(kafka: Cluster, changelog: str) -> list[tuple[int, bytes | None, bytes]]:
@@ -104,7 +106,7 @@ def _entries(kafka: Cluster, changelog: str) -> list[tuple[int, bytes | None, by
     return [(*key, value) for key, value in latest.items() if value is not None]
 
 
-def _check_offsets(kafka: Cluster, old: Version, new: Version) -> Iterator[Problem]:
+def _check_offsets(kafka: Cluster, old: Version, new: Version) -> Iterator[GuaranteeViolation]:
     """Check that both versions have processed the same input, and all of their own records."""
     committed = [kafka.committed(app_id(each.number)) for each in (old, new)]
     for partition in committed[0]:
@@ -116,8 +118,8 @@ def _check_offsets(kafka: Cluster, old: Version, new: Version) -> Iterator[Probl
                 each.partition == partition.number and min(offsets) <= each.offset < max(offsets)
                 for each in kafka.records(partition.topic)
             ):
-                yield Problem("cutover at different offsets", f"{partition}: {offsets}")
+                yield GuaranteeViolation("cutover at different offsets", f"{partition}: {offsets}")
     for version in (old, new):
         own = [name for name in internal_topics(kafka, version.number) if owner_of(name)]
         if lag := kafka.lag(app_id(version.number), own):
-            yield Problem("cutover strands internal records", f"{lag} in {own}")
+            yield GuaranteeViolation("cutover strands internal records", f"{lag} in {own}")

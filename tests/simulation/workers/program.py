@@ -15,7 +15,7 @@ from textwrap import indent
 from types import CodeType
 from typing import Any
 
-from onceflow.simulation.sinks import Database
+from onceflow.simulation.sinks import SimulatedDatabase
 from simulation.workers.library import Service, failure_place
 from simulation.workers.model import (
     AGGREGATES,
@@ -57,7 +57,9 @@ class Program:
         without_flags: the versions whose new processes lack the upgrade settings.
     """
 
-    def __init__(self, plan: Plan, directory: Path, databases: dict[Sink, Database]) -> None:
+    def __init__(
+        self, plan: Plan, directory: Path, databases: dict[Sink, SimulatedDatabase]
+    ) -> None:
         self._code = {each.number: _compile(plan, each) for each in plan.versions}
         self.without_flags: set[int] = set()
         self.service = Service(plan)

@@ -10,13 +10,13 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.commit.marker import Handover, Marker, parse
+from onceflow.decisions.commit.marker import CommitMarker, ReleaseState, parse_marker
 from onceflow.ids import BranchId, Incarnation, Partition
-from onceflow.operate.reset.execute import WRITER
+from onceflow.operate.reset.execute import RESET_WRITER_NAME
 from onceflow.simulation.kafka import CommittedTransaction
-from onceflow.simulation.simulation import Problem, Simulation
-from onceflow.simulation.sinks import Database
-from onceflow.simulation.worker import Worker
+from onceflow.simulation.simulation import GuaranteeViolation, Simulation
+from onceflow.simulation.sinks import SimulatedDatabase
+from onceflow.simulation.worker import SimulatedWorker
 from simulation.workers.model import APP_ID
 from simulation.workers.versions import owner_of
 
@@ -27,7 +27,7 @@ DUE_WORK_S = 0.7
 class _Commit(NamedTuple):
     """The last commit for a partition, and the producer that made it."""
 
-    marker: Marker
+    marker: CommitMarker
     transactional_id: str
     producer_epoch: int
 
@@ -36,13 +36,15 @@ class _Commit(NamedTuple):
         return BranchId(self.marker.incarnation, self.marker.with_participants)
 
 
-def check_open_tasks(workers: Iterable[Worker]) -> Iterator[Problem]:
+def check_open_tasks(workers: Iterable[SimulatedWorker]) -> Iterator[GuaranteeViolation]:
     """Check that idle workers have open stores only for their own partitions."""
     for worker in workers:
         if runtime := worker.runtime:
             opened = {each for task in runtime.tasks.open.values() for each in task.partitions}
             if stale := opened - runtime.membership.assigned:
-                yield Problem("store of a partition that is not assigned", f"{worker}: {stale}")
+                yield GuaranteeViolation(
+                    "store of a partition that is not assigned", f"{worker}: {stale}"
+                )
 
 
 class ProtocolChecker:
@@ -54,7 +56,7 @@ class ProtocolChecker:
     def __init__(
         self,
         simulation: Simulation,
-        database: Database | None,
+        database: SimulatedDatabase | None,
         version: int = 1,
         *,
         is_undisturbed: bool = False,
@@ -75,27 +77,29 @@ class ProtocolChecker:
         name = transaction.transactional_id
         if owner_of(name) != self._version:
             return
-        if name.endswith(WRITER):
+        if name.endswith(RESET_WRITER_NAME):
             self._last.clear()  # The operator's command has checked that no worker is running.
             return
         if not transaction.offsets and any(each.topic == "out" for each in transaction.records):
-            self._simulation.report("INV-EPOCH-1: output committed without offsets", name)
-        markers = {partition: parse(at.metadata) for partition, at in transaction.offsets.items()}
+            self._simulation.report_problem("INV-EPOCH-1: output committed without offsets", name)
+        markers = {
+            partition: parse_marker(at.metadata) for partition, at in transaction.offsets.items()
+        }
         producer_epoch = self._simulation.kafka.producer_epoch(name)
         for partition, marker in markers.items():
             previous = self._last.get(partition)
             if previous is not None and previous.marker.incarnation != marker.incarnation:
                 self._check_claim(partition, previous)
             self._last[partition] = _Commit(marker, name, producer_epoch)
-        if markers and all(each.released is Handover.HELD for each in markers.values()):
+        if markers and all(each.released is ReleaseState.HELD for each in markers.values()):
             self._check_owner(list(markers.values()))
 
     def _check_claim(self, partition: Partition, previous: _Commit) -> None:
-        report, database = self._simulation.report, self._database
+        report, database = self._simulation.report_problem, self._database
         owner, detail = previous.marker.incarnation, f"{partition} after {previous}"
         if database is not None and previous.branch in database.prepared:
             report("INV-2PC-5: claimed before the sink was resolved", detail)
-        if previous.marker.released is not Handover.HELD:
+        if previous.marker.released is not ReleaseState.HELD:
             return
         self._superseded.add(owner)
         producer_epoch = self._simulation.kafka.producer_epoch(previous.transactional_id)
@@ -104,15 +108,15 @@ class ProtocolChecker:
         if database is not None and not database.has_fenced(owner):
             report("INV-2PC-4: claimed before the sink had fenced the previous owner", detail)
 
-    def _check_owner(self, markers: list[Marker]) -> None:
+    def _check_owner(self, markers: list[CommitMarker]) -> None:
         simulation, marker = self._simulation, markers[0]
         if marker.incarnation in self._superseded and marker.with_participants:
-            simulation.report("commit by an instance that the sink has fenced", str(marker))
+            simulation.report_problem("commit by an instance that the sink has fenced", str(marker))
         if self._is_undisturbed and any(each.clock and each.clock.has_due_left for each in markers):
-            simulation.scheduler.count("program.due_windows_left")
+            simulation.scheduler.count_path("program.due_windows_left")
             simulation.scheduler.call_later(DUE_WORK_S, self._check_not_idle, marker)
 
-    def _check_not_idle(self, marker: Marker) -> None:
+    def _check_not_idle(self, marker: CommitMarker) -> None:
         """Check that the epoch after one that left due windows has ended, unless it has records."""
         kafka = self._simulation.kafka
         for worker in self._simulation.workers:
@@ -125,7 +129,9 @@ class ProtocolChecker:
                 continue
             is_next = runtime.inbox.machine.commit_epoch == marker.commit_epoch + 1
             if is_next and not kafka.lag(APP_ID, {each.topic for each in self._last}):
-                self._simulation.report("idle while windows are due", f"{worker} after {marker}")
+                self._simulation.report_problem(
+                    "idle while windows are due", f"{worker} after {marker}"
+                )
 
     def _check_prepare(self, point: str) -> None:
         if point != CrashPoint.BEFORE_PREPARE or self._database is None:
@@ -135,4 +141,6 @@ class ProtocolChecker:
         committed = {each.branch for each in self._last.values()}
         for branch in committed.intersection(self._database.prepared):
             if branch.incarnation == worker.runtime.context.incarnation:
-                simulation.report("INV-2PC-5: prepared before the last epoch finished", str(branch))
+                simulation.report_problem(
+                    "INV-2PC-5: prepared before the last epoch finished", str(branch)
+                )

@@ -13,7 +13,7 @@ import msgspec
 import pyarrow as pa
 
 import onceflow
-from onceflow.simulation.runner import run_directory
+from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.workers.coverage import PAIR_WINDOW_S, RARE_PATHS
 from simulation.workers.directed import SCENARIOS
@@ -26,7 +26,7 @@ def run_request(request: dict) -> dict:
     seed = request["seed"]
     plan = msgspec.convert(request["plan"], Plan) if request.get("plan") else draw_plan(seed)
     started_s = time.process_time()
-    with run_directory() as directory:
+    with temporary_run_directory() as directory:
         simulation = Simulation(seed, directory)
         pairs = record_pairs(simulation)
         if request.get("is_verbose"):

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 
 from onceflow.errors import Unreachable
-from onceflow.simulation.faults import FaultKind, inject
+from onceflow.simulation.faults import FaultKind, inject_faults
 from onceflow.simulation.kafka import CommittedTransaction
-from onceflow.simulation.simulation import Problem, Simulation
-from onceflow.simulation.sinks import Database
-from onceflow.simulation.worker import Exit, Worker, WorkerUnavailable
+from onceflow.simulation.simulation import GuaranteeViolation, Simulation
+from onceflow.simulation.sinks import SimulatedDatabase
+from onceflow.simulation.worker import SimulatedWorker, WorkerExit, WorkerUnavailable
 from simulation.workers import inputs, oracle, oracle_state
 from simulation.workers.actions import Operator, QueryClient
 from simulation.workers.features import features_of
@@ -45,9 +45,11 @@ class _Run:
         self._plan = plan
         self._simulation = simulation
         self._databases = {
-            sink: Database(simulation.scheduler, sink.value, lambda row: row["is_rejected"])
+            sink: SimulatedDatabase(
+                simulation.scheduler, sink.value, lambda row: row["is_rejected"]
+            )
             if sink is Sink.TWO_PHASE
-            else Database(simulation.scheduler, sink.value)
+            else SimulatedDatabase(simulation.scheduler, sink.value)
             for sink in (Sink.TWO_PHASE, Sink.OUTBOX)
             if sink in plan.sinks
         }
@@ -74,7 +76,7 @@ class _Run:
         threads = [simulation.spawn(job, name) for name, job in jobs.items()]
         for at_s in plan.cleanups_s:
             simulation.scheduler.call_later(at_s, simulation.kafka.clean_logs)
-        inject(simulation, plan.faults, list(self._databases.values()))
+        inject_faults(simulation, plan.faults, list(self._databases.values()))
         for thread in threads:
             thread.join()
         if plan.state_edit:
@@ -89,7 +91,7 @@ class _Run:
             self._end_input()
         self._await_results()
         for feature in features_of(plan, self._ledger, self._program.service):
-            simulation.scheduler.count(f"program.{feature}")
+            simulation.scheduler.count_path(f"program.{feature}")
 
     def _start(self) -> None:
         """Append the backlog and start the workers. The plan's times count from an assignment."""
@@ -128,7 +130,7 @@ class _Run:
         if self._plan.idle_after_s is None:
             inputs.append_sentinels(self._simulation.kafka, self._plan)
 
-    def _is_expected_exit(self, ended: Exit) -> bool:
+    def _is_expected_exit(self, ended: WorkerExit) -> bool:
         stopping = [agent.name for agent in self._plan.agents if agent.on_error == "stop"]
         message = str(ended.error)
         if isinstance(ended.error, Unreachable) and ended.was_starting:
@@ -140,7 +142,9 @@ class _Run:
     def _check_log(self, record: logging.LogRecord) -> None:
         """Report an exception in a callback of the event loop, which asyncio only logs."""
         if record.name == "asyncio" and str(record.msg).startswith("Exception in callback"):
-            self._simulation.report("exception in a callback", logging.Formatter().format(record))
+            self._simulation.report_problem(
+                "exception in a callback", logging.Formatter().format(record)
+            )
 
     def _check_commit(self, transaction: CommittedTransaction) -> None:
         self._operator.add_commit(transaction)
@@ -155,29 +159,33 @@ class _Run:
             rows = [*database.rows, *(row for rows in database.prepared.values() for row in rows)]
             durable = Counter(row["tag"] for row in rows)
             if missing := Counter(oracle.tags_for(Sink.TWO_PHASE, self._processed)) - durable:
-                self._report([Problem("two_phase sink: commit without its rows", str(missing))])
+                self._report(
+                    [GuaranteeViolation("two_phase sink: commit without its rows", str(missing))]
+                )
 
-    def _check_for_uncommitted_rows(self) -> Iterator[Problem]:
+    def _check_for_uncommitted_rows(self) -> Iterator[GuaranteeViolation]:
         """Check the databases against the previous commit: a row must not precede its commit."""
         for sink, database in self._databases.items():
             tags = (row["tag"] for row in database.rows)
             found = Counter(tag for tag in tags if oracle.is_from(self._processed, tag))
             if surplus := found - Counter(oracle.tags_for(sink, self._processed)):
-                yield Problem(f"{sink} sink: duplicated or uncommitted row", str(surplus))
+                yield GuaranteeViolation(
+                    f"{sink} sink: duplicated or uncommitted row", str(surplus)
+                )
 
     def _await_results(self) -> None:
         """Wait until the workers are idle and everything is right, or report what is not."""
         simulation, ledger = self._simulation, self._ledger
         begin_s = simulation.scheduler.now
         deadline_s = begin_s + PROGRESS_S
-        problems: list[Problem] = []
+        problems: list[GuaranteeViolation] = []
         wait_s = QUIET_S
         while not simulation.problems and simulation.scheduler.now < deadline_s:
             commits = ledger.commits
             simulation.sleep(wait_s)
             is_quiet = ledger.commits == commits
             if lag := self._lag():
-                problems = [Problem("stalled", f"{lag} records wait. {self._waiting()}")]
+                problems = [GuaranteeViolation("stalled", f"{lag} records wait. {self._waiting()}")]
             elif is_quiet or self._plan.idle_after_s:
                 problems = list(self._check_results())
                 if not problems:
@@ -185,7 +193,7 @@ class _Run:
                 if simulation.scheduler.now > max(begin_s, ledger.last_commit_s) + SILENCE_S:
                     break
             else:
-                problems = [Problem("endless commits", self._waiting())]
+                problems = [GuaranteeViolation("endless commits", self._waiting())]
             wait_s = min(2.0, wait_s * 1.3) if is_quiet else QUIET_S
         if not simulation.problems:
             self._report(problems)
@@ -200,18 +208,20 @@ class _Run:
         for worker in self._simulation.workers:
             if runtime := worker.runtime:
                 assigned = sorted(map(tuple, runtime.membership.assigned))
-                states.append(f"{worker} has {assigned} and waits for {runtime.gate.waited_for()}")
+                states.append(
+                    f"{worker} has {assigned} and waits for {runtime.gate.list_drain_blockers()}"
+                )
             else:
                 states.append(f"{worker} is down")
         return "; ".join(states)
 
-    def _check_results(self) -> Iterator[Problem]:
+    def _check_results(self) -> Iterator[GuaranteeViolation]:
         plan, ledger, simulation = self._plan, self._ledger, self._simulation
         workers = self._upgrader.workers[ledger.active.number]
         try:
             found = [worker.call(oracle_state.read_stores, 5) for worker in workers]
         except WorkerUnavailable as error:
-            yield Problem("stalled", str(error))
+            yield GuaranteeViolation("stalled", str(error))
             return
         stores, problems = oracle_state.merge_stores(plan, found)
         yield from problems
@@ -227,10 +237,10 @@ class _Run:
         yield from oracle_state.check_changelogs(ledger, simulation.kafka, workers[-1].app, stores)
         yield from oracle_state.check_sinks(plan, processed, self._databases, simulation.directory)
 
-    def _report(self, problems: Iterable[Problem]) -> None:
+    def _report(self, problems: Iterable[GuaranteeViolation]) -> None:
         for problem in problems:
-            self._simulation.report(*problem)
+            self._simulation.report_problem(*problem)
 
 
-def _has_partitions(worker: Worker) -> bool:
+def _has_partitions(worker: SimulatedWorker) -> bool:
     return worker.runtime is not None and bool(worker.runtime.membership.assigned)

@@ -7,7 +7,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import count
 
-from onceflow.simulation.runner import Crash, run_in_subprocesses
+from onceflow.simulation.runner import CrashedRunResult, run_in_subprocesses
 
 TARGET = "simulation.workers.run:run_request"
 
@@ -41,7 +41,7 @@ def run_requests(requests: Iterable[dict], target=TARGET, **options) -> Generato
     """Yield the outcome of each request; see `run.run_request` and `run_in_subprocesses`."""
     with closing(run_in_subprocesses(target, requests, **options)) as results:
         for request, result in results:
-            if isinstance(result, Crash):
+            if isinstance(result, CrashedRunResult):
                 yield Outcome(request["seed"], [("the simulation crashed", result.message)])
             else:
                 yield Outcome(request["seed"], **result)

@@ -9,19 +9,23 @@ from functools import partial
 from itertools import pairwise
 from typing import Any
 
-from onceflow.decisions.upgrade.cutover import Stage
-from onceflow.engine.clients.context import dead_letter_topic
-from onceflow.engine.runtime.runtime import Runtime, runtime_of
+from onceflow.decisions.upgrade.cutover import UpgradeStage
+from onceflow.engine.clients.context import dead_letter_topic_name
+from onceflow.engine.runtime.runtime import Runtime, get_runtime
 from onceflow.errors import DataAtRisk, OnceflowError
-from onceflow.kafka.offsets import Pending
+from onceflow.kafka.offsets import OffsetsPending
 from onceflow.operate.upgrade.cutover import CutoverOptions, cut_over, roll_back
-from onceflow.operate.upgrade.finish import FinishOptions, finish, plan_finish
-from onceflow.simulation.faults import inject
+from onceflow.operate.upgrade.finish import (
+    UpgradeFinishOptions,
+    execute_upgrade_finish,
+    plan_upgrade_finish,
+)
+from onceflow.simulation.faults import inject_faults
 from onceflow.simulation.kafka import CommittedTransaction
-from onceflow.simulation.scheduler import Process, Thread
+from onceflow.simulation.scheduler import SimulatedProcess, SimulatedThread
 from onceflow.simulation.simulation import CommandKilled, Simulation
-from onceflow.simulation.sinks import Database
-from onceflow.simulation.worker import Worker
+from onceflow.simulation.sinks import SimulatedDatabase
+from onceflow.simulation.worker import SimulatedWorker
 from simulation.workers import inputs
 from simulation.workers.ledger import Ledger
 from simulation.workers.model import WRITES, Action, AimedFault, Operation, Side, Sink, Version
@@ -57,11 +61,11 @@ class Upgrader:
         simulation: Simulation,
         ledger: Ledger,
         program: Program,
-        databases: dict[Sink, Database],
+        databases: dict[Sink, SimulatedDatabase],
     ) -> None:
-        self.workers: dict[int, list[Worker]] = {}
+        self.workers: dict[int, list[SimulatedWorker]] = {}
         self._simulation = simulation
-        self._count = lambda path: simulation.scheduler.count(f"upgrade.{path}")
+        self._count = lambda path: simulation.scheduler.count_path(f"upgrade.{path}")
         self._ledger = ledger
         self._plan = ledger.plan
         self._program = program
@@ -69,12 +73,12 @@ class Upgrader:
         self._checker = UpgradeChecker(simulation, ledger, program.service)
         self._old = self._new = self._plan.versions[0]
         self._waiting: list[AimedFault] = []
-        self._faults: list[Thread] = []
+        self._faults: list[SimulatedThread] = []
         self._fault_ended_s = float("-inf")
-        self._command: Process | None = None
+        self._command: SimulatedProcess | None = None
         self._writes_left: int | None = None
         self._input_until_s = 0.0
-        self._progress = simulation.scheduler.event()
+        self._progress = simulation.scheduler.create_event()
         if self._plan.operations:
             simulation.kafka.network.on_request.append(self._kill_command)
             simulation.kafka.network.session_s_max = SESSION_S
@@ -100,7 +104,7 @@ class Upgrader:
     def feed(self) -> None:
         """Append each record during its operation. Every change of roles lets the next one come."""
         simulation, last_s = self._simulation, 0.0
-        random = simulation.scheduler.random("upgrade.input")
+        random = simulation.scheduler.get_random("upgrade.input")
         for record in self._plan.records:
             if record.at_s == 0:
                 continue
@@ -142,7 +146,7 @@ class Upgrader:
         checker, active = self._checker, self._ledger.active
         before = dict(checker.roles)
         for problem in checker.check_commit(transaction):
-            self._simulation.report(*problem)
+            self._simulation.report_problem(*problem)
         if changed := [role for n, role in checker.roles.items() if role != before.get(n)]:
             self._simulation.scheduler.trace(
                 "roles", {n: r.stage.value for n, r in checker.roles.items()}
@@ -181,7 +185,7 @@ class Upgrader:
                 self._delete_input()
         self._count(operation.action)
 
-    def _inject(self, stage: Stage | None) -> None:
+    def _inject(self, stage: UpgradeStage | None) -> None:
         """Start the faults of the current operation that wait for a stage."""
         for aimed in [each for each in self._waiting if each.stage is stage]:
             self._waiting.remove(aimed)
@@ -192,8 +196,8 @@ class Upgrader:
                 run = partial(self._run_fault, aimed, workers)
                 self._faults.append(self._simulation.spawn(run, "fault"))
 
-    def _run_fault(self, aimed: AimedFault, workers: list[Worker]) -> None:
-        inject(self._simulation, [aimed.fault], self._databases, workers)
+    def _run_fault(self, aimed: AimedFault, workers: list[SimulatedWorker]) -> None:
+        inject_faults(self._simulation, [aimed.fault], self._databases, workers)
         self._fault_ended_s = self._simulation.scheduler.now
 
     def _await_faults(self) -> None:
@@ -209,7 +213,9 @@ class Upgrader:
     def _wait_for(self, what: str, condition: Callable[[], object]) -> None:
         simulation = self._simulation
         if not simulation.wait_until(lambda: simulation.problems or condition(), PATIENCE_S):
-            simulation.report(f"upgrade: waited in vain for {what}", str(self._checker.roles))
+            simulation.report_problem(
+                f"upgrade: waited in vain for {what}", str(self._checker.roles)
+            )
 
     def _stop_workers(self, version: Version) -> None:
         self._await_faults()  # A fault would let the supervisor restart a worker.
@@ -254,16 +260,20 @@ class Upgrader:
 
         self._repeat(operation, command)
         if self._ledger.active is not target and not self._simulation.problems:
-            self._simulation.report(f"{operation.action}: no effect", str(self._checker.roles))
+            self._simulation.report_problem(
+                f"{operation.action}: no effect", str(self._checker.roles)
+            )
 
     def _finish(self, operation: Operation) -> None:
         """Stop and remove all earlier versions. Their dead letters are given up."""
         kafka, earlier = self._simulation.kafka, self._plan.versions[: self._new.number - 1]
-        queues = (dead_letter_topic(app_id(each.number)) for each in earlier)
-        options = FinishOptions(accept=any(map(kafka.records, queues)))
+        queues = (dead_letter_topic_name(app_id(each.number)) for each in earlier)
+        options = UpgradeFinishOptions(accept=any(map(kafka.records, queues)))
 
         async def command(runtime: Runtime) -> None:
-            await finish(runtime, await plan_finish(runtime, options), self._say)
+            await execute_upgrade_finish(
+                runtime, await plan_upgrade_finish(runtime, options), self._say
+            )
 
         for version in earlier:
             self._stop_workers(version)
@@ -272,7 +282,7 @@ class Upgrader:
         self._repeat(operation, command)
         for version in () if self._simulation.problems else earlier:
             for problem in self._checker.check_finished(version):
-                self._simulation.report(*problem)
+                self._simulation.report_problem(*problem)
 
     def _repeat(self, operation: Operation, command: Command) -> None:
         """Run a command until it succeeds. Only a kill or a recent fault excuses a failure."""
@@ -287,11 +297,15 @@ class Upgrader:
             except Exception as error:  # noqa: BLE001 - reported
                 self._say(repr(error))
                 # The transaction of a killed worker can stay open for long after the fault.
-                is_blocked = isinstance(error, Pending) and simulation.kafka.has_open_transactions()
+                is_blocked = (
+                    isinstance(error, OffsetsPending) and simulation.kafka.has_open_transactions()
+                )
                 is_excused = is_blocked or (isinstance(error, OnceflowError) and self._is_disturbed)
                 if not is_excused or simulation.scheduler.now > until_s:
                     kind = f"{operation.action} failed: {type(error).__name__}"
-                    simulation.report(kind, "".join(traceback.format_exception(error, limit=-3)))
+                    simulation.report_problem(
+                        kind, "".join(traceback.format_exception(error, limit=-3))
+                    )
                 self._count("command_failed")
                 simulation.sleep(REPEAT_S)
             else:
@@ -299,13 +313,13 @@ class Upgrader:
 
     async def _run_command(self, command: Command) -> None:
         self._command = self._simulation.scheduler.current
-        runtime = runtime_of(self._program.make_app(None, self._new.number))
+        runtime = get_runtime(self._program.make_app(None, self._new.number))
         runtime.context.has_predecessor = (
-            True  # The command line finds this out with `adopt_names`.
+            True  # The command line finds this out with `adopt_repartition_names`.
         )
         await command(runtime)
 
-    def _kill_command(self, process: Process, request: str) -> None:
+    def _kill_command(self, process: SimulatedProcess, request: str) -> None:
         if process is self._command and request in WRITES and self._writes_left is not None:
             self._writes_left -= 1
             if self._writes_left == -1:
@@ -316,17 +330,18 @@ class Upgrader:
         self._simulation.sleep(0.05)  # Its last request arrives.
         stages = self._stages()
         self._count(f"{operation.action}_killed")
-        if Stage.FINISHES in stages:
-            self._count(
-                f"command_killed.{Stage.READY if Stage.READY in stages else Stage.FINISHES}"
+        if UpgradeStage.DRAINING in stages:
+            killed_in = (
+                UpgradeStage.READY if UpgradeStage.READY in stages else UpgradeStage.DRAINING
             )
+            self._count(f"command_killed.{killed_in}")
             if operation.is_abandoned:
                 self._wait_for(
-                    "the workers to cancel", lambda: Stage.FINISHES not in self._stages()
+                    "the workers to cancel", lambda: UpgradeStage.DRAINING not in self._stages()
                 )
                 self._count("cancelled_by_workers")
 
-    def _stages(self) -> list[Stage]:
+    def _stages(self) -> list[UpgradeStage]:
         return [role.stage for role in self._checker.roles.values()]
 
     def _say(self, text: str) -> None:

@@ -1,4 +1,6 @@
-"""Programs of earlier versions find what `CHANGELOG.md` says, and its changes do."""
+"""Programs written for earlier versions behave as `CHANGELOG.md` says, and its suggested changes
+work.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,7 @@ def topic(app, name):
     return app.topic(name, key_type=str, value_serializer="json")
 
 
-async def test_get_gives_the_default_and_in_finds_the_first_time(app, tmp_path):
+async def test_get_returns_the_default_and_in_detects_a_new_key(app, tmp_path):
     spent = app.Table("spent", default=int)
 
     @app.agent(topic(app, "orders"), sink=[topic(app, "seen")])
@@ -101,7 +103,7 @@ async def test_a_time_without_a_zone_is_utc_wherever_the_machine_is(app, tmp_pat
     assert found == {"without": 10, "with": 8}
 
 
-async def test_sends_keep_what_they_are_given(app, tmp_path):
+async def test_sends_preserve_the_given_values_and_timestamps(app, tmp_path):
     sent, yielded, forwarded = (topic(app, name) for name in ("sent", "yielded", "forwarded"))
 
     @app.agent(topic(app, "orders"), sink=[yielded])

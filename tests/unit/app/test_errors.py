@@ -1,4 +1,4 @@
-"""Which errors blame a record, and what one that blames nothing is worth."""
+"""Which errors are attributed to a record, and how unattributed errors are treated."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import pytest
 
 from harness.driver.table_driver import TableDriver, make_app
 from onceflow import errors
-from onceflow.engine.execution.stream_reader import Reader
-from onceflow.engine.failures.failure_handler import Failures
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.execution.stream_reader import StreamReader
+from onceflow.engine.failures.failure_handler import FailureHandler
+from onceflow.engine.runtime.runtime import get_runtime
 
 
 def test_errors_of_one_record_are_record_errors_and_no_others():
@@ -29,7 +29,7 @@ def test_errors_of_one_record_are_record_errors_and_no_others():
     }
 
 
-def test_a_write_of_an_aborted_attempt_is_refused_and_blames_nobody(tmp_path):
+def test_a_write_of_an_aborted_attempt_is_rejected_and_attributed_to_no_record(tmp_path):
     app = make_app()
     counts = app.Table("counts", default=int)
     driver = TableDriver(app, tmp_path).open()
@@ -40,4 +40,6 @@ def test_a_write_of_an_aborted_attempt_is_refused_and_blames_nobody(tmp_path):
     assert driver.commit_now() == {}
     # Neither a policy nor the epoch is asked: nothing of the worker exists here, and the agent has
     # no record in hand any more.
-    Failures.failed(runtime_of(app).failures, Reader(lambda: None), refused.value)
+    FailureHandler.on_agent_error(
+        get_runtime(app).failures, StreamReader(lambda: None), refused.value
+    )

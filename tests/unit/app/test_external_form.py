@@ -23,17 +23,17 @@ from pydantic import AliasPath, BaseModel, Field, RootModel, SecretStr
 
 import onceflow
 from onceflow.columns.json_parsing import read_json
-from onceflow.columns.model_decoding import ModelReader, Origin, plain
+from onceflow.columns.model_decoding import DataOrigin, ModelReader, to_stored_form
 from onceflow.engine.serde.json_codec import install_json_codec, write_json
-from onceflow.engine.serde.schema_codec import model_of, plain_of
+from onceflow.engine.serde.schema_codec import describe_model_fields, to_plain_data
 from onceflow.engine.stores.value_codec import ValueCodec
 from onceflow.errors import ConfigError, SerializationError
 from onceflow.observe.log_events import LogEvent
 from onceflow.sinks import sqlite
 from onceflow.sinks.files.formats import JsonFormat
 from onceflow.sinks.mysql import rows
-from onceflow.sinks.postgresql.type_encoding import Kind, written
-from onceflow.sinks.rows import items_of
+from onceflow.sinks.postgresql.type_encoding import ColumnKind, format_column_value
+from onceflow.sinks.rows import to_row_items
 from onceflow.testing import TopologyDriver
 
 with warnings.catch_warnings(action="ignore"):
@@ -231,14 +231,16 @@ def test_a_value_that_its_library_rejects_is_rejected(kind, text, cause):
 def test_a_strict_model_is_made_from_the_values_of_other_formats():
     right = Strict(euros=Decimal(1), at=AT, pair=(1, Decimal(2)))
     reader = ModelReader(Strict)
-    assert reader.made({"euros": Decimal(1), "at": AT, "pair": [1, Decimal(2)]}) == right
-    assert reader.made({"euros": "1", "at": "2026-07-02T00:00:00Z", "pair": [1, "2"]}) == right
+    assert reader.build({"euros": Decimal(1), "at": AT, "pair": [1, Decimal(2)]}) == right
+    assert reader.build({"euros": "1", "at": "2026-07-02T00:00:00Z", "pair": [1, "2"]}) == right
     with pytest.raises(ValueError, match="integer"):
-        reader.made({"euros": Decimal(1), "at": AT, "pair": ["1", Decimal(2)]})
+        reader.build({"euros": Decimal(1), "at": AT, "pair": ["1", Decimal(2)]})
 
 
 def test_a_stored_value_is_read_without_aliases():
-    assert ModelReader(Checked, Origin.STORED).read(write_json(plain(CHECKED))) == CHECKED
+    assert (
+        ModelReader(Checked, DataOrigin.STORED).read(write_json(to_stored_form(CHECKED))) == CHECKED
+    )
 
 
 class Invoice(BaseModel, extra="allow"):
@@ -284,31 +286,35 @@ FORMS = [
 def test_an_object_has_the_same_json_in_topics_and_in_sinks(value, form):
     app = onceflow.App("shop")
     row = {"inside": [value]}
-    [part] = JsonFormat(None).parts(row).values()
+    [part] = JsonFormat(None).encode_by_directory(row).values()
     texts = [
         app.topic("untyped").codecs.encode_value(row),
         app.topic("typed", value_type=dict[str, list[type(value)]]).codecs.encode_value(row),
-        written(Kind.JSON, row),
-        f'{{"inside":[{sqlite._plain(value)}]}}',
-        '{{"inside":[{}]}}'.format(rows._json(None, value).strip("'")),
+        format_column_value(ColumnKind.JSON, row),
+        f'{{"inside":[{sqlite._to_sqlite_value(value)}]}}',
+        '{{"inside":[{}]}}'.format(rows._format_json(None, value).strip("'")),
         *part.pieces,
     ]
     assert [*map(json.loads, texts)] == [{"inside": [form]}] * len(texts)
 
 
 def test_columns_have_the_names_of_fields_and_native_values():
-    assert items_of(INVOICE) == [
+    assert to_row_items(INVOICE) == [
         {"net": Decimal("1.50"), "lines": [{"amountCents": 5}], "coupon": "x", "gross": 3}
     ]
-    assert items_of(CHECKED) == [{"cents": 5}]
+    assert to_row_items(CHECKED) == [{"cents": 5}]
     shop = pydantic.create_model("Shop", url=(pydantic.AnyUrl, ...), key=(SecretStr, ...))
-    assert items_of(shop(url="a://b", key="k")) == [{"url": "a://b", "key": SecretStr("k")}]
+    assert to_row_items(shop(url="a://b", key="k")) == [{"url": "a://b", "key": SecretStr("k")}]
 
 
 def test_a_schema_has_the_members_that_are_written():
     invoice = Invoice(net=1, lines=[CHECKED])
-    assert [*model_of(Invoice).fields] == [*plain_of(invoice)] == ["netEuros", "lines", "gross"]
-    assert [*model_of(Checked).fields] == [*plain_of(CHECKED)]
+    assert (
+        [*describe_model_fields(Invoice).fields]
+        == [*to_plain_data(invoice)]
+        == ["netEuros", "lines", "gross"]
+    )
+    assert [*describe_model_fields(Checked).fields] == [*to_plain_data(CHECKED)]
 
 
 @pytest.mark.parametrize(
@@ -317,7 +323,7 @@ def test_a_schema_has_the_members_that_are_written():
 def test_infinity_never_becomes_null(value):
     assert b"Infinity" in write_json({"inside": value})
     with pytest.raises(SerializationError, match="infinite"):
-        written(Kind.JSON, {"inside": value})
+        format_column_value(ColumnKind.JSON, {"inside": value})
 
 
 def test_a_dataclass_is_written_as_by_faust():
@@ -425,7 +431,7 @@ def test_group_by_does_not_serialize_a_value_again(tmp_path):
     assert got == [Doubled(cents=1)]
 
 
-def test_conversions_that_the_declared_type_asks_for_are_no_change(tmp_path):
+def test_conversions_required_by_the_declared_type_do_not_count_as_changes(tmp_path):
     sent = Box((AT, math.nan, "5", {1: Decimal(2)}))
     kind = Box[tuple[Any, float, int, Any]]
     [got] = received(tmp_path, kind, lambda _, own: own.send(value=sent))

@@ -1,4 +1,4 @@
-"""Files of people are read as Windows and its editors save them, or refused with a cause."""
+"""User files are read as Windows editors save them, or rejected with the reason."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import pytest
 
 from onceflow.coordinator.connection_options import read_token
 from onceflow.errors import ConfigError
-from onceflow.http.access_control import Protection
+from onceflow.http.access_control import HttpSecurity
 from onceflow.settings import HttpExposure, Settings
 from onceflow_consensus.errors import InvalidOptions
 from onceflow_consensus.testing import casefile, trace_judge
-from onceflow_consensus.testing.history import HistoryUnreadable, parse_history, run_checker
-from onceflow_consensus.transport.addresses import TlsFiles, server_context
+from onceflow_consensus.testing.history import HistoryUnreadable, parse_history, run_history_checker
+from onceflow_consensus.transport.addresses import TlsFiles, create_server_tls_context
 
 SAVED = {
     "lines of Windows": lambda text: text.replace("\n", "\r\n").encode(),
@@ -39,7 +39,7 @@ def settings_of(file):
 
 
 def http_token_of(file):
-    return Protection.of(
+    return HttpSecurity.from_settings(
         token=None,
         token_file=str(file),
         tls_cert=None,
@@ -86,11 +86,11 @@ HISTORY = "\n".join(
 )
 CHECKS = {
     "a history": (
-        lambda name: run_checker("history", lambda found: (0, str(len(found))), [name]),
+        lambda name: run_history_checker("history", lambda found: (0, str(len(found))), [name]),
         HISTORY,
     ),
     "a case": (
-        lambda name: casefile.main(casefile.CaseKind("echo", lambda: said, str.strip), [name]),
+        lambda name: casefile.main(casefile.CaseFileType("echo", lambda: said, str.strip), [name]),
         "# Zoë\nsay\nZoë\n----\nZoë\n",
     ),
     "a trace": (
@@ -118,18 +118,18 @@ def test_files_of_checkers_are_read_however_they_were_saved(tmp_path, capsys, ch
         assert (code, cause in said.err) == (2, True)
 
 
-def test_a_key_with_a_password_is_refused_instead_of_asked_for(tmp_path):
+def test_an_encrypted_key_is_rejected_instead_of_prompting(tmp_path):
     certificates = Path(__file__).parents[2] / "harness" / "certificates" / "ours"
     certificate, key = certificates / "tls.crt", tmp_path / "tls.key"
     encrypt = ["openssl", "pkcs8", "-topk8", "-passout", "pass:x", "-out", key, "-in"]
     subprocess.run([*encrypt, certificates / "tls.key"], check=True, timeout=60)
     with pytest.raises(ConfigError, match=r"key .* is encrypted.*openssl pkey"):
-        Protection("", certificate, key).context()
+        HttpSecurity("", certificate, key).context()
     with pytest.raises(InvalidOptions, match=r"key is encrypted.*openssl pkey"):
-        server_context(TlsFiles(certificate, key, certificates / "ca.crt"))
+        create_server_tls_context(TlsFiles(certificate, key, certificates / "ca.crt"))
 
 
 @pytest.mark.parametrize("time", ["Infinity", "NaN", "1e999", "true", "null", '"1"'])
-def test_a_history_whose_times_order_nothing_names_the_line(time):
+def test_a_history_with_unusable_times_names_the_line(time):
     with pytest.raises(HistoryUnreadable, match="line 1: the time is not a number"):
         parse_history(f'{{"process":1,"type":"invoke","op":"read","key":1,"time":{time}}}')

@@ -1,4 +1,4 @@
-"""Threads take short turns while somebody waits for an answer, and only then."""
+"""The GIL switch interval is lowered only while a caller waits for a response."""
 
 import sys
 from threading import Thread
@@ -7,24 +7,24 @@ from types import SimpleNamespace
 import pytest
 
 from onceflow import gil_switch_interval
-from onceflow.gil_switch_interval import PromptThreads
-from onceflow.limits import THREAD_TURN_S
+from onceflow.gil_switch_interval import ShortGilSwitchInterval
+from onceflow.limits import GIL_SWITCH_INTERVAL_S
 
 
-def test_short_turns_end_with_the_last_context():
-    usual_s, prompt = sys.getswitchinterval(), PromptThreads()
-    assert usual_s > THREAD_TURN_S
+def test_the_switch_interval_is_restored_when_the_last_context_exits():
+    usual_s, prompt = sys.getswitchinterval(), ShortGilSwitchInterval()
+    assert usual_s > GIL_SWITCH_INTERVAL_S
     reading, answering = prompt, prompt
     reading.__enter__()
     with pytest.raises(RuntimeError, match="not sent"), answering:
         raise RuntimeError("not sent")
-    assert sys.getswitchinterval() == pytest.approx(THREAD_TURN_S)
+    assert sys.getswitchinterval() == pytest.approx(GIL_SWITCH_INTERVAL_S)
     reading.__exit__()
     assert sys.getswitchinterval() == pytest.approx(usual_s)
 
 
-def test_a_thread_that_begins_meanwhile_does_not_take_short_turns_for_the_usual_ones(monkeypatch):
-    prompt, intervals, others = PromptThreads(), [0.005], []
+def test_a_later_thread_does_not_mistake_the_lowered_interval_for_the_default(monkeypatch):
+    prompt, intervals, others = ShortGilSwitchInterval(), [0.005], []
 
     def change(interval_s):
         intervals.append(interval_s)
@@ -39,4 +39,4 @@ def test_a_thread_that_begins_meanwhile_does_not_take_short_turns_for_the_usual_
     others[0].join()
     prompt.__exit__()
     prompt.__exit__()
-    assert intervals == [0.005, THREAD_TURN_S, 0.005]
+    assert intervals == [0.005, GIL_SWITCH_INTERVAL_S, 0.005]

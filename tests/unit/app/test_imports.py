@@ -47,12 +47,12 @@ def test_help_imports_nothing_heavy():
     )
 
 
-def test_help_of_commands_imports_neither_engine_nor_group():
+def test_command_help_imports_neither_engine_nor_coordinator():
     program = """
         from importlib import import_module
-        from onceflow.cli import NOUNS
+        from onceflow.cli import COMMANDS
 
-        for noun in NOUNS.values():
+        for noun in COMMANDS.values():
             import_module(noun.module)
     """
     imported = imported_by(program)
@@ -81,14 +81,14 @@ def test_a_worker_imports_what_its_application_uses():
     assert imported >= FAUST
 
 
-def test_what_arrow_imports_late_is_loaded_at_the_start_of_a_worker_that_uses_arrow():
-    program = "from onceflow.columns.arrow import load_if_imported as load; load()"
+def test_lazy_arrow_imports_are_loaded_at_startup_if_the_worker_uses_arrow():
+    program = "from onceflow.columns.arrow import preload_arrow_if_imported as load; load()"
     assert not imported_by(program) & HEAVY
     assert imported_by(f"import pyarrow; {program}") >= {"pandas", "pyarrow"}
 
 
-def test_a_command_ends_with_its_own_last_word():
-    """Some libraries tell of leaks where Python does not look for garbage at its end."""
+def test_a_command_prints_nothing_to_stderr_at_exit():
+    """Some libraries report leaks if Python skips garbage collection at exit."""
     program = "import sys, duckdb; sys.argv[1:] = ['--help']; from onceflow.cli import main; main()"
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True

@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 import onceflow
-from onceflow.sinks.rows import items_of
+from onceflow.sinks.rows import to_row_items
 from onceflow.testing import TopologyDriver
 
 
@@ -71,7 +71,7 @@ def fields(number):
 
 
 @pytest.mark.parametrize("make", MAKERS)
-def test_a_class_is_the_same_at_every_place(make, tmp_path):
+def test_a_class_round_trips_in_topics_and_tables(make, tmp_path):
     kind = make("Order", _Fields.__annotations__)
     key_kind = make("Customer", {"name": str, "since": datetime, "waits": timedelta})
     customer = key_kind(name="é", since=datetime(2026, 7, 2, tzinfo=UTC), waits=timedelta(0, 0.5))
@@ -109,7 +109,7 @@ def test_a_class_is_the_same_at_every_place(make, tmp_path):
 
 @pytest.mark.parametrize("kind", CLASSES)
 def test_an_object_is_a_row_of_a_sink(kind):
-    assert [dict(row) for row in items_of(kind(**fields(3)))] == [fields(3)]
+    assert [dict(row) for row in to_row_items(kind(**fields(3)))] == [fields(3)]
 
 
 @pytest.mark.parametrize(
@@ -213,7 +213,7 @@ def test_data_classes_are_written_as_by_earlier_versions(tmp_path):
     assert asyncio.run(main()) == (text, text, b"{\r\t" + text[1:])
 
 
-def test_names_in_the_data_are_those_that_the_class_gives_them(tmp_path):
+def test_serialized_field_names_follow_the_aliases_of_the_class(tmp_path):
     class Spelled(pydantic.BaseModel):
         customer_id: int = pydantic.Field(alias="customerId")
 

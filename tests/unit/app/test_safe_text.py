@@ -1,4 +1,4 @@
-"""What errors say, and texts that UTF-8 has not."""
+"""Formatting of error messages, and strings that are not valid UTF-8."""
 
 import ast
 import re
@@ -7,23 +7,23 @@ import traceback
 import pytest
 
 from onceflow.observe.redaction import redact_text
-from onceflow.safe_text import REASON_BYTES_MAX, message_of, text_of, utf8
+from onceflow.safe_text import REASON_BYTES_MAX, encode_utf8, format_error, format_error_message
 
 
-def test_halves_of_surrogate_pairs_are_written_as_python_shows_them():
-    assert utf8("cake \ud83c ü") == rb"cake \ud83c " + "ü".encode()
+def test_lone_surrogates_are_escaped_as_python_does():
+    assert encode_utf8("cake \ud83c ü") == rb"cake \ud83c " + "ü".encode()
 
 
-def test_secrets_are_taken_out_before_a_reason_is_cut():
+def test_secrets_are_redacted_before_a_reason_is_truncated():
     long = ValueError(f"to kafka://me:{'hunter2' * REASON_BYTES_MAX}@host")
-    assert text_of(long, redact_text).reason == "ValueError: to kafka://me:***@host"
+    assert format_error(long, redact_text).reason == "ValueError: to kafka://me:***@host"
 
 
 @pytest.mark.parametrize(
     ("part", "expected"), [(slice(4), "aü"), (slice(-4, None), "üb"), (slice(9), "aüüb")]
 )
 def test_a_part_of_a_text_is_cut_between_characters(part, expected):
-    assert utf8("aüüb", part) == expected.encode()
+    assert encode_utf8("aüüb", part) == expected.encode()
 
 
 class SilentError(Exception):
@@ -67,7 +67,7 @@ def raised_by(program):
     ids=range(9),
 )
 def test_an_error_says_its_class_first_and_then_its_whole_message(error, expected):
-    reason, stack = text_of(error)
+    reason, stack = format_error(error)
     assert reason.startswith(expected)
     assert stack.encode()
 
@@ -88,11 +88,11 @@ def chained(number):
 def test_a_stack_reads_as_python_writes_it_also_when_an_equal_one_was_written_before():
     for number in range(3):
         error = chained(number)
-        assert text_of(error).stack == "".join(traceback.format_exception(error))
+        assert format_error(error).stack == "".join(traceback.format_exception(error))
 
 
 def test_the_reason_of_an_error_is_bounded():
-    reason = text_of(ValueError("ü" * 10_000)).reason
+    reason = format_error(ValueError("ü" * 10_000)).reason
     assert len(reason.encode()) in {REASON_BYTES_MAX, REASON_BYTES_MAX - 1}
 
 
@@ -109,7 +109,7 @@ def test_a_long_stack_has_its_first_and_its_last_calls(times, left_out):
     behind = ValueError("behind")
     behind.__cause__ = caught.value
     for error in (caught.value, behind, ExceptionGroup("some", [caught.value])):
-        stack = text_of(error).stack
+        stack = format_error(error).stack
         assert "in test_a_long_stack_has_its_first_and_its_last_calls" in stack
         assert re.search(r"in calls_itself\n[ |]*raise ValueError", stack)
         assert re.findall(r"in (\d+) more calls", stack) == left_out
@@ -121,4 +121,4 @@ def test_a_long_stack_has_its_first_and_its_last_calls(times, left_out):
     ids=range(2),
 )
 def test_the_message_of_an_error_can_be_encoded(error, expected):
-    assert message_of(error) == expected
+    assert format_error_message(error) == expected

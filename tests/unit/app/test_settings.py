@@ -150,17 +150,17 @@ def test_url_query_counts_as_arguments():
     assert url_arguments("onceflow://host:9092") == {}
 
 
-def test_url_setting_given_twice_is_refused():
+def test_url_setting_given_twice_is_rejected():
     with pytest.raises(ConfigError, match="retries_max twice"):
         url_arguments("onceflow://h?retries_max=1&retries_max=2")
 
 
-def test_transaction_timeout_is_twice_the_record_bound():
+def test_transaction_timeout_is_twice_the_processing_timeout():
     assert load().transaction_timeout_ms == 30_000
     assert load({"record_bound_s": 0.5}).transaction_timeout_ms == 1_000
 
 
-def test_sizes_are_readable_by_people():
+def test_sizes_accept_readable_units():
     assert load({}, {"ONCEFLOW_STATE_MEMORY_BYTES": "512MiB"}).state_memory_bytes == 512 * 1024**2
 
 
@@ -198,7 +198,7 @@ def test_sizes_are_readable_by_people():
         ("kafka", "security.protocol"),
     ],
 )
-def test_wrong_value_is_refused_by_name(name: str, value: object):
+def test_wrong_value_is_rejected_by_name(name: str, value: object):
     with pytest.raises(ConfigError, match=name) as caught:
         load({name: value})
     assert caught.value.exit_code == 2
@@ -213,17 +213,17 @@ def test_all_wrong_values_are_named_at_once_with_their_source():
     assert "nothing was started" in message
 
 
-def test_interval_beyond_the_record_bound_is_refused():
+def test_interval_beyond_the_processing_timeout_is_rejected():
     with pytest.raises(ConfigError, match="must not exceed record_timeout_s"):
         load({"commit_interval_ms": 2_000, "record_bound_s": 1})
 
 
-def test_run_larger_than_the_bound_in_flight_is_refused():
+def test_run_larger_than_the_in_flight_limit_is_rejected():
     with pytest.raises(ConfigError, match="run_records must not exceed in_flight_records"):
         load({"run_records": 11, "in_flight_records": 10})
 
 
-def test_unknown_setting_is_refused_with_the_nearest_name(tmp_path: Path):
+def test_unknown_setting_is_rejected_with_the_nearest_name(tmp_path: Path):
     with pytest.raises(ConfigError, match="Did you mean commit_interval_ms"):
         load({"commit_intervall_ms": 1})
     file = tmp_path / "x.toml"
@@ -232,7 +232,7 @@ def test_unknown_setting_is_refused_with_the_nearest_name(tmp_path: Path):
         load(file=file)
 
 
-def test_misspelt_variable_is_refused_and_foreign_ones_are_left_alone():
+def test_misspelt_variable_is_rejected_and_foreign_ones_are_left_alone():
     with pytest.raises(ConfigError, match="Did you mean retries_max"):
         load({}, {"ONCEFLOW_RETRIES_MAXX": "1"})
     foreign = {
@@ -298,13 +298,13 @@ def test_explain_names_every_setting_with_source_and_meaning():
     )
 
 
-def test_settings_are_shown_where_no_sources_are_installed(monkeypatch):
+def test_settings_are_printed_even_if_no_sources_are_installed(monkeypatch):
     monkeypatch.setattr("linecache.getlines", lambda *_: [])
     rows = {row.name: row for row in load({"http": "off"}).explain()}
     assert rows["http"][1:] == ("off", Source.ARGUMENT, "")
 
 
-def test_http_address_tells_explicit_from_default():
+def test_http_address_distinguishes_explicit_from_default():
     assert load().http_address == HttpAddress("127.0.0.1", 9464)
     assert not load().is_explicit("http")
     settings = load({}, {"ONCEFLOW_HTTP": "[::1]:0"})
@@ -325,7 +325,7 @@ def test_coordinator_is_a_list_of_addresses_which_are_checked():
             load({"coordinator": wrong})
 
 
-def test_crash_point_counts_passings_from_one():
+def test_crash_point_counts_hits_from_one():
     assert load().crash_at is None
     assert load({"crash_point": "before_flush"}).crash_at == CrashAt(CrashPoint.BEFORE_FLUSH, 1)
     assert load({"crash_point": "before_flush:3"}).crash_at == CrashAt(CrashPoint.BEFORE_FLUSH, 3)
@@ -370,7 +370,7 @@ def test_file_is_found_by_variable_then_by_name(tmp_path: Path):
         ("socket.timeout.ms", None, None),
     ],
 )
-def test_numbers_of_librdkafka_are_what_was_written(option, given, read):
+def test_numeric_librdkafka_options_keep_their_written_value(option, given, read):
     assert load({f"kafka.{option}": given}).kafka == {option: read}
 
 
@@ -385,18 +385,18 @@ def test_numbers_of_librdkafka_are_what_was_written(option, given, read):
         ("socket.timeout.ms", 0.5, "an integer"),
     ],
 )
-def test_numbers_that_librdkafka_would_take_for_others_are_refused(option, given, why):
+def test_numbers_that_librdkafka_would_misread_are_rejected(option, given, why):
     with pytest.raises(ConfigError, match=rf"{option} = .*{given}.*: must be {why}"):
         load({f"kafka.{option}": given})
 
 
-def test_values_from_a_file_with_the_line_ends_of_windows_are_those_that_were_meant():
+def test_values_from_a_file_with_crlf_line_ends_are_read_correctly():
     token = "0123456789abcdef"
     environ = {"ONCEFLOW_HTTP_TOKEN": f"{token}\r", "ONCEFLOW_KAFKA__SASL_PASSWORD": "secret\r"}
     settings = load(environ=environ)
     assert (settings.http_token, settings.kafka) == (token, {"sasl.password": "secret"})
 
 
-def test_an_ipv6_host_stands_in_brackets():
+def test_an_ipv6_host_is_written_in_brackets():
     assert host_port("::1", 9092) == "[::1]:9092"
     assert host_port("kafka", 9092) == "kafka:9092"

@@ -1,4 +1,4 @@
-"""Clients that are given an authority tell nothing to servers for which it does not vouch."""
+"""Clients configured with a CA send nothing to servers that it does not verify."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from confluent_kafka.admin import AdminClient
 from faust.auth import SASLCredentials
 
 import onceflow
-from harness.programs.certificates import Authority
+from harness.programs.certificates import CertificateAuthority
 from onceflow.engine.adapter.transport import load_settings
 from onceflow.errors import ConfigError
-from onceflow.http.query_api import Question, Unanswered, Workers
-from onceflow.kafka.configuration import ClientConfig, Hooks, admin_config
-from onceflow.schemas.registry import Registry
+from onceflow.http.query_api import QueryClient, StateQuery, Unanswered
+from onceflow.kafka.configuration import ClientConfig, ClientHooks, build_admin_config
+from onceflow.schemas.registry import RegistryClient
 from onceflow.sinks.mysql import session as mysql_session
 from onceflow.sinks.postgresql import session as postgresql_session
 
@@ -97,25 +97,25 @@ def server(greet, files):
 def connect(session):
     """Log in, as far as it goes; return what the driver says then."""
     refused = psycopg.Error, mysql_session.MySQLError
-    with session.bounded(60), pytest.raises(refused) as error:
-        session.connection()
+    with session.time_limit(60), pytest.raises(refused) as error:
+        session.get_connection()
     return str(error.value)
 
 
 def mysql(port, authority):
     dsn = f"mysql://shop:secret@127.0.0.1:{port}/shop?ssl_ca={authority}"
-    return connect(mysql_session.DbSession(mysql_session.parameters_of(dsn), 1))
+    return connect(mysql_session.MySQLSession(mysql_session.parse_dsn(dsn), 1))
 
 
 def postgresql(port, authority):
     dsn = f"postgresql://shop:secret@127.0.0.1:{port}/shop?sslrootcert={authority}"
-    return connect(postgresql_session.DbSession(dsn))
+    return connect(postgresql_session.PostgreSQLSession(dsn))
 
 
 def kafka_with(port, options):
     errors = []
     config = ClientConfig(f"127.0.0.1:{port}", options)
-    client = AdminClient(admin_config(config, hooks=Hooks(on_error=errors.append)))
+    client = AdminClient(build_admin_config(config, hooks=ClientHooks(on_error=errors.append)))
     while not errors:
         client.poll(1)
     return str(errors[0])
@@ -134,10 +134,10 @@ def kafka_by_faust(port, authority):
 
 def worker(port, authority):
     async def ask():
-        workers = Workers("secret", str(authority))
+        workers = QueryClient("secret", str(authority))
         try:
             with pytest.raises(Unanswered) as error:
-                await workers.ask(f"https://127.0.0.1:{port}", Question("totals", "ann"))
+                await workers.send_query(f"https://127.0.0.1:{port}", StateQuery("totals", "ann"))
         finally:
             await workers.close()
         return str(error.value.__context__)
@@ -157,11 +157,11 @@ CLIENTS = {
 @pytest.fixture(scope="module")
 def authorities(tmp_path_factory):
     folder = tmp_path_factory.mktemp("authorities")
-    return Authority(folder, "ours"), Authority(folder, "others")
+    return CertificateAuthority(folder, "ours"), CertificateAuthority(folder, "others")
 
 
 @pytest.mark.parametrize("client", CLIENTS)
-def test_a_server_with_a_foreign_certificate_is_told_nothing(client, authorities):
+def test_nothing_is_sent_to_a_server_with_an_untrusted_certificate(client, authorities):
     ours, others = authorities
     with server(CLIENTS[client], others.files("stranger")) as (port, told):
         assert "certificate verify failed" in client(port, ours.certificate).replace("_", " ")
@@ -172,7 +172,7 @@ def test_a_server_with_a_foreign_certificate_is_told_nothing(client, authorities
 
 
 @pytest.mark.parametrize("client", [mysql, postgresql])
-def test_a_server_without_tls_is_told_nothing(client, authorities):
+def test_nothing_is_sent_to_a_server_without_tls(client, authorities):
     with server(CLIENTS[client], None) as (port, told):
         client(port, authorities[0].certificate)
     assert not told
@@ -190,14 +190,14 @@ def test_mysql_checks_the_name_of_the_server_where_that_is_wanted(authorities):
 
 
 @pytest.mark.parametrize("options", ["ssl_verify_identity=true", "ssl_ca=x&ssl_verify_identity=1"])
-def test_a_name_is_checked_by_an_authority_or_refused(options):
+def test_host_name_verification_requires_a_ca_and_a_valid_flag(options):
     with pytest.raises(ConfigError, match=r"requires ssl_ca|must be true or false"):
-        mysql_session.parameters_of(f"mysql://shop@db/shop?{options}")
+        mysql_session.parse_dsn(f"mysql://shop@db/shop?{options}")
 
 
 def test_a_chosen_mode_of_postgresql_stays(monkeypatch):
     def mode(dsn):
-        return postgresql_session.DbSession(dsn)._parameters.get("sslmode")
+        return postgresql_session.PostgreSQLSession(dsn)._parameters.get("sslmode")
 
     monkeypatch.delenv("PGSSLMODE", raising=False)
     assert mode("host=db") is None
@@ -210,14 +210,14 @@ def test_a_chosen_mode_of_postgresql_stays(monkeypatch):
     assert mode("host=db") is None
 
 
-def test_certificates_without_tls_are_refused_only_if_a_secret_would_be_exposed(caplog, tmp_path):
+def test_certificates_without_tls_are_rejected_only_if_a_secret_would_be_exposed(caplog, tmp_path):
     ClientConfig("127.0.0.1:1", {"ssl.ca.location": "ca.pem", "security.protocol": "PLAINTEXT"})
     assert "tls_not_used" not in caplog.text
     ClientConfig("127.0.0.1:1", {"ssl.crl.location": "revoked.pem"})
     (tmp_path / "ca.crt").write_bytes(Path(certifi.where()).read_bytes())
-    Registry("http://127.0.0.1:1", tls=str(tmp_path))
+    RegistryClient("http://127.0.0.1:1", tls=str(tmp_path))
     assert caplog.text.count("tls_not_used") == 2
     with pytest.raises(ConfigError, match="https://"):
-        Registry("https://ann:secret@127.0.0.1:1,http://127.0.0.1:2", tls="certificates")
+        RegistryClient("https://ann:secret@127.0.0.1:1,http://127.0.0.1:2", tls="certificates")
     with pytest.raises(ConfigError, match="https://"):
-        Registry("http://127.0.0.1:1", token="secret", tls="certificates")
+        RegistryClient("http://127.0.0.1:1", token="secret", tls="certificates")

@@ -12,10 +12,10 @@ import pytest
 from typing_extensions import TypedDict
 
 import onceflow
-from onceflow.engine.serde.key_codecs import key_header, key_in_header
-from onceflow.engine.stores.equal_key_lookup import equal_keys
-from onceflow.engine.stores.table_codec import PlainCodec
-from onceflow.engine.stores.typed_values import with_declared_keys
+from onceflow.engine.serde.key_codecs import build_key_header, decode_key_header
+from onceflow.engine.stores.equal_key_lookup import iter_equal_keys
+from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.typed_values import convert_keys_to_declared_types
 from onceflow.errors import SerializationError
 
 DAY = date(2026, 3, 1)
@@ -78,7 +78,7 @@ class Names(TypedDict):
 
 
 def table_codec(kind=None):
-    return PlainCodec(onceflow.App("shop").Table("totals", key_type=kind))
+    return PlainTableCodec(onceflow.App("shop").Table("totals", key_type=kind))
 
 
 def own_codecs(**types):
@@ -95,7 +95,7 @@ def own_codecs(**types):
 
 def test_a_key_that_forbids_its_computed_field_is_decoded():
     codec = table_codec(Closed)
-    assert codec.key_of(codec.store_key(Closed(cents=5))) == Closed(cents=5)
+    assert codec.decode_key(codec.store_key(Closed(cents=5))) == Closed(cents=5)
 
 
 def test_a_key_is_decoded_from_the_alias_that_it_is_written_with():
@@ -111,23 +111,25 @@ def test_a_key_that_would_arrive_changed_is_rejected():
 @pytest.mark.parametrize("key", [Pair(5, Decimal("0.10")), Holder(Decimal("1.50"))])
 def test_a_table_rejects_a_key_that_would_return_as_another(key):
     with pytest.raises(SerializationError, match="would be read back"):
-        table_codec(type(key)).key_mark(key)
+        table_codec(type(key)).key_type_hint(key)
 
 
 @pytest.mark.parametrize("key", [Pair(5, 0.1), Holder("1.50"), Dated(DAY)])
 def test_a_table_accepts_keys_that_cannot_be_mistaken(key):
-    assert table_codec(type(key)).key_mark(key) == b""
+    assert table_codec(type(key)).key_type_hint(key) == b""
 
 
 def test_a_named_tuple_keeps_its_items_behind_group_by():
-    found = key_in_header("t", key_header("t", Pair(5, Decimal("0.10")))[1])
+    found = decode_key_header("t", build_key_header("t", Pair(5, Decimal("0.10")))[1])
     assert repr(found) == repr(Pair(5, Decimal("0.10")))
 
 
 def test_a_record_finds_the_entry_of_an_equal_one_with_an_object_inside():
     stored = table_codec().store_key(Holder(Price(Decimal("1.50"), DAY)))
     key = Holder(Price(Decimal("1.5"), DAY))
-    found = equal_keys(key, b"", lambda start, stop: stored if start <= stored < stop else None)
+    found = iter_equal_keys(
+        key, b"", lambda start, stop: stored if start <= stored < stop else None
+    )
     assert [*found] == [stored]
 
 
@@ -146,15 +148,18 @@ def test_a_private_attribute_is_rejected_only_if_it_was_set():
 
 
 def test_json_that_an_operator_types_gets_the_declared_keys():
-    assert with_declared_keys(Names, {"names": {"13": "a"}}) == {"names": {13: "a"}}
-    assert with_declared_keys(Names, {"names": {}, "more": 1}) == {"names": {}, "more": 1}
+    assert convert_keys_to_declared_types(Names, {"names": {"13": "a"}}) == {"names": {13: "a"}}
+    assert convert_keys_to_declared_types(Names, {"names": {}, "more": 1}) == {
+        "names": {},
+        "more": 1,
+    }
 
 
 def test_a_table_rejects_a_decimal_that_its_key_type_would_round():
     codec = table_codec(tuple[int, float | Decimal])
-    assert codec.key_mark((5, 0.1)) == b""
+    assert codec.key_type_hint((5, 0.1)) == b""
     with pytest.raises(SerializationError, match="would be read back"):
-        codec.key_mark((5, Decimal("0.10")))
+        codec.key_type_hint((5, Decimal("0.10")))
 
 
 def test_a_secret_outside_of_a_class_is_not_sent_as_asterisks():

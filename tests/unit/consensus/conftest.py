@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from onceflow_consensus.raft.confchange import configuration_of
+from onceflow_consensus.raft.confchange import create_configuration
 from onceflow_consensus.raft.messages import (
     Entry,
     EntryKind,
@@ -39,7 +39,7 @@ class Replica:
         while self.node.has_ready():
             ready = self.node.ready()
             if ready.raft_snapshot is not None:
-                self.log.install(ready.raft_snapshot)
+                self.log.install_snapshot(ready.raft_snapshot)
             self.log.put(ready.entries)
             if ready.hard_state is not None:
                 self.log.hard_state = ready.hard_state
@@ -84,7 +84,7 @@ def new_replica():
     def make(
         terms=(), *, peer_id=1, voters=(1, 2, 3), learners=(), hard_state=None, begin=0, **options
     ):
-        configuration = configuration_of(frozenset(voters), frozenset(learners))
+        configuration = create_configuration(frozenset(voters), frozenset(learners))
         begun_with = RaftSnapshot(begin, 1 if begin else 0, configuration)
         log = MemoryLog(begun_with)
         log.put(tuple(Entry(term, begin + i) for i, term in enumerate(terms, 1)))

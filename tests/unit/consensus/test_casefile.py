@@ -1,4 +1,4 @@
-"""The reader of text cases: what it accepts, and that it refuses the rest."""
+"""The parser of text cases accepts the format and rejects everything else."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ none
 
 
 def test_a_case_is_read_with_its_words_options_input_and_expected_output():
-    first, second, third = casefile.parse(CASE)
+    first, second, third = casefile.parse_directives(CASE)
     assert (first.command, first.line, first.words) == ("say", 3, ["hello"])
-    assert first.options({"to", "empty", "loud"}) == {
+    assert first.parse_options({"to", "empty", "loud"}) == {
         "to": ("a", "b"),
         "empty": (),
         "loud": ("true",),
@@ -46,21 +46,21 @@ def test_a_case_is_read_with_its_words_options_input_and_expected_output():
 @pytest.mark.parametrize(
     "text", ["say\nno separator\n", "say\n----\n----\nopen\n", "say a=(b\n----\nok\n"]
 )
-def test_text_outside_the_format_is_refused(text):
+def test_text_outside_the_format_is_rejected(text):
     with pytest.raises(casefile.CaseUnreadable):
-        casefile.parse(text)
+        casefile.parse_directives(text)
 
 
-def test_a_repeated_option_is_refused():
-    (directive,) = casefile.parse("committed cfg=(1,2) cfg=(3)\n----\n")
+def test_a_repeated_option_is_rejected():
+    (directive,) = casefile.parse_directives("committed cfg=(1,2) cfg=(3)\n----\n")
     with pytest.raises(casefile.CaseUnreadable, match="has an argument twice"):
-        directive.options({"cfg"})
+        directive.parse_options({"cfg"})
 
 
-def test_an_unknown_option_is_refused():
-    (directive,) = casefile.parse("say x=1\n----\nok\n")
+def test_an_unknown_option_is_rejected():
+    (directive,) = casefile.parse_directives("say x=1\n----\nok\n")
     with pytest.raises(casefile.CaseUnreadable, match="no argument 'x'"):
-        directive.options({"y"})
+        directive.parse_options({"y"})
 
 
 def echo(directive):
@@ -69,12 +69,12 @@ def echo(directive):
     return directive.input_text
 
 
-KIND = casefile.CaseKind("echo", lambda: echo, str.strip)
+KIND = casefile.CaseFileType("echo", lambda: echo, str.strip)
 
 
-def test_the_run_goes_on_after_a_difference_and_ends_where_the_engine_stops():
+def test_the_run_continues_after_a_difference_and_ends_where_the_engine_stops():
     text = "a\nx\n----\ny\n\nb\nx\n----\nx\n\nstop\n----\nok\n\nc\n----\nnever reached\n"
-    differences = casefile.run_text(KIND, text)
+    differences = casefile.run_case_directives(KIND, text)
     assert [directive.command for directive, _ in differences] == ["a", "stop"]
     assert "-y" in differences[0][1]
     assert differences[1][1] == "the engine stopped: INV-TEST-1: broken"

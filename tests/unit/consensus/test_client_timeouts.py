@@ -1,4 +1,4 @@
-"""How long a client waits for members that say nothing."""
+"""Client timeouts for unresponsive nodes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from onceflow_consensus.client import ClientOptions, GroupClient
 from onceflow_consensus.errors import GroupUnreachable
 from onceflow_consensus.limits import MAX_FRAME_BYTES
 from onceflow_consensus.transport.addresses import Address
-from onceflow_consensus.transport.codec import Welcome, encode
+from onceflow_consensus.transport.codec import HelloAccepted, encode_message
 from onceflow_consensus.transport.connection import encode_frame
 
 SILENCE_S = 0.05
@@ -25,18 +25,18 @@ async def patience_after(port, condition):
     async with GroupClient(options) as client:
         asking = asyncio.ensure_future(client.query(get(b"k")))
         await until(condition)
-        patience_s = client._silence_s
+        patience_s = client._node_timeout_s
     with pytest.raises(GroupUnreachable):
         await asking
     return patience_s
 
 
-async def test_patience_with_members_that_say_nothing_grows_up_to_a_bound():
+async def test_the_timeout_for_unresponsive_nodes_grows_up_to_a_limit():
     writers = []
 
     def welcome(_reader, writer):
         writers.append(writer)
-        writer.write(encode_frame(encode(Welcome(1, MAX_FRAME_BYTES))))
+        writer.write(encode_frame(encode_message(HelloAccepted(1, MAX_FRAME_BYTES))))
 
     server = await asyncio.start_server(welcome, "127.0.0.1", 0)
     async with server:
@@ -47,6 +47,6 @@ async def test_patience_with_members_that_say_nothing_grows_up_to_a_bound():
             await asyncio.gather(writer.wait_closed(), return_exceptions=True)
 
 
-async def test_who_cannot_be_reached_uses_up_no_patience():
+async def test_an_unreachable_node_does_not_increase_the_timeout():
     begun_s = time.monotonic()
     assert await patience_after(1, lambda: time.monotonic() > begun_s + 0.5) == SILENCE_S

@@ -1,4 +1,4 @@
-"""Our own interaction cases, and what the runner refuses."""
+"""Our own interaction cases, and the runner's input validation."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ ETCD_CASES = Path(__file__).parents[2] / "scenarios/etcd_raft/interaction"
 
 @pytest.mark.parametrize("path", CASES, ids=lambda path: path.stem)
 def test_the_case_goes_as_it_is_written(path):
-    differences = casefile.run_text(interaction.KIND, path.read_text(encoding="utf-8"))
+    differences = casefile.run_case_directives(interaction.KIND, path.read_text(encoding="utf-8"))
     assert [difference for _, difference in differences] == []
 
 
@@ -22,7 +22,7 @@ def test_the_cases_use_every_directive():
     used = {
         directive.command
         for path in [*CASES, *ETCD_CASES.glob("*.txt")]
-        for directive in casefile.parse(path.read_text(encoding="utf-8"))
+        for directive in casefile.parse_directives(path.read_text(encoding="utf-8"))
     }
     assert used == set(interaction.DIRECTIVES)
 
@@ -63,12 +63,14 @@ TWO = "add-nodes 2 voters=(1,2) index=2\n----\nok\n\n"
 )
 def test_an_unknown_directive_argument_value_or_replica_is_unreadable(header):
     with pytest.raises(casefile.CaseUnreadable, match="line 5"):
-        casefile.run_text(interaction.KIND, f"{TWO}{header}\n----\nok\n")
+        casefile.run_case_directives(interaction.KIND, f"{TWO}{header}\n----\nok\n")
 
 
 def test_an_unknown_change_is_unreadable():
     with pytest.raises(casefile.CaseUnreadable, match="unknown change"):
-        casefile.run_text(interaction.KIND, f"{TWO}propose-conf-change 1\nx3\n----\nok\n")
+        casefile.run_case_directives(
+            interaction.KIND, f"{TWO}propose-conf-change 1\nx3\n----\nok\n"
+        )
 
 
 V1_REFUSAL = "v1 conf change can only have one operation and no transition"
@@ -98,24 +100,28 @@ STATES = "1: StateFollower (Voter) Term:0 Lead:0\n2: StateFollower (Voter) Term:
         ("raft-state", STATES),
     ],
 )
-def test_what_a_directive_answers(header, output):
+def test_a_directive_produces_the_expected_output(header, output):
     text = f"{TWO}{header}\n----\n{output}\n"
-    assert casefile.run_text(interaction.KIND, text) == []
-    assert casefile.run_text(interaction.KIND, text.replace(output, output + " not")) != []
+    assert casefile.run_case_directives(interaction.KIND, text) == []
+    assert (
+        casefile.run_case_directives(interaction.KIND, text.replace(output, output + " not")) != []
+    )
 
 
-def test_refusals_are_told_even_while_the_rest_is_quiet():
+def test_rejections_are_printed_even_at_log_level_none():
     text = f"{TWO}log-level none\n----\nok\n\npropose 1 x\n----\nraft proposal dropped\n"
-    assert casefile.run_text(interaction.KIND, text) == []
+    assert casefile.run_case_directives(interaction.KIND, text) == []
 
 
 def test_options_that_cannot_work_and_impossible_steps_are_differences():
     for header in ("add-nodes 1 read-only=lease-based", "compact 1 9"):
-        ((_, difference),) = casefile.run_text(interaction.KIND, f"{TWO}{header}\n----\nok\n")
+        ((_, difference),) = casefile.run_case_directives(
+            interaction.KIND, f"{TWO}{header}\n----\nok\n"
+        )
         assert difference.startswith("the engine stopped")
 
 
-def test_an_answer_of_a_stranger_is_refused_in_the_words_of_the_cases():
+def test_a_response_from_a_non_member_is_rejected_in_the_wording_of_the_cases():
     text = (
         "add-nodes 1 voters=(1,2) index=2\n----\nok\n\n"
         "add-nodes 1 voters=(2) index=3\n----\nok\n\n"
@@ -124,4 +130,4 @@ def test_an_answer_of_a_stranger_is_refused_in_the_words_of_the_cases():
         "deliver-msgs 2\n----\n"
         "1->2 MsgAppResp Term:0 Log:0/2\nraft: cannot step as peer not found\n"
     )
-    assert casefile.run_text(interaction.KIND, text) == []
+    assert casefile.run_case_directives(interaction.KIND, text) == []

@@ -45,7 +45,7 @@ def stream(machine):
     return b"".join(machine.take_snapshot())
 
 
-def test_what_was_put_is_found_with_its_version(machine):
+def test_a_stored_key_is_found_with_its_version(machine):
     assert do(machine, Put(b"a", b"1"), Put(b"b", b"2"), Put(b"a", b"3")) == [
         Written(1),
         Written(2),
@@ -83,7 +83,7 @@ def test_a_compared_value_decides_the_write(machine):
     ) == [Mismatch(0), Written(1), Mismatch(1), Written(2)]
 
 
-def test_deleting_what_is_not_there_changes_nothing(machine):
+def test_deleting_a_missing_key_changes_nothing(machine):
     do(machine, Put(b"a", b"1"))
     assert do(machine, Delete(b"b"), Delete(b"a"), Delete(b"a")) == [
         Deleted(0),
@@ -103,14 +103,14 @@ def test_deleting_what_is_not_there_changes_nothing(machine):
         Delete(bytes(MAX_KEY_BYTES + 1)),
     ],
 )
-def test_what_exceeds_a_bound_is_refused(machine, command):
+def test_a_command_that_exceeds_a_limit_is_rejected(machine, command):
     (response,) = do(machine, command)
     assert isinstance(response, Refused)
     assert machine.key_count == 0
 
 
 @pytest.mark.parametrize("payload", [b"", b"\xc1", encode_query(Scan(b"")), b"\x92\x09\xc4\x01a"])
-def test_what_is_no_command_is_refused_and_the_batch_goes_on(machine, payload):
+def test_an_invalid_command_is_rejected_and_the_batch_continues(machine, payload):
     good = encode_command(Put(b"a", b"1"))
     responses = machine.apply_batch(1, 0, [payload, good])
     first, second = map(decode_response, responses)
@@ -118,7 +118,7 @@ def test_what_is_no_command_is_refused_and_the_batch_goes_on(machine, payload):
     assert second == Written(1)
 
 
-def test_what_is_no_query_is_refused(machine):
+def test_an_invalid_query_is_rejected(machine):
     assert isinstance(decode_response(machine.query(b"\xc1")), Refused)
 
 
@@ -187,7 +187,7 @@ def test_a_restored_machine_equals_the_one_that_was_taken(machine, monkeypatch):
     assert ask(copy, Scan(b"")) == ask(machine, Scan(b""))
 
 
-def test_a_snapshot_is_that_of_its_call_whatever_is_written_meanwhile(machine):
+def test_a_snapshot_is_unaffected_by_later_writes(machine):
     do(machine, Put(b"a", b"1"), Put(b"b", b"2"))
     before = stream(machine)
     first, second = machine.take_snapshot(), machine.take_snapshot()
@@ -197,7 +197,7 @@ def test_a_snapshot_is_that_of_its_call_whatever_is_written_meanwhile(machine):
     assert ask(machine, Get(b"a")) == Found(b"10", 6)
 
 
-def test_a_damaged_snapshot_is_refused_and_changes_nothing(machine):
+def test_a_damaged_snapshot_is_rejected_and_changes_nothing(machine):
     other = KeyValueMachine()
     do(other, Put(b"k", b"v"))
     chunks = list(other.take_snapshot())

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import onceflow_consensus
-from onceflow_consensus.raft.state import state_diagram
+from onceflow_consensus.raft.state import render_mermaid_state_diagram
 
 PACKAGE = Path(onceflow_consensus.__file__).parent
 README = PACKAGE.parent / "README.md"
@@ -59,7 +59,9 @@ def test_the_engine_loads_with_one_other_package_for_its_values():
 
 
 def test_the_readme_shows_the_diagram_of_the_table():
-    assert f"```mermaid\n{state_diagram()}\n```" in README.read_text(encoding="utf-8")
+    assert f"```mermaid\n{render_mermaid_state_diagram()}\n```" in README.read_text(
+        encoding="utf-8"
+    )
 
 
 def test_every_invariant_is_explained_checked_and_tested():

@@ -1,4 +1,4 @@
-"""One Paxos replica whose peers the test plays: acceptance, seals, elections, invariants."""
+"""One Paxos replica with scripted peers: acceptance, seals, elections, and invariants."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import onceflow_consensus
-from harness.consensus.paxos_acceptors import Acceptors, entries, kinds
+from harness.consensus.paxos_acceptors import ScriptedPaxosReplica, entries, kinds
 from onceflow_consensus.errors import (
     ConfChangeRefused,
     DropReason,
@@ -20,13 +20,19 @@ from onceflow_consensus.paxos.acceptor import install_snapshot
 from onceflow_consensus.paxos.elections import BallotElection
 from onceflow_consensus.paxos.messages import NO_BALLOT, Ballot, PaxosKind, PaxosMessage
 from onceflow_consensus.paxos.node import PaxosNode
-from onceflow_consensus.paxos.proposer import _open
-from onceflow_consensus.paxos.state import TRANSITIONS, Cause, Phase, Promise, next_phase
+from onceflow_consensus.paxos.proposer import _start_accept_phase
+from onceflow_consensus.paxos.state import (
+    TRANSITIONS,
+    PhaseChangeCause,
+    Promise,
+    ProposerPhase,
+    next_phase,
+)
 from onceflow_consensus.raft.confchange import (
     ChangeOp,
     ConfChange,
-    SingleChange,
-    configuration_of,
+    SinglePeerChange,
+    create_configuration,
     encode_conf_change,
 )
 from onceflow_consensus.raft.messages import (
@@ -37,16 +43,16 @@ from onceflow_consensus.raft.messages import (
     RaftSnapshot,
 )
 from onceflow_consensus.raft.options import RaftOptions, ReadMode, StorageMode
-from onceflow_consensus.raft.ready import Report
-from onceflow_consensus.raft.state import state_diagram
+from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.raft.state import render_mermaid_state_diagram
 from onceflow_consensus.raft.tracker import ProgressState
 from onceflow_consensus.testing.memory_disk import MemoryLog
 
 K = PaxosKind
 
 
-def test_what_waited_for_the_window_is_sent_with_the_decision():
-    replica = Acceptors(max_inflight_messages=1).lead()
+def test_entries_held_back_by_the_window_are_sent_with_the_decision():
+    replica = ScriptedPaxosReplica(max_inflight_messages=1).lead()
     replica.node.propose(b"a")
     replica.node.propose(b"b")
     (first,) = replica.work()
@@ -55,12 +61,12 @@ def test_what_waited_for_the_window_is_sent_with_the_decision():
     assert (second.index, second.commit_index) == (3, 3)
 
 
-def test_one_that_was_probed_is_told_what_was_decided_meanwhile():
-    replica = Acceptors().lead()
+def test_a_probed_acceptor_is_sent_the_decisions_that_it_missed():
+    replica = ScriptedPaxosReplica().lead()
     replica.promise(3)
     replica.node.propose(b"a")
     replica.work()
-    replica.node.report(3, Report.UNREACHABLE)
+    replica.node.report(3, SendReport.UNREACHABLE)
     for peer in (2, 3):
         replica.answers(peer)
     replica.node.tick(8)
@@ -71,8 +77,8 @@ def test_one_that_was_probed_is_told_what_was_decided_meanwhile():
     assert (told.kind, told.to, told.commit_index) == (K.DECIDE, 3, 3)
 
 
-def test_nothing_is_asked_of_one_for_whom_there_is_no_snapshot_yet():
-    replica = Acceptors((1, 1, 1), hard=HardState(1, 9, 4))
+def test_nothing_is_sent_to_an_acceptor_whose_snapshot_does_not_exist_yet():
+    replica = ScriptedPaxosReplica((1, 1, 1), hard=HardState(1, 9, 4))
     replica.work()
     replica.log.compact(4)
     replica.log.newest_snapshot = lambda: None
@@ -87,14 +93,14 @@ def test_nothing_is_asked_of_one_for_whom_there_is_no_snapshot_yet():
     assert {m.to for m in replica.work()} == {3}
 
 
-def test_one_whose_window_is_full_of_what_was_lost_and_is_compacted_gets_a_snapshot():
-    replica = Acceptors(max_inflight_messages=1).lead()
+def test_an_acceptor_whose_lost_in_flight_entries_were_compacted_gets_a_snapshot():
+    replica = ScriptedPaxosReplica(max_inflight_messages=1).lead()
     replica.promise(3)
     replica.node.propose(b"a")
     replica.work()
     replica.accepted(2)
     replica.log.compact(3)
-    members = configuration_of(frozenset({1, 2, 3}))
+    members = create_configuration(frozenset({1, 2, 3}))
     replica.log.newest_snapshot = lambda: RaftSnapshot(3, replica.state.promised.number, members)
     for peer in (2, 3):
         replica.answers(peer)
@@ -103,8 +109,8 @@ def test_one_whose_window_is_full_of_what_was_lost_and_is_compacted_gets_a_snaps
     assert K.SNAP in kinds(told)
 
 
-def test_who_leads_does_not_take_over_again_and_heartbeats_keep_their_interval():
-    replica = Acceptors(heartbeat_ticks=2).lead()
+def test_a_leader_does_not_campaign_again_and_heartbeats_keep_their_interval():
+    replica = ScriptedPaxosReplica(heartbeat_ticks=2).lead()
     ballot = replica.state.promised
     replica.node.campaign()
     assert replica.state.promised == ballot
@@ -115,8 +121,8 @@ def test_who_leads_does_not_take_over_again_and_heartbeats_keep_their_interval()
     assert replica.node.has_ready()
 
 
-def test_an_acceptor_takes_what_follows_and_says_what_it_misses():
-    replica = Acceptors((2, 2))
+def test_an_acceptor_accepts_contiguous_entries_and_reports_gaps():
+    replica = ScriptedPaxosReplica((2, 2))
     (accepted,) = replica.receive(
         K.ACCEPT, 2, 5, log_term=2, index=3, entries=entries((5, 4)), commit_index=3
     )
@@ -133,20 +139,20 @@ def test_an_acceptor_takes_what_follows_and_says_what_it_misses():
         replica.receive(K.ACCEPT, 2, log_term=5, index=4, entries=entries((6, 5)))
 
 
-def test_what_conflicts_is_replaced_and_what_agrees_is_kept():
-    replica = Acceptors((2, 2, 3))
+def test_conflicting_entries_are_replaced_and_matching_ones_kept():
+    replica = ScriptedPaxosReplica((2, 2, 3))
     replica.receive(K.ACCEPT, 2, 5, log_term=1, index=1, entries=entries((2, 2)))
     assert replica.terms() == [2, 2, 3]
     replica.receive(K.ACCEPT, 2, 5, log_term=2, index=2, entries=entries((4, 3)))
     assert replica.terms() == [2, 4]
 
 
-def test_snapshots_are_taken_if_they_bring_something_and_know_this_replica():
-    members = configuration_of(frozenset({1, 2, 3}))
-    replica = Acceptors((2, 2))
+def test_a_snapshot_is_installed_only_if_it_is_newer_and_includes_this_replica():
+    members = create_configuration(frozenset({1, 2, 3}))
+    replica = ScriptedPaxosReplica((2, 2))
     (told,) = replica.receive(K.SNAP, 2, 5, raft_snapshot=RaftSnapshot(1, 1, members))
     assert told.index == 1
-    strangers = configuration_of(frozenset({2, 3}))
+    strangers = create_configuration(frozenset({2, 3}))
     (told,) = replica.receive(K.SNAP, 2, raft_snapshot=RaftSnapshot(9, 2, strangers))
     assert told.index == 1
     (told,) = replica.receive(K.SNAP, 2)
@@ -157,8 +163,8 @@ def test_snapshots_are_taken_if_they_bring_something_and_know_this_replica():
     assert (told.index, replica.state.log.first_index) == (9, 10)
 
 
-def test_acceptors_are_sent_what_they_lack_and_stepped_back_to_when_something_was_lost():
-    replica = Acceptors().lead()
+def test_acceptors_are_sent_missing_entries_and_probed_again_after_a_loss():
+    replica = ScriptedPaxosReplica().lead()
     replica.node.propose(b"a")
     (accept,) = replica.work()
     assert (accept.kind, accept.to, accept.index) == (K.ACCEPT, 2, 2)
@@ -173,9 +179,9 @@ def test_acceptors_are_sent_what_they_lack_and_stepped_back_to_when_something_wa
     assert replica.accepted(2, index=2) == []
 
 
-def test_a_probe_without_entries_asks_for_the_position():
-    replica = Acceptors().lead()
-    replica.node.report(2, Report.UNREACHABLE)
+def test_a_probe_without_entries_requests_the_log_position():
+    replica = ScriptedPaxosReplica().lead()
+    replica.node.report(2, SendReport.UNREACHABLE)
     assert replica.state.tracker.progress[2].state is ProgressState.PROBE
     for peer in (2, 3):
         replica.answers(peer)
@@ -186,13 +192,13 @@ def test_a_probe_without_entries_asks_for_the_position():
     (again,) = replica.accepted(2, index=2, rejected=True, reject_hint=2)
     assert (again.kind, again.index) == (K.ACCEPT, 2)
     assert [m.to for m in sent if m.kind is K.PREPARE] == [3]
-    replica.node.report(9, Report.UNREACHABLE)
-    replica.node.report(9, Report.SNAPSHOT_FAILED)
+    replica.node.report(9, SendReport.UNREACHABLE)
+    replica.node.report(9, SendReport.SNAPSHOT_FAILED)
 
 
-def test_a_snapshot_goes_to_who_is_heard_and_is_reported_on():
-    replica = Acceptors((1, 1, 1), hard=HardState(1, 9, 4))
-    members = configuration_of(frozenset({1, 2, 3}))
+def test_a_snapshot_is_sent_to_a_responsive_peer_and_its_outcome_is_reported():
+    replica = ScriptedPaxosReplica((1, 1, 1), hard=HardState(1, 9, 4))
+    members = create_configuration(frozenset({1, 2, 3}))
     replica.work()
     replica.log.compact(4)
     replica.log.newest_snapshot = lambda: None
@@ -200,7 +206,7 @@ def test_a_snapshot_goes_to_who_is_heard_and_is_reported_on():
     for peer in (2, 3):
         replica.answers(peer)
     assert replica.promise(2) == []
-    assert replica.state.phase is Phase.ACCEPT
+    assert replica.state.phase is ProposerPhase.ACCEPT
     replica.log.newest_snapshot = lambda: RaftSnapshot(4, 1, members)
     replica.node.tick(8)
     (snap,) = [m for m in replica.work() if m.kind is K.SNAP]
@@ -208,21 +214,21 @@ def test_a_snapshot_goes_to_who_is_heard_and_is_reported_on():
     assert (snap.to, progress.state) == (2, ProgressState.SNAPSHOT)
     replica.node.tick(8)
     assert not [m for m in replica.work() if m.to == 2 and m.kind is K.ACCEPT]
-    replica.node.report(2, Report.SNAPSHOT_FAILED)
+    replica.node.report(2, SendReport.SNAPSHOT_FAILED)
     assert progress.next_index == 2
     replica.node.tick(8)
     replica.work()
-    replica.node.report(2, Report.SNAPSHOT_DELIVERED)
+    replica.node.report(2, SendReport.SNAPSHOT_DELIVERED)
     assert (progress.state, progress.next_index) == (ProgressState.PROBE, 5)
     replica.accepted(2, index=4)
     assert progress.state is ProgressState.REPLICATE
 
 
 def test_a_snapshot_that_arrived_needs_no_report():
-    replica = Acceptors((1, 1, 1), hard=HardState(1, 9, 4))
+    replica = ScriptedPaxosReplica((1, 1, 1), hard=HardState(1, 9, 4))
     replica.work()
     replica.log.compact(4)
-    members = configuration_of(frozenset({1, 2, 3}))
+    members = create_configuration(frozenset({1, 2, 3}))
     replica.log.newest_snapshot = lambda: RaftSnapshot(4, 1, members)
     replica.prepare()
     replica.answers(2)
@@ -236,7 +242,7 @@ def test_a_snapshot_that_arrived_needs_no_report():
 
 
 def test_only_an_entry_of_the_own_ballot_is_decided_by_counting():
-    replica = Acceptors((1,))
+    replica = ScriptedPaxosReplica((1,))
     replica.prepare()
     replica.promise(2, (1, 2))
     assert replica.state.log.commit_index == 1
@@ -247,7 +253,7 @@ def test_only_an_entry_of_the_own_ballot_is_decided_by_counting():
 
 
 def test_a_log_that_was_longer_before_does_not_count_as_having_accepted():
-    replica = Acceptors((2, 2, 2, 2), hard=HardState(3, 9, 1))
+    replica = ScriptedPaxosReplica((2, 2, 2, 2), hard=HardState(3, 9, 1))
     replica.prepare()
     message = PaxosMessage(
         K.PROMISE, 2, 1, 4, log_term=3, index=2, commit_index=1, entries=entries((3, 2))
@@ -261,8 +267,8 @@ def test_a_log_that_was_longer_before_does_not_count_as_having_accepted():
 
 
 def test_nothing_is_proposed_after_a_membership_change_until_it_is_applied():
-    replica = Acceptors().lead()
-    replica.node.propose_conf_change(ConfChange((SingleChange(ChangeOp.ADD_LEARNER, 4),)))
+    replica = ScriptedPaxosReplica().lead()
+    replica.node.propose_conf_change(ConfChange((SinglePeerChange(ChangeOp.ADD_LEARNER, 4),)))
     replica.work()
     for propose in (
         lambda: replica.node.propose(b"x"),
@@ -277,8 +283,8 @@ def test_nothing_is_proposed_after_a_membership_change_until_it_is_applied():
 
 
 def test_a_seal_that_a_new_proposer_finds_holds_for_it_as_well():
-    data = encode_conf_change(ConfChange((SingleChange(ChangeOp.ADD_LEARNER, 4),)))
-    replica = Acceptors()
+    data = encode_conf_change(ConfChange((SinglePeerChange(ChangeOp.ADD_LEARNER, 4),)))
+    replica = ScriptedPaxosReplica()
     replica.prepare()
     change = Entry(1, 2, EntryKind.CONF_CHANGE_V2, data)
     replica.promise(2, (1, 2), entries=(change,))
@@ -290,8 +296,8 @@ def test_a_seal_that_a_new_proposer_finds_holds_for_it_as_well():
 
 
 def test_a_change_is_taken_at_the_end_of_a_proposal_only():
-    replica = Acceptors().lead()
-    data = encode_conf_change(ConfChange((SingleChange(ChangeOp.ADD_LEARNER, 4),)))
+    replica = ScriptedPaxosReplica().lead()
+    data = encode_conf_change(ConfChange((SinglePeerChange(ChangeOp.ADD_LEARNER, 4),)))
     change = Entry(kind=EntryKind.CONF_CHANGE_V2, data=data)
     replica.receive(K.PROPOSE, 2, 0, entries=(change, Entry(data=b"x")))
     kept = replica.state.log.slice(3, 5, 10**6)
@@ -301,21 +307,21 @@ def test_a_change_is_taken_at_the_end_of_a_proposal_only():
     ]
 
 
-def test_without_validation_a_change_that_does_not_fit_is_refused_when_it_is_applied():
-    replica = Acceptors(validate_conf_changes=False).lead()
+def test_without_validation_a_change_that_does_not_fit_is_rejected_when_it_is_applied():
+    replica = ScriptedPaxosReplica(validate_conf_changes=False).lead()
     replica.node.propose_conf_change(ConfChange())
     with pytest.raises(ConfChangeRefused):
         replica.accepted(2)
 
 
 def test_a_change_that_a_snapshot_overtook_is_not_applied():
-    replica = Acceptors()
+    replica = ScriptedPaxosReplica()
     assert replica.node.apply_conf_change(Entry(1, 1, EntryKind.CONF_CHANGE_V2)) is None
 
 
 def test_a_transfer_ends_when_its_target_is_no_voter_any_more():
-    replica = Acceptors().lead()
-    replica.node.propose_conf_change(ConfChange((SingleChange(ChangeOp.REMOVE, 3),)))
+    replica = ScriptedPaxosReplica().lead()
+    replica.node.propose_conf_change(ConfChange((SinglePeerChange(ChangeOp.REMOVE, 3),)))
     replica.work()
     replica.node.transfer_leadership(3)
     assert replica.node.status.transferee == 3
@@ -329,14 +335,14 @@ def test_a_transfer_ends_when_its_target_is_no_voter_any_more():
     assert replica.node.status.transferee == 0
 
 
-def test_a_wish_for_the_lead_goes_nowhere_while_nobody_leads():
-    replica = Acceptors()
+def test_a_transfer_request_is_dropped_while_there_is_no_leader():
+    replica = ScriptedPaxosReplica()
     replica.node.transfer_leadership(1)
     assert replica.work() == []
 
 
-def test_what_a_peer_that_follows_a_dead_ballot_refuses_is_overcome_by_a_higher_one():
-    replica = Acceptors().lead()
+def test_a_leader_outbids_a_peer_that_follows_a_dead_ballot():
+    replica = ScriptedPaxosReplica().lead()
     ballot = replica.state.promised
     for _ in range(9):
         replica.answers(2, elected=ballot)
@@ -348,8 +354,8 @@ def test_what_a_peer_that_follows_a_dead_ballot_refuses_is_overcome_by_a_higher_
     assert replica.state.promised == Ballot(10, 1)
 
 
-def test_one_that_leads_rests_while_a_higher_ballot_is_led_by_somebody():
-    replica = Acceptors().lead()
+def test_a_leader_does_not_outbid_a_higher_ballot_that_has_a_live_leader():
+    replica = ScriptedPaxosReplica().lead()
     ballot = replica.state.promised
     for _ in range(12):
         replica.answers(2, elected=ballot)
@@ -357,25 +363,25 @@ def test_one_that_leads_rests_while_a_higher_ballot_is_led_by_somebody():
         replica.node.tick(6)
         replica.work()
     assert replica.state.promised == ballot
-    assert replica.state.phase is Phase.ACCEPT
+    assert replica.state.phase is ProposerPhase.ACCEPT
 
 
 def test_late_and_foreign_heartbeats_prove_nothing():
-    replica = Acceptors()
+    replica = ScriptedPaxosReplica()
     elections = replica.state.elections
     replica.node.tick(8)
     replica.receive(K.HEARTBEAT_REPLY, 2, 0, index=1)
-    assert elections.is_heard(2)
+    assert elections.is_peer_responsive(2)
     assert elections.elected == Ballot(1, 9)
     fresh = BallotElection(1, NO_BALLOT, 4)
     fresh.observe(Ballot(0, 3))
     assert fresh.elected == NO_BALLOT
     replica.receive(K.HEARTBEAT_REPLY, 2, 0, index=0)
     replica.receive(K.HEARTBEAT_REPLY, 3, 0, index=5)
-    assert not elections.is_heard(3)
+    assert not elections.is_peer_responsive(3)
     for _ in range(4):
         replica.node.tick(8)
-    assert not elections.is_heard(2)
+    assert not elections.is_peer_responsive(2)
     replica.work()
     replica.node.step(PaxosMessage(K.HEARTBEAT, 9, 1, commit_index=0))
     assert not replica.node.has_ready()
@@ -389,11 +395,11 @@ def test_late_and_foreign_heartbeats_prove_nothing():
 
 def test_the_readme_shows_the_diagram_of_the_table():
     readme = Path(onceflow_consensus.__file__).parents[1] / "README.md"
-    diagram = state_diagram(TRANSITIONS, Phase.FOLLOW)
+    diagram = render_mermaid_state_diagram(TRANSITIONS, ProposerPhase.FOLLOW)
     assert f"```mermaid\n{diagram}\n```" in readme.read_text(encoding="utf-8")
 
 
-def test_an_option_that_the_engine_does_not_have_is_refused():
+def test_an_option_that_the_engine_does_not_have_is_rejected():
     with pytest.raises(InvalidOptions):
         PaxosNode(RaftOptions(1, read_mode=ReadMode.LEASE), MemoryLog())
     assert NO_BALLOT < Ballot(1, 1) < Ballot(1, 2) < Ballot(2, 1)
@@ -402,12 +408,12 @@ def test_an_option_that_the_engine_does_not_have_is_refused():
 def open_too_early(replica):
     replica.prepare()
     replica.state.proposal.promises[2] = Promise(EntryId(1, 9), 1)
-    _open(replica.state)
+    _start_accept_phase(replica.state)
 
 
 def install_while_open(replica):
     replica.lead()
-    members = configuration_of(frozenset({1, 2, 3}))
+    members = create_configuration(frozenset({1, 2, 3}))
     install_snapshot(replica.state, RaftSnapshot(9, 9, members))
 
 
@@ -420,19 +426,22 @@ def take_two(replica):
 @pytest.mark.parametrize(
     ("invariant_id", "breaks"),
     [
-        ("INV-PAXOS-1", lambda replica: next_phase(Phase.FOLLOW, Cause.PREPARED)),
-        ("INV-PAXOS-2", lambda replica: Acceptors(hard=HardState(1, 1, 7))),
+        ("INV-PAXOS-1",
+         lambda replica: next_phase(ProposerPhase.FOLLOW, PhaseChangeCause.PREPARED)),
+        ("INV-PAXOS-2", lambda replica: ScriptedPaxosReplica(hard=HardState(1, 1, 7))),
         ("INV-PAXOS-3", lambda replica: replica.state.post(PaxosMessage(K.PREPARE, 1, 2, 77))),
         ("INV-PAXOS-3", lambda replica: replica.state.post(PaxosMessage(K.PROMISE, 1, 2, 77))),
         ("INV-PAXOS-4", lambda replica: replica.state.post(PaxosMessage(K.REFUSE, 1, 1))),
-        ("INV-PAXOS-5", lambda replica: replica.state.promise(Cause.TAKE_OVER, Ballot(1, 1))),
+        ("INV-PAXOS-5",
+         lambda replica: replica.state.promise(PhaseChangeCause.TAKE_OVER, Ballot(1, 1))),
         ("INV-PAXOS-6", open_too_early),
         ("INV-PAXOS-7", install_while_open),
         ("INV-PAXOS-8", lambda replica: replica.node.propose()),
         ("INV-RAFT-11", take_two),
-        ("INV-RAFT-11", lambda replica: Acceptors(storage=StorageMode.MESSAGES).node.advance()),
+        ("INV-RAFT-11",
+         lambda replica: ScriptedPaxosReplica(storage=StorageMode.MESSAGES).node.advance()),
     ],
 )  # fmt: skip
 def test_each_invariant_stops_the_replica(invariant_id, breaks):
     with pytest.raises(InvariantViolation, match=f"^{invariant_id}:"):
-        breaks(Acceptors())
+        breaks(ScriptedPaxosReplica())

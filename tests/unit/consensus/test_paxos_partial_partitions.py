@@ -40,7 +40,7 @@ def decides(group, leading, payload):
     return group.data(leading) == before + payload
 
 
-def test_one_that_lost_its_quorum_is_replaced_by_the_only_one_that_has_one():
+def test_a_leader_without_a_quorum_is_replaced_by_the_only_node_that_has_one():
     group, first = led_group()
     center = next(peer for peer in FIVE if peer != first)
     group.connect_only(*star(center, group))
@@ -54,7 +54,7 @@ def test_one_that_lost_its_quorum_is_replaced_by_the_only_one_that_has_one():
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
-def test_the_only_one_that_can_be_elected_leads_although_its_log_is_behind(is_compacted):
+def test_the_only_electable_node_leads_although_its_log_is_behind(is_compacted):
     group, first = led_group()
     center = next(peer for peer in FIVE if peer != first)
     group.isolate(center)
@@ -72,7 +72,7 @@ def test_the_only_one_that_can_be_elected_leads_although_its_log_is_behind(is_co
     group.agree_on(b"abcde", [center, *others])
 
 
-def test_one_that_lost_only_its_link_to_the_one_that_leads_disturbs_nobody():
+def test_a_node_that_lost_only_its_link_to_the_leader_causes_no_election():
     group, first = led_group((1, 2, 3))
     cut_off = next(peer for peer in group.peers if peer != first)
     middle = 6 - first - cut_off
@@ -94,7 +94,7 @@ def test_in_a_chain_the_middle_takes_over_when_the_end_that_led_is_gone():
     assert decides(group, group.leading(), b"b")
 
 
-def test_one_that_hears_nobody_but_is_heard_gives_up():
+def test_a_leader_that_can_send_but_not_receive_steps_down():
     group, first = led_group((1, 2, 3))
     group.cuts = {(peer, first) for peer in group.peers if peer != first}
     group.until(lambda: not group.leads(first), ticks=4 * ELECTION_TICKS)
@@ -109,7 +109,7 @@ def quorum_connected(links):
 
 
 @pytest.mark.parametrize("seed", range(24))
-def test_in_any_network_in_which_somebody_has_a_quorum_one_leads_and_goes_on_leading(seed):
+def test_a_stable_leader_emerges_whenever_some_node_reaches_a_quorum(seed):
     chooser = random.Random(seed)
     pairs = list(itertools.combinations(FIVE, 2))
     links = []

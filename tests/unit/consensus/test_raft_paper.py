@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from onceflow_consensus.raft.confchange import configuration_of
+from onceflow_consensus.raft.confchange import create_configuration
 from onceflow_consensus.raft.messages import (
     Entry,
     HardState,
@@ -225,7 +225,7 @@ def test_5_3_a_leader_appends_a_proposal_and_sends_it_with_what_precedes_it(new_
     ]
 
 
-def test_5_3_an_entry_on_a_majority_is_committed_applied_and_told(new_replica):
+def test_5_3_an_entry_on_a_majority_is_committed_applied_and_announced(new_replica):
     replica = new_replica()
     replica.become_leader()
     replica.acknowledge(2)
@@ -259,7 +259,7 @@ def test_5_3_a_majority_commits(new_replica, size, acknowledging, committed):
     assert (replica.state.log.commit_index == 2) is committed
 
 
-def test_5_3_the_committed_index_is_the_median_of_what_matches(new_replica):
+def test_5_3_the_commit_index_is_the_median_of_the_match_indexes(new_replica):
     replica = new_replica(voters=range(1, 6))
     replica.become_leader()
     replica.node.propose(b"a", b"b", b"c", b"d")
@@ -337,7 +337,7 @@ def test_5_3_an_acknowledgement_names_only_what_its_append_proved(new_replica):
     assert answer.index == 1
 
 
-def test_5_3_a_commit_index_beyond_what_an_append_proved_is_not_believed(new_replica):
+def test_5_3_a_commit_index_beyond_the_verified_prefix_is_not_adopted(new_replica):
     replica = new_replica([1, 1, 1], hard_state=HardState(2, 0, 0))
     replica.receive(K.APP, 2, index=1, log_term=1, commit_index=3)
     assert replica.state.log.commit_index == 1
@@ -385,7 +385,7 @@ def test_5_3_figure_7_a_leader_brings_every_log_up_to_its_own(new_replica, follo
 
 
 @pytest.mark.parametrize("terms", [[1], [1, 2]])
-def test_5_4_1_a_vote_request_tells_the_end_of_the_log(new_replica, terms):
+def test_5_4_1_a_vote_request_carries_the_last_log_position(new_replica, terms):
     replica = new_replica(terms)
     replica.node.campaign()
     requests = replica.work()
@@ -407,7 +407,7 @@ def test_5_4_1_a_vote_request_tells_the_end_of_the_log(new_replica, terms):
         ([2, 1], 1, 1, True),
     ],
 )
-def test_5_4_1_a_voter_refuses_a_candidate_whose_log_is_behind(
+def test_5_4_1_a_voter_rejects_a_candidate_whose_log_is_behind(
     new_replica, own, log_term, index, rejected
 ):
     replica = new_replica(own, hard_state=HardState(2, 0, 0))
@@ -447,7 +447,7 @@ def test_5_5_a_repeated_append_changes_nothing(new_replica):
 
 def test_7_a_snapshot_replaces_the_log_and_brings_the_members(new_replica):
     replica = new_replica([1, 1], hard_state=HardState(1, 0, 1))
-    members = configuration_of(frozenset({1, 2, 3, 4}))
+    members = create_configuration(frozenset({1, 2, 3, 4}))
     received = RaftSnapshot(11, 3, members, b"state")
     (answer,) = replica.receive(K.SNAP, 2, term=3, raft_snapshot=received)
     assert (answer.kind, answer.index) == (K.APP_RESP, 11)
@@ -458,7 +458,7 @@ def test_7_a_snapshot_replaces_the_log_and_brings_the_members(new_replica):
 
 def test_7_a_snapshot_of_a_prefix_keeps_what_follows_it(new_replica):
     replica = new_replica([1, 1, 1, 1], hard_state=HardState(1, 0, 1))
-    received = RaftSnapshot(3, 1, configuration_of(frozenset({1, 2, 3})))
+    received = RaftSnapshot(3, 1, create_configuration(frozenset({1, 2, 3})))
     (answer,) = replica.receive(K.SNAP, 2, raft_snapshot=received)
     assert answer.index == 3
     assert replica.state.log.commit_index == 3
@@ -467,7 +467,7 @@ def test_7_a_snapshot_of_a_prefix_keeps_what_follows_it(new_replica):
 
 def test_7_an_old_snapshot_is_answered_with_what_is_committed(new_replica):
     replica = new_replica([1, 1, 1], hard_state=HardState(1, 0, 3))
-    received = RaftSnapshot(2, 1, configuration_of(frozenset({1, 2, 3})))
+    received = RaftSnapshot(2, 1, create_configuration(frozenset({1, 2, 3})))
     (answer,) = replica.receive(K.SNAP, 2, raft_snapshot=received)
     assert answer.index == 3
     assert replica.terms() == [1, 1, 1]

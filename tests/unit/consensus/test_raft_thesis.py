@@ -8,9 +8,9 @@ from __future__ import annotations
 from onceflow_consensus.raft.confchange import (
     ChangeOp,
     ConfChange,
-    SingleChange,
-    Transition,
-    configuration_of,
+    ConfChangeTransition,
+    SinglePeerChange,
+    create_configuration,
 )
 from onceflow_consensus.raft.messages import (
     TRANSFER_CONTEXT,
@@ -34,7 +34,7 @@ def entries(*pairs):
 
 
 def test_thesis_3_8_entries_are_acknowledged_only_when_durable():
-    log = MemoryLog(RaftSnapshot(1, 1, configuration_of(frozenset({1, 2, 3}))))
+    log = MemoryLog(RaftSnapshot(1, 1, create_configuration(frozenset({1, 2, 3}))))
     options = RaftOptions(1, storage=StorageMode.MESSAGES)
     node = RaftNode(options, log, applied_index=1)
     node.step(Message(K.APP, 1, 2, 1, index=1, log_term=1, entries=entries((1, 2))))
@@ -69,7 +69,7 @@ def test_thesis_4_1_one_membership_change_is_under_way_at_a_time(new_replica):
     replica.become_leader()
     replica.acknowledge(2)
     for peer_id in (4, 5):
-        add = ConfChange((SingleChange(ChangeOp.ADD_VOTER, peer_id),))
+        add = ConfChange((SinglePeerChange(ChangeOp.ADD_VOTER, peer_id),))
         replica.node.propose_conf_change(add, as_v1=True)
     replica.work()
     replica.acknowledge(2)
@@ -83,7 +83,7 @@ def test_thesis_4_1_one_membership_change_is_under_way_at_a_time(new_replica):
 def test_thesis_4_1_no_change_before_the_entries_of_earlier_terms_are_applied(new_replica):
     replica = new_replica([1])
     replica.become_leader()
-    add = ConfChange((SingleChange(ChangeOp.ADD_VOTER, 4),))
+    add = ConfChange((SinglePeerChange(ChangeOp.ADD_VOTER, 4),))
     replica.node.propose_conf_change(add)
     replica.work()
     replica.acknowledge(2)
@@ -112,7 +112,7 @@ def test_thesis_4_3_in_a_joint_configuration_both_majorities_decide(new_replica)
     replica.become_leader()
     replica.acknowledge(2)
     swap = tuple(
-        SingleChange(op, peer_id)
+        SinglePeerChange(op, peer_id)
         for op, peer_id in [
             (ChangeOp.ADD_VOTER, 4),
             (ChangeOp.ADD_VOTER, 5),
@@ -120,7 +120,7 @@ def test_thesis_4_3_in_a_joint_configuration_both_majorities_decide(new_replica)
             (ChangeOp.REMOVE, 3),
         ]
     )
-    replica.node.propose_conf_change(ConfChange(swap, Transition.EXPLICIT))
+    replica.node.propose_conf_change(ConfChange(swap, ConfChangeTransition.EXPLICIT))
     replica.work()
     replica.acknowledge(2)
     assert replica.state.tracker.configuration.is_joint
@@ -187,7 +187,7 @@ def test_thesis_9_6_a_quorum_of_pre_votes_begins_the_election(new_replica):
 
 
 def test_thesis_10_2_1_an_entry_may_commit_before_the_leader_holds_it_durably():
-    log = MemoryLog(RaftSnapshot(1, 1, configuration_of(frozenset({1, 2, 3}))))
+    log = MemoryLog(RaftSnapshot(1, 1, create_configuration(frozenset({1, 2, 3}))))
     options = RaftOptions(1, storage=StorageMode.MESSAGES, pre_vote=False, check_quorum=False)
     node = RaftNode(options, log, applied_index=1)
     node.campaign()

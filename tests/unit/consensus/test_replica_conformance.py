@@ -1,4 +1,6 @@
-"""One suite for every engine: what a group of replicas owes its users, seen through the door."""
+"""The conformance suite for every engine: the guarantees of a cluster, through the public
+interface.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +16,14 @@ from onceflow_consensus.errors import (
     ProposalDropped,
     ReadDropped,
 )
-from onceflow_consensus.raft.confchange import ChangeOp, ConfChange, SingleChange, Transition
+from onceflow_consensus.raft.confchange import (
+    ChangeOp,
+    ConfChange,
+    ConfChangeTransition,
+    SinglePeerChange,
+)
 from onceflow_consensus.raft.options import RaftOptions, StorageMode
-from onceflow_consensus.raft.ready import Report
+from onceflow_consensus.raft.ready import SendReport
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import Engine, PeerMessage, Replica, ReplicaReady, start_replica
 from onceflow_consensus.testing.memory_disk import MemoryLog
@@ -34,8 +41,10 @@ def new_group(request):
     return make
 
 
-def change_of(*singles, transition=Transition.AUTO):
-    return ConfChange(tuple(SingleChange(ChangeOp(op), peer) for op, peer in singles), transition)
+def change_of(*singles, transition=ConfChangeTransition.AUTO):
+    return ConfChange(
+        tuple(SinglePeerChange(ChangeOp(op), peer) for op, peer in singles), transition
+    )
 
 
 def others_of(group, *peers):
@@ -59,7 +68,7 @@ def test_a_lone_voter_elects_itself_and_applies_what_it_is_given(new_group):
     assert group.replicas[1].status.commit_index == group.replicas[1].status.applied_index
 
 
-def test_a_group_elects_one_that_leads_and_applies_the_same_everywhere(new_group):
+def test_a_cluster_elects_a_leader_and_applies_the_same_entries_everywhere(new_group):
     group = new_group((1, 2, 3, 4, 5))
     first = group.elect()
     for number in range(10):
@@ -71,7 +80,7 @@ def test_a_group_elects_one_that_leads_and_applies_the_same_everywhere(new_group
     assert {replica.status.raft_leader for replica in group.replicas.values()} == {first}
 
 
-def test_one_that_leads_and_is_heard_goes_on_leading(new_group):
+def test_a_connected_leader_stays_leader(new_group):
     group = new_group()
     first = group.elect()
     term = group.replicas[first].status.term
@@ -79,14 +88,14 @@ def test_one_that_leads_and_is_heard_goes_on_leading(new_group):
     assert (group.leading(), group.replicas[first].status.term) == (first, term)
 
 
-def test_a_proposal_elsewhere_is_passed_on(new_group):
+def test_a_proposal_on_a_follower_is_forwarded(new_group):
     group = new_group()
     follower = others_of(group, group.elect())[0]
     group.propose(b"x", at=follower)
     group.agree_on(b"x")
 
 
-def test_proposals_are_refused_with_a_reason(new_group):
+def test_proposals_are_rejected_with_a_reason(new_group):
     group = new_group(forward_proposals=False)
     with pytest.raises(ProposalDropped) as dropped:
         group.replicas[1].propose(b"x")
@@ -97,7 +106,7 @@ def test_proposals_are_refused_with_a_reason(new_group):
     assert dropped.value.reason is DropReason.FORWARDING_DISABLED
 
 
-def test_what_is_proposed_and_not_applied_is_bounded(new_group):
+def test_unapplied_proposals_are_bounded(new_group):
     group = new_group(max_uncommitted_bytes=10)
     first = group.elect()
     group.tick()
@@ -125,7 +134,7 @@ def test_another_leads_when_the_first_is_gone_and_nothing_is_lost(new_group):
     group.agree_on(b"ab")
 
 
-def test_one_without_a_quorum_stops_leading_and_what_it_proposed_alone_is_replaced(new_group):
+def test_a_leader_without_a_quorum_steps_down_and_its_uncommitted_entries_are_replaced(new_group):
     group = new_group()
     first = group.elect()
     group.propose(b"a")
@@ -165,7 +174,7 @@ def test_nobody_leads_before_its_own_vote_is_durable(engine):
     assert group.leads(1)
 
 
-def test_a_group_that_stops_as_a_whole_goes_on_from_its_disks(new_group):
+def test_a_fully_stopped_cluster_resumes_from_its_disks(new_group):
     group = new_group()
     group.propose(b"a")
     group.agree_on(b"a")
@@ -177,7 +186,7 @@ def test_a_group_that_stops_as_a_whole_goes_on_from_its_disks(new_group):
     group.agree_on(b"ab")
 
 
-def test_reads_see_all_that_was_decided_before_wherever_they_are_asked(new_group):
+def test_reads_on_any_replica_see_all_earlier_decisions(new_group):
     group = new_group()
     first = group.elect()
     group.propose(b"a")
@@ -205,7 +214,7 @@ def test_reads_before_the_first_decision_of_a_term_wait_for_it(new_group):
     assert group.reads[other][0].index > decided
 
 
-def test_reads_are_never_confirmed_by_one_that_is_cut_off(new_group):
+def test_an_isolated_leader_never_confirms_reads(new_group):
     group = new_group()
     first = group.elect()
     group.propose(b"a")
@@ -260,7 +269,7 @@ def test_a_learner_never_leads_nor_helps_to_decide(new_group):
     assert not group.leads(3)
 
 
-def test_the_one_that_leads_can_be_removed(new_group):
+def test_the_leader_can_be_removed(new_group):
     group = new_group()
     first = group.elect()
     group.propose(b"a")
@@ -296,9 +305,9 @@ def test_several_voters_are_replaced_through_a_joint_configuration(new_group):
     group.agree_on(b"ab", left)
 
 
-def test_a_joint_configuration_is_left_by_an_empty_change_if_asked_for(new_group):
+def test_an_empty_change_leaves_a_joint_configuration_on_request(new_group):
     group = new_group(newcomers=(4,))
-    group.change(change_of(("v", 4), transition=Transition.EXPLICIT))
+    group.change(change_of(("v", 4), transition=ConfChangeTransition.EXPLICIT))
     group.until(lambda: all(group.members(peer).is_joint for peer in group.peers))
     group.tick(2 * ELECTION_TICKS)
     assert group.members(1).is_joint
@@ -315,7 +324,7 @@ def test_a_change_that_cannot_be_applied_leaves_the_members_as_they_are(new_grou
     assert all(group.members(peer).voters.incoming == {1, 2, 3} for peer in group.peers)
 
 
-def test_who_lags_behind_what_is_compacted_gets_a_snapshot(new_group):
+def test_a_replica_behind_the_compacted_log_gets_a_snapshot(new_group):
     group = new_group()
     first = group.elect()
     lagging = others_of(group, first)[0]
@@ -341,13 +350,13 @@ def test_a_snapshot_that_is_lost_is_sent_again(new_group):
     group.heal()
     group.cuts = {(first, lagging)}
     group.tick(2)
-    group.replicas[first].report(lagging, Report.SNAPSHOT_FAILED)
-    group.replicas[first].report(lagging, Report.UNREACHABLE)
+    group.replicas[first].report(lagging, SendReport.SNAPSHOT_FAILED)
+    group.replicas[first].report(lagging, SendReport.UNREACHABLE)
     group.heal()
     group.agree_on(b"a")
 
 
-def test_the_lead_is_handed_to_a_chosen_one(new_group):
+def test_leadership_is_transferred_to_a_chosen_replica(new_group):
     group = new_group()
     first = group.elect()
     group.propose(b"a")
@@ -359,7 +368,7 @@ def test_the_lead_is_handed_to_a_chosen_one(new_group):
     group.agree_on(b"ab")
 
 
-def test_a_wish_to_lead_is_passed_on(new_group):
+def test_a_transfer_request_is_forwarded(new_group):
     group = new_group()
     chosen = others_of(group, group.elect())[0]
     group.replicas[chosen].transfer_leadership(chosen)
@@ -367,7 +376,7 @@ def test_a_wish_to_lead_is_passed_on(new_group):
     assert group.leading() == chosen
 
 
-def test_a_transfer_that_fails_is_given_up_and_refuses_proposals_meanwhile(new_group):
+def test_a_failing_transfer_rejects_proposals_until_it_is_aborted(new_group):
     group = new_group()
     first = group.elect()
     chosen = others_of(group, first)[0]
@@ -383,7 +392,7 @@ def test_a_transfer_that_fails_is_given_up_and_refuses_proposals_meanwhile(new_g
     group.agree_on(b"y")
 
 
-def test_answers_of_strangers_and_reports_of_others_are_refused(new_group):
+def test_responses_from_non_members_and_foreign_reports_are_rejected(new_group):
     group = new_group()
     told = []
     group.deliver = told.append

@@ -1,4 +1,4 @@
-"""Members in one loop: reads, sessions, refusals, snapshots, membership, transfer, stopping."""
+"""Nodes in one loop: reads, sessions, rejections, snapshots, membership, transfer, shutdown."""
 
 from __future__ import annotations
 
@@ -10,16 +10,28 @@ import time
 import pytest
 
 from harness.awaiting import until
-from harness.consensus.in_process_cluster import WAIT_S, members_of, pass_timeout, put, read, status
+from harness.consensus.in_process_cluster import (
+    WAIT_S,
+    expire_election_timeout,
+    open_in_process_cluster,
+    put,
+    read,
+    status,
+)
 from onceflow_consensus.errors import GroupUnreachable, RequestRefused, StorageFailed
 from onceflow_consensus.paxos.messages import PaxosKind
 from onceflow_consensus.raft.messages import MessageKind
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.replica import Engine
 from onceflow_consensus.server import administration, writes
-from onceflow_consensus.server.options import Timing
+from onceflow_consensus.server.options import ClusterTimingOptions
 from onceflow_consensus.storage.disk import OsDisk
-from onceflow_consensus.transport.codec import ChangeMember, Consistency, GetStatus, Transfer
+from onceflow_consensus.transport.codec import (
+    ChangeMember,
+    Consistency,
+    StatusRequest,
+    TransferLeadershipRequest,
+)
 
 
 @pytest.fixture(params=Engine)
@@ -28,7 +40,7 @@ def engine(request):
 
 
 async def test_every_consistency_reads_what_was_written(tmp_path, engine):
-    async with members_of(tmp_path, engine=engine) as members:
+    async with open_in_process_cluster(tmp_path, engine=engine) as members:
         await members.start()
         async with members.client() as client:
             await client.submit(put(b"k", b"v"))
@@ -38,13 +50,13 @@ async def test_every_consistency_reads_what_was_written(tmp_path, engine):
 
 
 async def test_a_follower_reads_as_the_leader_does(tmp_path, engine):
-    async with members_of(tmp_path, engine=engine) as members:
+    async with open_in_process_cluster(tmp_path, engine=engine) as members:
         await members.start()
         raft_leader = (await members.leader()).options.peer_id
         follower = next(each for each in members.running if each != raft_leader)
         following = members.running[follower]
         # A read that a pause makes late is refused, and asked again: here too, not at the leader.
-        following.tell_leader = lambda _: None
+        following.set_leader_hint = lambda _: None
         following.outbox.leader_address = ""
         patient = members.client(follower, silence_s=WAIT_S)
         async with members.client() as client, patient as other:
@@ -55,8 +67,8 @@ async def test_a_follower_reads_as_the_leader_does(tmp_path, engine):
             assert following.counters.queries_total == 21
 
 
-async def test_a_bounded_read_is_refused_without_a_leader(tmp_path):
-    async with members_of(tmp_path) as members:
+async def test_a_bounded_read_is_rejected_without_a_leader(tmp_path):
+    async with open_in_process_cluster(tmp_path) as members:
         await members.start()
         async with members.client() as client:
             await client.submit(put(b"k", b"v"))
@@ -69,7 +81,7 @@ async def test_a_bounded_read_is_refused_without_a_leader(tmp_path):
 
 
 async def test_many_commands_become_few_entries(tmp_path):
-    async with members_of(tmp_path) as members:
+    async with open_in_process_cluster(tmp_path) as members:
         await members.start()
         async with members.client() as client:
             await client.submit(put(b"k", b"v"))
@@ -88,8 +100,8 @@ async def test_many_commands_become_few_entries(tmp_path):
             assert leading.counters.commands_total >= 1001
 
 
-async def test_a_command_that_is_too_large_is_refused_for_good(tmp_path):
-    async with members_of(tmp_path, 1) as members:
+async def test_an_oversized_command_is_rejected_permanently(tmp_path):
+    async with open_in_process_cluster(tmp_path, 1) as members:
         await members.start()
         async with members.client() as client:
             with pytest.raises(RequestRefused, match="at most 1048576 bytes"):
@@ -97,8 +109,8 @@ async def test_a_command_that_is_too_large_is_refused_for_good(tmp_path):
             await client.submit(put(b"k", b"v"))
 
 
-async def test_wrong_tokens_and_groups_are_refused(tmp_path):
-    async with members_of(tmp_path, 1, client_token="right") as members:
+async def test_wrong_tokens_and_groups_are_rejected(tmp_path):
+    async with open_in_process_cluster(tmp_path, 1, client_token="right") as members:
         await members.start()
         async with members.client(token="wrong") as client:
             with pytest.raises(RequestRefused, match="NOT_AUTHENTICATED"):
@@ -108,17 +120,19 @@ async def test_wrong_tokens_and_groups_are_refused(tmp_path):
 
 
 async def test_a_member_of_another_group_is_kept_out(tmp_path):
-    async with members_of(tmp_path) as members:
+    async with open_in_process_cluster(tmp_path) as members:
         await members.start(1, 2)
         await members.elect(1)
         await members.start(3, cluster_id="another")
         stranger = members.running[3]
-        await until(lambda: "another cluster" in stranger.links.refusal_of(1))
+        await until(lambda: "another cluster" in stranger.links.get_connect_error(1))
         assert members.running[1].counters.connections_refused_total > 0
 
 
 async def test_a_log_is_compacted_and_a_laggard_gets_a_snapshot(tmp_path, engine):
-    async with members_of(tmp_path, snapshot_log_bytes=20_000, engine=engine) as members:
+    async with open_in_process_cluster(
+        tmp_path, snapshot_log_bytes=20_000, engine=engine
+    ) as members:
         await members.start(1, 2)
         leading = await members.elect(1)
         async with members.client(1, 2) as client:
@@ -141,7 +155,7 @@ async def test_a_log_is_compacted_and_a_laggard_gets_a_snapshot(tmp_path, engine
 
 
 async def test_a_member_joins_as_a_learner_and_is_promoted(tmp_path, engine):
-    async with members_of(tmp_path, engine=engine) as members:
+    async with open_in_process_cluster(tmp_path, engine=engine) as members:
         await members.start()
         async with members.client() as client:
             await client.submit(put(b"k", b"v"))
@@ -152,7 +166,7 @@ async def test_a_member_joins_as_a_learner_and_is_promoted(tmp_path, engine):
             leading = await members.leader()
             await until(lambda: joined.data.applied_index == leading.data.applied_index)
             await client.ask(lambda number: ChangeMember(number, "v", 4))
-            found = await status(client, GetStatus)
+            found = await status(client, StatusRequest)
             assert [(each["id"], each["role"]) for each in found["members"]] == [
                 (1, "voter"), (2, "voter"), (3, "voter"), (4, "voter"),
             ]  # fmt: skip
@@ -161,7 +175,7 @@ async def test_a_member_joins_as_a_learner_and_is_promoted(tmp_path, engine):
 
 
 async def test_a_removed_id_is_not_given_out_again(tmp_path):
-    async with members_of(tmp_path) as members:
+    async with open_in_process_cluster(tmp_path) as members:
         await members.start()
         async with members.client() as client:
             await client.submit(put(b"k", b"v"))
@@ -178,8 +192,8 @@ async def test_a_removed_id_is_not_given_out_again(tmp_path):
             await client.submit(put(b"k", b"after"))
 
 
-async def test_a_change_that_comes_too_early_is_repeated_and_one_that_never_fits_refused(tmp_path):
-    async with members_of(tmp_path, size=1) as members:
+async def test_a_change_that_comes_too_early_is_repeated_and_one_that_never_fits_rejected(tmp_path):
+    async with open_in_process_cluster(tmp_path, size=1) as members:
         await members.start()
         leading = await members.leader()
         # A client that takes a pause for silence asks twice, and is refused once more.
@@ -196,16 +210,16 @@ async def test_a_change_that_comes_too_early_is_repeated_and_one_that_never_fits
 
 
 async def test_leadership_is_handed_over(tmp_path, engine):
-    async with members_of(tmp_path, engine=engine) as members:
+    async with open_in_process_cluster(tmp_path, engine=engine) as members:
         await members.start()
         async with members.client() as client:
             await client.submit(put(b"k", b"v"))
             leading = await members.leader()
             to = next(each for each in (1, 2, 3) if each != leading.options.peer_id)
-            await client.ask(lambda number: Transfer(number, to))
+            await client.ask(lambda number: TransferLeadershipRequest(number, to))
             assert members.running[to].role is Role.LEADER
             with pytest.raises(RequestRefused, match="not a voter"):
-                await client.ask(lambda number: Transfer(number, 9))
+                await client.ask(lambda number: TransferLeadershipRequest(number, 9))
             await client.submit(put(b"k", b"after"))
 
 
@@ -226,8 +240,8 @@ def lose_invitations(member, is_lost):
 
 
 async def test_a_transfer_whose_only_message_is_lost_is_tried_again(tmp_path, engine, monkeypatch):
-    monkeypatch.setattr(administration, "_TRY_TIMEOUTS", 1)
-    async with members_of(tmp_path, engine=engine) as members:
+    monkeypatch.setattr(administration, "_TRANSFER_RETRY_TIMEOUTS", 1)
+    async with open_in_process_cluster(tmp_path, engine=engine) as members:
         await members.start()
         leading = await members.leader()
         to = next(each for each in (1, 2, 3) if each != leading.options.peer_id)
@@ -237,23 +251,29 @@ async def test_a_transfer_whose_only_message_is_lost_is_tried_again(tmp_path, en
             leading.replica.state.elections._window_ticks *= 2
         async with members.client(silence_s=WAIT_S) as client, members.client() as other:
             # Both hear of the end, also if nobody asks again.
-            first = asyncio.create_task(client.ask(lambda number: Transfer(number, to)))
+            first = asyncio.create_task(
+                client.ask(lambda number: TransferLeadershipRequest(number, to))
+            )
             await until(lambda: missed)
-            second = asyncio.create_task(other.ask(lambda number: Transfer(number, to)))
-            await until(lambda: len(leading.administration._handover.askers) == 2)
-            pass_timeout(leading)
+            second = asyncio.create_task(
+                other.ask(lambda number: TransferLeadershipRequest(number, to))
+            )
+            await until(lambda: len(leading.administration._pending_transfer.askers) == 2)
+            expire_election_timeout(leading)
             await asyncio.gather(first, second)
         assert members.running[to].role is Role.LEADER
 
 
-async def test_a_transfer_goes_on_from_whoever_is_elected_meanwhile(tmp_path, engine):
-    async with members_of(tmp_path, engine=engine) as members:
+async def test_a_transfer_continues_from_whoever_is_elected_meanwhile(tmp_path, engine):
+    async with open_in_process_cluster(tmp_path, engine=engine) as members:
         await members.start()
         leading = members.running[1]
         to, other = 2, 3
         missed = lose_invitations(members.running[to], lambda _: leading.role is Role.LEADER)
         async with members.client() as client:
-            transfer = asyncio.create_task(client.ask(lambda number: Transfer(number, to)))
+            transfer = asyncio.create_task(
+                client.ask(lambda number: TransferLeadershipRequest(number, to))
+            )
             await until(lambda: missed)
             leading.replica.transfer_leadership(other)
             leading.wake()
@@ -264,26 +284,28 @@ async def test_a_transfer_goes_on_from_whoever_is_elected_meanwhile(tmp_path, en
 
 async def test_a_member_that_cannot_lead_is_named_and_the_group_works_on(tmp_path, monkeypatch):
     monkeypatch.setattr(administration, "_TRANSFER_TIMEOUTS", 1)
-    async with members_of(tmp_path) as members:
+    async with open_in_process_cluster(tmp_path) as members:
         await members.start()
         leading = await members.leader()
         deaf, gone = (each for each in (1, 2, 3) if each != leading.options.peer_id)
         missed = lose_invitations(members.running[deaf], lambda _: True)
         async with members.client() as client:
-            transfer = asyncio.create_task(client.ask(lambda number: Transfer(number, deaf)))
+            transfer = asyncio.create_task(
+                client.ask(lambda number: TransferLeadershipRequest(number, deaf))
+            )
             await until(lambda: missed)
-            pass_timeout(leading)
+            expire_election_timeout(leading)
             with pytest.raises(RequestRefused, match=f"node {deaf} did not become the leader"):
                 await transfer
             await members.stop(gone)
             await until(lambda: gone not in leading.links.connected)
             with pytest.raises(RequestRefused, match=f"node {gone} is not connected"):
-                await client.ask(lambda number: Transfer(number, gone))
+                await client.ask(lambda number: TransferLeadershipRequest(number, gone))
             await client.submit(put(b"k", b"after"))
 
 
-async def test_a_leader_that_stops_in_order_leaves_another_one_behind(tmp_path, monkeypatch):
-    async with members_of(tmp_path) as members:
+async def test_a_leader_hands_over_leadership_on_graceful_shutdown(tmp_path, monkeypatch):
+    async with open_in_process_cluster(tmp_path) as members:
         await members.start()
         async with members.client(2, 3) as client:
             await client.submit(put(b"k", b"v"))
@@ -297,8 +319,8 @@ async def test_a_leader_that_stops_in_order_leaves_another_one_behind(tmp_path, 
         assert (await members.leader()).counters.elections_won_total == 1
 
 
-async def test_a_failed_disk_stops_the_member_and_the_others_go_on(tmp_path):
-    async with members_of(tmp_path) as members:
+async def test_a_failed_disk_stops_the_member_and_the_others_continue(tmp_path):
+    async with open_in_process_cluster(tmp_path) as members:
         await members.start()
         async with members.client() as client:
             await client.submit(put(b"k", b"v"))
@@ -329,7 +351,9 @@ async def test_a_group_elects_also_if_a_vote_takes_longer_than_a_campaign(
 
     # Written by threads, so that time goes on for the others meanwhile.
     monkeypatch.setattr(writes, "QUICK_WRITE_BYTES", -1)
-    async with members_of(tmp_path, engine=engine, timing=Timing(tick_ms=4)) as members:
+    async with open_in_process_cluster(
+        tmp_path, engine=engine, timing=ClusterTimingOptions(tick_ms=4)
+    ) as members:
         await members.start()
         monkeypatch.setattr(OsDisk, "sync", sync_late)
         async with members.client(timeout_s=WAIT_S) as client:
@@ -337,7 +361,7 @@ async def test_a_group_elects_also_if_a_vote_takes_longer_than_a_campaign(
 
 
 async def test_a_stalled_disk_makes_another_member_lead(tmp_path):
-    async with members_of(tmp_path, timing=Timing()) as members:
+    async with open_in_process_cluster(tmp_path, timing=ClusterTimingOptions()) as members:
         await members.start()
         async with members.client() as client:
             await client.submit(put(b"k", b"v"))

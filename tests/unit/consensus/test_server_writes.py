@@ -1,4 +1,6 @@
-"""Writes of a member: durable before anything is promised, in order, by the loop or its thread."""
+"""A node's writes are ordered and durable before any promise, whether the loop or the writer thread
+performs them.
+"""
 
 from __future__ import annotations
 
@@ -67,18 +69,18 @@ async def until_idle(queue):
     await until(lambda: not queue.oldest_wait_s)
 
 
-async def test_a_small_write_is_made_at_once_in_the_loop(writes):
+async def test_a_small_write_runs_immediately_in_the_loop(writes):
     writes.submit(SMALL, (promise(1),))
     assert writes.tested_log.noted == [("durable", 1), ("taken", 1), ("promised", 1)]
     assert writes.tested_log.threads == [threading.current_thread().name]
 
 
-async def test_a_large_write_is_made_by_the_thread_and_small_ones_follow_it(writes):
+async def test_a_large_write_runs_in_the_thread_and_small_ones_follow_it(writes):
     log = writes.tested_log
     log.may_write.clear()
     writes.submit(LARGE, (promise(2),))
     writes.submit(SMALL, (promise(1),))
-    writes.deliver_in_order((promise(3),))
+    writes.deliver_after_pending_writes((promise(3),))
     assert log.noted == []
     log.may_write.set()
     await until_idle(writes)
@@ -92,7 +94,7 @@ async def test_a_large_write_is_made_by_the_thread_and_small_ones_follow_it(writ
 
 
 async def test_promises_without_a_write_wait_for_nothing_if_nothing_is_under_way(writes):
-    writes.deliver_in_order((promise(3),))
+    writes.deliver_after_pending_writes((promise(3),))
     assert writes.tested_log.noted == [("promised", 3)]
 
 
@@ -130,7 +132,7 @@ async def test_a_write_that_fails_in_the_loop_promises_nothing(writes):
     assert log.noted == []
 
 
-async def test_a_write_that_fails_in_the_thread_is_told_once(writes):
+async def test_a_write_that_fails_in_the_thread_is_reported_once(writes):
     log = writes.tested_log
     log.failure = StorageFailed("as the test wants")
     writes.submit(LARGE, (promise(2),))

@@ -63,7 +63,7 @@ def test_a_produce_without_acks_expects_no_answer(version: int, acks: int, *, ex
     assert request.expects_response is expects
 
 
-def test_of_an_unknown_request_the_header_is_enough() -> None:
+def test_only_the_header_of_an_unknown_request_is_parsed() -> None:
     request = parse_request(request_frame(Api.FETCH, 16, b"\xff\xff"))
     assert (request.api, request.client_id, request.transactional_id) == (1, "me", None)
 
@@ -155,7 +155,7 @@ def test_the_error_of_an_end_txn_is_read(version: int) -> None:
 
 
 @pytest.mark.parametrize("number", [0, 1, 127, 128, 300, 70_000])
-def test_variable_lengths_come_back(number: int) -> None:
+def test_varints_round_trip(number: int) -> None:
     writer = Writer(flexible=True)
     writer.varint(number)
     assert Reader(bytes(writer.data), flexible=True).varint() == number

@@ -1,4 +1,4 @@
-"""What is missing is unpacked, or named with the one command that installs it."""
+"""Missing prerequisites are unpacked, or reported with one command that installs them."""
 
 from __future__ import annotations
 
@@ -52,7 +52,9 @@ def machine(tmp_path, monkeypatch):
         ("brew", "brew install openssl postgresql prometheus"),
     ],
 )
-def test_what_cannot_be_unpacked_is_named_with_one_command(machine, capsys, manager, command):
+def test_packages_that_cannot_be_unpacked_are_reported_with_one_install_command(
+    machine, capsys, manager, command
+):
     machine({manager: "echo 'no network' >&2; exit 100"})
     machine(dict.fromkeys(EVERYTHING - {"openssl", "initdb", "promtool"}, ""))
     assert prerequisites.main([]) == 2
@@ -68,11 +70,11 @@ def test_a_machine_that_has_everything_is_left_alone(machine, capsys, tmp_path):
     assert not (tmp_path / "cache").exists()
 
 
-def test_what_is_missing_is_unpacked_once_and_runs_with_its_libraries(machine, capsys, tmp_path):
+def test_a_missing_package_is_unpacked_once_and_runs_with_its_libraries(machine, capsys, tmp_path):
     machine({"apt-get": APT_GET, "dpkg": DPKG})
     assert prerequisites.main(["openssl"]) == 0
     assert "unpacking, without installing: openssl" in capsys.readouterr().out
-    program = prerequisites.needed("openssl")
+    program = prerequisites.require_program("openssl")
     said = subprocess.run([program, "x"], capture_output=True, text=True, check=True).stdout
     [root] = (tmp_path / "cache").glob("debian-*")
     assert said.split() == [f"{root}/usr/lib/x86_64-linux-gnu", f"{root}/etc/ssl/openssl.cnf", "x"]
@@ -104,9 +106,9 @@ def test_a_package_without_its_program_is_missing(machine, capsys):
 
 
 @pytest.mark.parametrize(("ci", "end"), [("true", pytest.fail), ("", pytest.skip)])
-def test_a_test_without_its_program_fails_in_ci_and_is_skipped_elsewhere(
+def test_a_test_without_its_program_fails_in_ci_and_is_skipped_locally(
     machine, monkeypatch, ci, end
 ):
     monkeypatch.setenv("CI", ci)
     with pytest.raises(end.Exception, match="openssl is missing: `make programs`"):
-        prerequisites.needed("openssl")
+        prerequisites.require_program("openssl")

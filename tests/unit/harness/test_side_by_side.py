@@ -1,4 +1,4 @@
-"""What two runs side by side count, and when they fail."""
+"""How two parallel test runs are counted, and when they fail."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from side_by_side import CLOSING_LINE, FAILURE_LINE, cost_report, counted, parse
         ("12 apples passed the gate in 3 days", None),
     ],
 )
-def test_a_closing_line_is_counted_and_no_other(line, counts):
+def test_only_the_pytest_summary_line_is_counted(line, counts):
     assert bool(CLOSING_LINE.match(line)) == (counts is not None)
     if counts is not None:
         assert counted(line) == counts
@@ -57,7 +57,7 @@ def test_any_failure_fails_and_so_does_a_run_without_tests(codes, passed, code):
         ("ERROR in the log of a worker", False),
     ],
 )
-def test_what_failed_is_named_again_at_the_end(line, is_failure):
+def test_failed_tests_are_listed_again_at_the_end(line, is_failure):
     assert bool(FAILURE_LINE.match(line)) == is_failure
 
 

@@ -1,4 +1,4 @@
-"""A defect that lets hundreds of tests stand still ends the run, instead of hours later."""
+"""A defect that stalls hundreds of tests ends the run early instead of after hours."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_it(number):
 """
 
 
-def test_the_second_test_that_stands_still_is_the_last(tmp_path):
+def test_the_run_stops_after_the_second_stalled_test(tmp_path):
     (tmp_path / "test_stuck.py").write_text(STUCK)
     (tmp_path / "pytest.ini").write_text("[pytest]\ntimeout = 0.1\ntimeout_func_only = true\n")
     run = subprocess.run(

@@ -1,32 +1,33 @@
-"""Branches that earlier owners left in two-phase sinks: how takeovers and regular scans end them.
+"""Recovery of the prepared transactions (branches) that previous owners left in two-phase sinks
+(participants). Takeovers and periodic scans both perform this recovery.
 
-``resolve_branches`` and ``scan_branches`` yield effects. Each effect is answered by exactly one of
-its events, and nothing else is under way meanwhile. If participants or brokers do not answer, the
-engine asks them again, for as long as it takes, with an alarm.
+``resolve_branches`` and ``scan_branches`` yield effects, one at a time. Each effect gets exactly
+one event as its response. If participants or brokers do not respond, the engine raises an alert and
+retries indefinitely.
 
-**A takeover.** If k of a marker names the epoch of a branch, the epoch is committed: *presence is
-proof*. Absence is proof only if the incarnation is fenced after the branch was listed, and the
-markers of all the app's partitions are read after that: by then every transaction that was on its
-way is committed or dead. Hence the order list, fence, read, act, on the listed branches alone. An
-owner that released its partition is alive elsewhere: only its proven branches are committed, and it
-handles the others itself. For an owner that did not release it, every participant's marker row is
-raised, so that a PREPARE that is still on its way fails; then the branches are listed again.
+**Takeover.** A commit marker names the last committed epoch that wrote to participants. If that is
+the epoch of a branch, the epoch is committed: *presence is proof*. The absence of such a marker
+proves an abort only if the incarnation is fenced after the branch was listed, and the markers of
+all the app's partitions are read after that: by then every transaction in flight is committed or
+aborted. Hence the order list, fence, read, act, on the listed branches only. An owner that released
+its partition is still running: only its proven branches are committed, and it handles the others
+itself. An owner that did not release it is fenced in every participant's marker row, so that a
+PREPARE in flight fails; then the branches are listed again.
 
-After that the marker rows are compared with Kafka: a row behind a committed epoch, or ahead of
-every one, means that either side was restored or lost commits.
+Finally the marker rows are compared with Kafka. A row that is behind a committed epoch, or ahead of
+all of them, means that one side was restored from a backup or lost commits.
 
-**The scan** finds three kinds. Our own branches of aborted attempts, whose PREPARE arrived late.
-Our own branch of the last committed epoch, which a participant shows again after it was restored to
-an earlier time. And branches of incarnations that no marker names as an owner: they released
-everything and died, or their partitions were taken over before their last PREPARE arrived. No
-takeover will look at these.
+**The scan** finds three kinds of branch that no takeover checks: our own branches of aborted
+attempts, whose PREPARE arrived late; our own branch of the last committed epoch, which reappears
+after a participant was restored from a backup; and branches of incarnations that no marker names as
+an owner, because they released everything and died, or were taken over before their last PREPARE
+arrived.
 
-Such an incarnation may still be alive and claim again at any moment. So it is fenced first, then
-its branches are listed, and only then are the markers read again. A listed branch was prepared
-before this reading. So either the fence ended its transaction, or the incarnation claimed again in
-between, is named as an owner, and is left alone. Any other order would lose rows of a living
-worker. The scan commits no branch of another incarnation and raises no marker row: only takeovers
-do that.
+Such an incarnation may still be running and claim a partition at any time. So it is fenced first,
+then its branches are listed, and only then are the markers read again. A listed branch was prepared
+before this read. So either the fence ended its transaction, or the incarnation claimed again in
+between, is named as an owner, and is left alone. Any other order would lose rows of a running
+worker. Only takeovers commit branches of other incarnations or fence marker rows.
 """
 
 from __future__ import annotations
@@ -38,30 +39,35 @@ from typing import TypeVar, cast
 
 from msgspec import Struct, field
 
-from onceflow.decisions.commit.marker import NO_COMMIT_EPOCH, CommittedOffset, Handover, Marker
-from onceflow.decisions.commit.retry_backoff import Waits
+from onceflow.decisions.commit.marker import (
+    NO_COMMIT_EPOCH,
+    CommitMarker,
+    CommittedOffset,
+    ReleaseState,
+)
+from onceflow.decisions.commit.retry_backoff import RetryBackoff
 from onceflow.errors import invariant
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 
-Answer = TypeVar("Answer", bound=Struct)
+ResponseT = TypeVar("ResponseT", bound=Struct)
 
 
-def answered(event: object, kind: type[Answer]) -> Answer:
-    """Return the event that answers an effect."""
+def expect_response(event: object, kind: type[ResponseT]) -> ResponseT:
+    """Check that the response to an effect has the expected type, and return it."""
     invariant(
         isinstance(event, kind),
         "INV-TAKEOVER-2: a response must match the pending request",
         asked=kind,
         event=event,
     )
-    return cast("Answer", event)
+    return cast("ResponseT", event)
 
 
-BranchAt = tuple[str, BranchId]
-"""The name of a participant, and a branch in it."""
+ParticipantBranch = tuple[str, BranchId]
+"""The name of a two-phase sink, and the id of a prepared transaction in that sink."""
 
 
-class Participants(Enum):
+class TwoPhaseSinkPresence(Enum):
     """Whether an app has two-phase sinks."""
 
     NONE = auto()
@@ -72,13 +78,18 @@ class Participants(Enum):
 
 
 class FenceIncarnations(Struct, frozen=True):
-    """``init_transactions`` with both transactional ids, ``<app>.<incarnation>.0`` and ``.1``."""
+    """Effect: fence the Kafka producers of these worker incarnations.
+
+    The engine calls ``init_transactions`` with both transactional ids of each incarnation:
+    ``<app>.<incarnation>.0`` and ``.1``.
+    """
 
     incarnations: frozenset[Incarnation]
 
 
 class ListBranches(Struct, frozen=True):
-    """Wait, then list the prepared branches of these incarnations in every participant.
+    """Effect: list the prepared transactions of these incarnations in every two-phase sink, after a
+    delay of ``after_s``.
 
     ``incarnations``: None for all incarnations. Answered by ``BranchesListed``.
     """
@@ -88,41 +99,49 @@ class ListBranches(Struct, frozen=True):
 
 
 class ReadAllMarkers(Struct, frozen=True):
-    """Read offsets and markers of *all* partitions that the app consumes, stable.
+    """Read the stable offsets and commit markers of *all* partitions that the app consumes.
 
-    Begun only when everything before it is done: the answer must be younger than the fence and the
-    list. Answered by ``AllMarkersRead``.
+    Starts only after all earlier effects have completed, because the result must be newer than the
+    fence and the branch listing. Answered by ``AllMarkersRead``.
     """
 
 
 class FinishBranches(Struct, frozen=True):
-    """Commit some branches and roll others back. Answered by ``BranchesFinished``."""
+    """Effect: commit some prepared sink transactions, and roll others back.
 
-    commits: frozenset[BranchAt]
-    roll_backs: frozenset[BranchAt]
+    The response is ``BranchesFinished``.
+    """
+
+    commits: frozenset[ParticipantBranch]
+    roll_backs: frozenset[ParticipantBranch]
 
 
-class RaiseMarkers(Struct, frozen=True):
-    """Raise the marker rows of these incarnations in every participant.
+class FenceMarkerRows(Struct, frozen=True):
+    """Effect: stop these incarnations from preparing transactions in any two-phase sink.
 
-    Tried only once: a row that cannot be raised may be held by a branch, which has to be listed
-    first. Answered by ``MarkersRaised`` or ``RaiseRefused``.
+    The fence is written to each incarnation's marker row in the sink. It is tried only once,
+    because a prepared transaction may lock that row and has to be listed first. The response is
+    ``MarkerRowsFenced`` or ``MarkerFenceRejected``.
     """
 
     incarnations: frozenset[Incarnation]
 
 
 class ReadMarkerRows(Struct, frozen=True):
-    """Read the marker rows of these incarnations. Answered by ``MarkerRowsRead``."""
+    """Effect: read the last epoch that each of these incarnations committed in each sink.
+
+    The response is ``MarkerRowsRead``.
+    """
 
     incarnations: frozenset[Incarnation]
 
 
-class Resolved(Struct, frozen=True):
-    """Participants have nothing left that the taken partitions need.
+class BranchesResolved(Struct, frozen=True):
+    """No prepared sink transaction that affects the acquired partitions is left.
 
-    ``settled``: owners that did not release and cannot prepare any more, each with its last proven
-    epoch; 0 if none with participants was committed.
+    ``settled`` has an entry for each previous owner that did not release its partitions and is now
+    fenced in the sinks. The value is the owner's last committed epoch that wrote to two-phase
+    sinks, or 0 if there is none.
     """
 
     settled: Mapping[Incarnation, CommitEpoch] = field(
@@ -130,8 +149,8 @@ class Resolved(Struct, frozen=True):
     )
 
 
-class Contradiction(Enum):
-    """How a participant's marker row contradicts what Kafka committed."""
+class SinkMismatch(Enum):
+    """The way in which a participant's marker row contradicts Kafka's commits."""
 
     BEHIND = auto()
     """Rows of committed epochs are missing in the participant."""
@@ -139,24 +158,33 @@ class Contradiction(Enum):
     """The participant has rows of an epoch that is not committed in Kafka."""
 
 
-class HeuristicFound(Struct, frozen=True):
-    """A participant and Kafka contradict each other: record it for ever, exit 4."""
+class HeuristicOutcomeFound(Struct, frozen=True):
+    """A two-phase sink and Kafka disagree about which epochs are committed.
+
+    The worker records the mismatch permanently and exits with code 4.
+    """
 
     message: str
     participant: str
     branch: BranchId
-    """The last epoch that one of them shows and the other does not."""
-    contradiction: Contradiction
+    """The last epoch that only one of the two sides has committed."""
+    contradiction: SinkMismatch
 
 
 class SinksMissing(Struct, frozen=True):
-    """An owner wrote into sinks that the app does not have, and did not end in order: exit 2."""
+    """A previous owner wrote to sinks that are no longer configured.
+
+    That owner did not stop cleanly, so the worker exits with code 2.
+    """
 
     message: str
 
 
-class ScanEnded(Struct, frozen=True):
-    """The scan is over; has the number of branches that it rolled back."""
+class OrphanScanFinished(Struct, frozen=True):
+    """The scan for orphaned sink transactions has finished.
+
+    ``rolled_back`` is the number of prepared transactions that the scan rolled back.
+    """
 
     rolled_back: int
 
@@ -166,10 +194,10 @@ BranchEffect = (
     | ListBranches
     | ReadAllMarkers
     | FinishBranches
-    | RaiseMarkers
+    | FenceMarkerRows
     | ReadMarkerRows
 )
-"""Effects that resolutions and scans have in common."""
+"""The effects that both `resolve_branches` and `scan_branches` yield."""
 
 
 # Events
@@ -180,15 +208,18 @@ class IncarnationsFenced(Struct, frozen=True):
 
 
 class BranchesListed(Struct, frozen=True):
-    """Result of ``ListBranches``.
+    """The prepared sink transactions that ``ListBranches`` found.
+
+    Only the periodic scan uses ``dropped`` and ``committed``. Both are copied from
+    ``CommitStateMachine.branch`` at the same moment, after the sinks were listed.
 
     Args:
-        branches: all branches of the incarnations in question.
-        dropped: for a scan, ``CommitEpochs.branch.dropped``, taken after the list was read.
-        committed: for a scan, ``CommitEpochs.branch.last_committed``, taken with it.
+        branches: all prepared transactions of the requested incarnations.
+        dropped: the epochs whose sink transactions this worker aborted.
+        committed: this worker's last committed epoch that wrote to two-phase sinks.
     """
 
-    branches: frozenset[BranchAt]
+    branches: frozenset[ParticipantBranch]
     dropped: frozenset[CommitEpoch] = frozenset()
     committed: CommitEpoch = NO_COMMIT_EPOCH
 
@@ -200,24 +231,31 @@ class AllMarkersRead(Struct, frozen=True):
 
 
 class BranchesFinished(Struct, frozen=True):
-    """Result of ``FinishBranches``; ``missing``: to be committed, but neither listed nor shown."""
+    """The sinks have performed the commits and rollbacks of ``FinishBranches``.
 
-    missing: frozenset[BranchAt] = frozenset()
+    ``missing`` holds the sink transactions that could not be committed. They were neither prepared
+    nor already committed.
+    """
+
+    missing: frozenset[ParticipantBranch] = frozenset()
 
 
-class MarkersRaised(Struct, frozen=True):
-    """Result of ``RaiseMarkers``: no late PREPARE of these incarnations can succeed any more."""
+class MarkerRowsFenced(Struct, frozen=True):
+    """``FenceMarkerRows`` succeeded: these incarnations can no longer prepare in any sink."""
 
 
-class RaiseRefused(Struct, frozen=True):
-    """Result of ``RaiseMarkers``: a participant refused; its branches have to be listed first."""
+class MarkerFenceRejected(Struct, frozen=True):
+    """``FenceMarkerRows`` failed in a sink.
+
+    The sink's prepared transactions have to be listed before the next try.
+    """
 
 
 class MarkerRowsRead(Struct, frozen=True):
     """Result of ``ReadMarkerRows``: the last committed epoch by participant and incarnation.
 
-    It has an entry for every configured participant and every incarnation in question: 0 if that
-    incarnation never committed there.
+    It has an entry for every configured participant and every requested incarnation. The value is 0
+    if that incarnation never committed there.
     """
 
     rows: Mapping[tuple[str, Incarnation], CommitEpoch]
@@ -228,17 +266,20 @@ BranchEvent = (
     | BranchesListed
     | AllMarkersRead
     | BranchesFinished
-    | MarkersRaised
-    | RaiseRefused
+    | MarkerRowsFenced
+    | MarkerFenceRejected
     | MarkerRowsRead
 )
-"""Events that answer them."""
+"""The events that respond to a `BranchEffect`."""
 
 
-def epochs_named(
+def collect_committed_epochs(
     markers: Mapping[Partition, CommittedOffset],
 ) -> dict[Incarnation, frozenset[CommitEpoch]]:
-    """Return per incarnation the k of its markers: committed epochs with participants."""
+    """Return the committed epochs that the commit markers name, per incarnation.
+
+    Each marker names its incarnation's last committed epoch that wrote to two-phase sinks.
+    """
     named: dict[Incarnation, frozenset[CommitEpoch]] = {}
     for committed in markers.values():
         marker = committed.marker
@@ -248,88 +289,103 @@ def epochs_named(
     return named
 
 
-def is_proven(at: BranchAt, proven: Mapping[Incarnation, frozenset[CommitEpoch]]) -> bool:
-    """Return whether the epoch of a branch is among those that `epochs_named` returned."""
-    return at[1].commit_epoch in proven.get(at[1].incarnation, ())
+def is_proven(
+    branch: ParticipantBranch, proven: Mapping[Incarnation, frozenset[CommitEpoch]]
+) -> bool:
+    """Return whether Kafka committed the epoch of a prepared sink transaction.
+
+    ``proven`` is the result of `collect_committed_epochs`.
+    """
+    return branch[1].commit_epoch in proven.get(branch[1].incarnation, ())
 
 
 def resolve_branches(
-    own: Incarnation, taken: Mapping[Partition, CommittedOffset]
-) -> Generator[BranchEffect, object, Resolved | HeuristicFound | SinksMissing | None]:
-    """End the branches of all incarnations that the markers of taken partitions name, also our own.
+    own: Incarnation, acquired: Mapping[Partition, CommittedOffset]
+) -> Generator[
+    BranchEffect, object, BranchesResolved | HeuristicOutcomeFound | SinksMissing | None
+]:
+    """Commit or roll back the prepared sink transactions of previous owners.
 
-    No transaction of ours is open meanwhile.
+    This covers every incarnation that the commit markers of the acquired partitions name, including
+    our own. This worker has no open transaction meanwhile.
 
     Returns:
-        None if these markers have changed meanwhile, so that everything has to begin again.
+        None if those markers have changed meanwhile. The takeover then has to begin again.
     """
-    named, held = frozenset(each.incarnation for each in markers_of(taken)), unreleased(taken)
+    named, held = (
+        frozenset(each.incarnation for each in extract_markers(acquired)),
+        find_unreleased_owners(acquired),
+    )
     if not named:
-        return Resolved()
+        return BranchesResolved()
     held -= {own}
-    proven, missing = epochs_named(taken), frozenset[BranchAt]()
-    waits, after_s, is_raised = Waits(), 0.0, not held
+    proven, missing = collect_committed_epochs(acquired), frozenset[ParticipantBranch]()
+    backoff, after_s, is_fenced = RetryBackoff(), 0.0, not held
     while True:
-        found = answered((yield ListBranches(named, after_s)), BranchesListed).branches
+        found = expect_response((yield ListBranches(named, after_s)), BranchesListed).branches
         after_s = 0.0
         # Absence proves no abort of an owner that released: it is alive, and decides itself.
-        judged = held | {own}
+        decidable = held | {own}
         listed = frozenset(
             at
             for at in found
-            if at[1].incarnation in named and (is_proven(at, proven) or at[1].incarnation in judged)
+            if at[1].incarnation in named
+            and (is_proven(at, proven) or at[1].incarnation in decidable)
         )
         if listed:
-            gone = yield from _end_listed(own, taken, listed, proven)
+            gone = yield from _finish_listed_branches(own, acquired, listed, proven)
             if gone is None:
                 return None
             missing |= gone
-        elif is_raised:
+        elif is_fenced:
             break
-        if is_raised:
+        if is_fenced:
             continue
-        # A branch that was prepared between the list and the raise is still there: list again.
-        event = yield RaiseMarkers(held)
-        if isinstance(event, RaiseRefused):
-            waits.participant_refused()
-            waits.given_up()
-            after_s = waits.take()
+        # A branch that was prepared between the listing and the fence is still there: list again.
+        event = yield FenceMarkerRows(held)
+        if isinstance(event, MarkerFenceRejected):
+            backoff.on_participant_failed()
+            backoff.count_abort()
+            after_s = backoff.take_delay()
         else:
-            is_raised = bool(answered(event, MarkersRaised))
+            is_fenced = bool(expect_response(event, MarkerRowsFenced))
     invariant(
-        is_raised and not listed,
+        is_fenced and not listed,
         "INV-2PC-4: no branch of a superseded incarnation may remain after recovery",
         listed=listed,
         unreleased=held,
     )
-    rows = answered((yield ReadMarkerRows(named)), MarkerRowsRead).rows
+    rows = expect_response((yield ReadMarkerRows(named)), MarkerRowsRead).rows
     last = {each: max(proven.get(each, ()), default=NO_COMMIT_EPOCH) for each in sorted(held)}
-    return _contradiction(markers_of(taken), missing, last, rows) or Resolved(last)
+    return _find_sink_mismatch(extract_markers(acquired), missing, last, rows) or BranchesResolved(
+        last
+    )
 
 
-def _end_listed(
+def _finish_listed_branches(
     own: Incarnation,
-    taken: Mapping[Partition, CommittedOffset],
-    listed: frozenset[BranchAt],
+    acquired: Mapping[Partition, CommittedOffset],
+    listed: frozenset[ParticipantBranch],
     proven: dict[Incarnation, frozenset[CommitEpoch]],
-) -> Generator[BranchEffect, object, frozenset[BranchAt] | None]:
-    """Commit the branches that markers prove, and roll back the others, behind a fence.
+) -> Generator[BranchEffect, object, frozenset[ParticipantBranch] | None]:
+    """Commit the prepared sink transactions of committed epochs, and roll back the rest.
 
-    Adds to ``proven`` what markers say by then.
+    Before a rollback, the transaction's incarnation is fenced and the commit markers are read
+    again. The committed epochs that this read finds are added to ``proven``.
 
     Returns:
-        the branches of committed epochs that were gone at their commit; None if the markers of the
-        taken partitions have changed.
+        the transactions that had to be committed but no longer existed. None if the markers of the
+        acquired partitions have changed.
     """
     unproven = frozenset(at[1].incarnation for at in listed if not is_proven(at, proven))
     fenced = unproven - {own}
     if fenced:
-        answered((yield FenceIncarnations(fenced)), IncarnationsFenced)
+        expect_response((yield FenceIncarnations(fenced)), IncarnationsFenced)
     if unproven:
-        markers = answered((yield ReadAllMarkers()), AllMarkersRead).markers
-        if any(markers[partition] != at for partition, at in taken.items()):
+        markers = expect_response((yield ReadAllMarkers()), AllMarkersRead).markers
+        if any(markers[partition] != at for partition, at in acquired.items()):
             return None
-        for incarnation, epochs in epochs_named(markers).items():
+        for incarnation, epochs in collect_committed_epochs(markers).items():
             proven[incarnation] = proven.get(incarnation, frozenset[CommitEpoch]()) | epochs
     commits = frozenset(at for at in listed if is_proven(at, proven))
     roll_backs = listed - commits
@@ -339,57 +395,65 @@ def _end_listed(
         roll_backs=roll_backs,
         fenced=fenced,
     )
-    return answered((yield FinishBranches(commits, roll_backs)), BranchesFinished).missing
+    return expect_response((yield FinishBranches(commits, roll_backs)), BranchesFinished).missing
 
 
-def _contradiction(
-    markers: Sequence[Marker],
-    missing: frozenset[BranchAt],
+def _find_sink_mismatch(
+    markers: Sequence[CommitMarker],
+    missing: frozenset[ParticipantBranch],
     last: Mapping[Incarnation, CommitEpoch],
     rows: Mapping[tuple[str, Incarnation], CommitEpoch],
-) -> HeuristicFound | SinksMissing | None:
-    """Compare the marker rows with Kafka.
+) -> HeuristicOutcomeFound | SinksMissing | None:
+    """Check that each sink's last committed epoch agrees with Kafka's commit markers.
 
     Args:
-        markers: of the taken partitions.
+        markers: the commit markers of the acquired partitions.
         missing: branches of committed epochs that were listed, but gone at their commit.
         last: the last proven epoch of owners that did not release.
-        rows: of ``MarkerRowsRead``.
+        rows: the last committed epoch per participant and incarnation.
     """
     configured = frozenset(participant for participant, _ in rows)
-    if (message := not_configured(markers, configured)) is not None:
+    if (message := explain_missing_sinks(markers, configured)) is not None:
         return SinksMissing(message)
     for participant, branch in sorted(missing):
-        shown = rows.get((participant, branch.incarnation), NO_COMMIT_EPOCH)
-        if shown < branch.commit_epoch:
-            return _behind(participant, branch, shown)
+        sink_epoch = rows.get((participant, branch.incarnation), NO_COMMIT_EPOCH)
+        if sink_epoch < branch.commit_epoch:
+            return _build_sink_behind_outcome(participant, branch, sink_epoch)
     newest = {m.incarnation: m for m in sorted(markers, key=lambda each: each.with_participants)}
-    for (participant, incarnation), shown in sorted(rows.items()):
+    for (participant, incarnation), sink_epoch in sorted(rows.items()):
         marker = newest.get(incarnation)
-        # Participants that were added to the app later had no part in the epoch: not behind.
+        # Participants that were added to the app later had no part in the epoch, so they are not
+        # behind.
         expected = NO_COMMIT_EPOCH
         if marker is not None and participant in marker.participants:
             expected = marker.with_participants
-        if shown < expected:
-            return _behind(participant, BranchId(incarnation, expected), shown)
-        if shown > last.get(incarnation, shown):
-            return _ahead(participant, BranchId(incarnation, shown), last[incarnation])
+        if sink_epoch < expected:
+            return _build_sink_behind_outcome(
+                participant, BranchId(incarnation, expected), sink_epoch
+            )
+        if sink_epoch > last.get(incarnation, sink_epoch):
+            return _build_sink_ahead_outcome(
+                participant, BranchId(incarnation, sink_epoch), last[incarnation]
+            )
     return None
 
 
-def markers_of(taken: Mapping[Partition, CommittedOffset]) -> list[Marker]:
-    return [found.marker for found in taken.values() if found.marker is not None]
+def extract_markers(offsets: Mapping[Partition, CommittedOffset]) -> list[CommitMarker]:
+    return [found.marker for found in offsets.values() if found.marker is not None]
 
 
-def not_configured(markers: Iterable[Marker], configured: AbstractSet[str]) -> str | None:
-    """Return why partitions cannot be claimed from owners that wrote into sinks the app lacks now.
+def explain_missing_sinks(
+    markers: Iterable[CommitMarker], configured: AbstractSet[str]
+) -> str | None:
+    """Return an error message if a previous owner wrote to sinks that are no longer configured.
 
-    None if the marker says that every branch was finished when the partition was released. Else a
-    branch may be left in a sink that nobody lists, and the claim would replace its proof.
+    There is no error if the owner finished all its sink transactions and released the partition.
+    Otherwise a prepared transaction may remain in a sink that no worker checks. Our first commit
+    would then overwrite the commit marker that shows its outcome.
     """
     for marker in sorted(markers, key=lambda each: each.incarnation):
         gone = sorted(frozenset(marker.participants) - configured)
-        if gone and marker.released is not Handover.RELEASED:
+        if gone and marker.released is not ReleaseState.RELEASED:
             return (
                 f"worker {marker.incarnation} wrote to sinks that are no longer configured in this "
                 f"application: {', '.join(gone)}. Its last transaction may still be in doubt in "
@@ -400,61 +464,71 @@ def not_configured(markers: Iterable[Marker], configured: AbstractSet[str]) -> s
     return None
 
 
-def _behind(participant: str, expected: BranchId, shown: CommitEpoch) -> HeuristicFound:
+def _build_sink_behind_outcome(
+    participant: str, expected: BranchId, sink_epoch: CommitEpoch
+) -> HeuristicOutcomeFound:
     message = (
-        f"the sink {participant} is at epoch {shown} of worker {expected.incarnation}, but Kafka "
-        f"committed epoch {expected.commit_epoch} and the sink has no prepared transaction for it, "
-        "so committed rows are missing in the sink. The database was restored from a backup or "
-        "failed over without its prepared transactions, or a prepared transaction was rolled back "
-        "manually. Continuing would hide the loss. Stop all workers, compare the sink with the "
-        "topics, and repair it manually. See app/docs/in-doubt.md."
+        f"the sink {participant} is at epoch {sink_epoch} of worker {expected.incarnation}, but "
+        f"Kafka committed epoch {expected.commit_epoch} and the sink has no prepared transaction "
+        "for it, so committed rows are missing in the sink. The database was restored from a "
+        "backup or failed over without its prepared transactions, or a prepared transaction was "
+        "rolled back manually. Continuing would hide the loss. Stop all workers, compare the sink "
+        "with the topics, and repair it manually. See app/docs/in-doubt.md."
     )
-    return HeuristicFound(message, participant, expected, Contradiction.BEHIND)
+    return HeuristicOutcomeFound(message, participant, expected, SinkMismatch.BEHIND)
 
 
-def _ahead(participant: str, shown: BranchId, last: CommitEpoch) -> HeuristicFound:
+def _build_sink_ahead_outcome(
+    participant: str, sink_branch: BranchId, last: CommitEpoch
+) -> HeuristicOutcomeFound:
     message = (
-        f"the sink {participant} is at epoch {shown.commit_epoch} of worker {shown.incarnation}, "
-        f"but according to Kafka that worker's last epoch with sink writes is {last}. Kafka lost "
-        "commits, or the group's offsets were rewound. Continuing would write duplicate rows. Stop "
-        "all workers, find out what happened to the group's offsets, compare the sink with the "
-        "topics, and repair it manually. See app/docs/in-doubt.md."
+        f"the sink {participant} is at epoch {sink_branch.commit_epoch} of worker "
+        f"{sink_branch.incarnation}, but according to Kafka that worker's last epoch with sink "
+        f"writes is {last}. Kafka lost commits, or the group's offsets were rewound. Continuing "
+        "would write duplicate rows. Stop all workers, find out what happened to the group's "
+        "offsets, compare the sink with the topics, and repair it manually. See "
+        "app/docs/in-doubt.md."
     )
-    return HeuristicFound(message, participant, shown, Contradiction.AHEAD)
+    return HeuristicOutcomeFound(message, participant, sink_branch, SinkMismatch.AHEAD)
 
 
-def scan_branches(own: Incarnation) -> Generator[BranchEffect | ScanEnded, object]:
-    """Roll back the branches that no takeover looks at; the last effect counts them."""
-    found = answered((yield ListBranches(None)), BranchesListed)
+def scan_branches(own: Incarnation) -> Generator[BranchEffect | OrphanScanFinished, object]:
+    """Commit or roll back the prepared sink transactions that no takeover checks.
+
+    The last effect reports the number of rollbacks.
+    """
+    found = expect_response((yield ListBranches(None)), BranchesListed)
     ours = [at for at in found.branches if at[1].incarnation == own]
     aborted = frozenset(at for at in ours if at[1].commit_epoch in found.dropped)
     # Our marker proves the epoch. A participant that was restored may show its branch again.
     proven = frozenset(at for at in ours if at[1].commit_epoch == found.committed)
     if aborted or proven:
-        answered((yield FinishBranches(proven, aborted)), BranchesFinished)
-    left = frozenset[BranchAt]()
+        expect_response((yield FinishBranches(proven, aborted)), BranchesFinished)
+    orphans = frozenset[ParticipantBranch]()
     others = frozenset(at[1].incarnation for at in found.branches) - {own}
     if others:
-        others -= unreleased(answered((yield ReadAllMarkers()), AllMarkersRead).markers)
-    if others:
-        answered((yield FenceIncarnations(others)), IncarnationsFenced)
-        branches = answered((yield ListBranches(others)), BranchesListed).branches
-        left = frozenset(at for at in branches if at[1].incarnation in others)
-    if left:
-        markers = answered((yield ReadAllMarkers()), AllMarkersRead).markers
-        living, named = unreleased(markers), epochs_named(markers)
-        left = frozenset(
-            at for at in left if at[1].incarnation not in living and not is_proven(at, named)
+        others -= find_unreleased_owners(
+            expect_response((yield ReadAllMarkers()), AllMarkersRead).markers
         )
-    if left:
-        answered((yield FinishBranches(frozenset(), left)), BranchesFinished)
-    yield ScanEnded(len(aborted) + len(left))
+    if others:
+        expect_response((yield FenceIncarnations(others)), IncarnationsFenced)
+        branches = expect_response((yield ListBranches(others)), BranchesListed).branches
+        orphans = frozenset(at for at in branches if at[1].incarnation in others)
+    if orphans:
+        markers = expect_response((yield ReadAllMarkers()), AllMarkersRead).markers
+        owners, named = find_unreleased_owners(markers), collect_committed_epochs(markers)
+        orphans = frozenset(
+            at for at in orphans if at[1].incarnation not in owners and not is_proven(at, named)
+        )
+    if orphans:
+        expect_response((yield FinishBranches(frozenset(), orphans)), BranchesFinished)
+    yield OrphanScanFinished(len(aborted) + len(orphans))
 
 
-def unreleased(markers: Mapping[Partition, CommittedOffset]) -> frozenset[Incarnation]:
-    """Return the incarnations that a marker names as an owner that may still write."""
+def find_unreleased_owners(markers: Mapping[Partition, CommittedOffset]) -> frozenset[Incarnation]:
+    """Return the incarnations that did not release their partitions and may still write."""
     return frozenset(
         found.marker.incarnation
         for found in markers.values()
-        if found.marker is not None and found.marker.released is Handover.HELD
+        if found.marker is not None and found.marker.released is ReleaseState.HELD
     )

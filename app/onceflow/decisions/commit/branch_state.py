@@ -1,9 +1,9 @@
-"""The branch of the present epoch in two-phase participants.
+"""The state of the current epoch's transaction (branch) in the two-phase sinks (participants).
 
-Decides when it may be prepared, finished and rolled back, and which epoch the markers name as the
-last with participants. At most one branch is under way, because the next epoch is prepared only
-when no earlier branch is left (INV-2PC-5); so this is one value with a phase, not a list. An epoch
-without rows does not use it.
+Decides when the branch may be prepared, committed and rolled back, and which epoch the commit
+markers name as the last one with participants. At most one branch is under way, because the next
+epoch is prepared only when no earlier branch is left (INV-2PC-5); so this is one value with a
+phase, not a list. An epoch without rows does not use it.
 
 The next owner of a partition that was not released fences our incarnation in the participants. So
 an incarnation with participants ends when it loses a partition that way, and the worker continues
@@ -17,95 +17,107 @@ from typing import Final
 
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit.effects import EpochEffect
-from onceflow.decisions.commit.marker import NO_COMMIT_EPOCH, Handover
+from onceflow.decisions.commit.marker import NO_COMMIT_EPOCH, ReleaseState
 from onceflow.errors import invariant
 from onceflow.ids import CommitEpoch
 
 
 class BranchPhase(Enum):
-    """The state of the branch."""
+    """The phase of this worker's branch in the two-phase commit."""
 
     NONE = auto()
-    """No branch of ours is left anywhere."""
-    GIVEN = auto()
-    """Its PREPARE was sent; whether Kafka commits the epoch is open."""
+    """This worker has no transaction in any two-phase sink."""
+    PREPARE_SENT = auto()
+    """PREPARE was sent, and Kafka has not yet decided the epoch."""
     FINISHING = auto()
-    """Kafka committed the epoch; participants are committing the branch."""
+    """Kafka committed the epoch. The sinks are committing their prepared transactions."""
     DROPPED = auto()
-    """The attempt was dropped; its transaction may not have ended yet."""
+    """The attempt was aborted, but its Kafka transaction may not have ended yet."""
     ROLLING_BACK = auto()
-    """Certainly not committed; participants are rolling the branch back."""
+    """The epoch is certainly not committed. The sinks are rolling back."""
 
 
-class OwnBranch:
-    """The one branch that is under way, and the number of the last committed one."""
+class OwnBranchState:
+    """Tracks this worker's current transaction (branch) in the two-phase sinks.
+
+    It also stores the last committed epoch that had such a transaction.
+    """
 
     def __init__(self, participants: tuple[str, ...] = ()) -> None:
         self._participants: Final = participants
         self.phase = BranchPhase.NONE
-        """Advanced along NONE, GIVEN, FINISHING, NONE or NONE, GIVEN, DROPPED, ROLLING_BACK, NONE.
+        """NONE, PREPARE_SENT, then FINISHING or DROPPED and ROLLING_BACK, then NONE again.
         Invariant: DROPPED only while the epoch's transaction is being ended."""
         self.number = NO_COMMIT_EPOCH
-        """Epoch of the branch, kept after it is gone. Invariant: only grows."""
+        """The epoch of the current or most recent branch. Invariant: only grows."""
         self.last_committed = NO_COMMIT_EPOCH
-        """k of the markers: our last committed epoch that had participants, finished or not."""
+        """The last committed epoch that wrote to two-phase sinks.
+
+        The sinks may still be committing that epoch. Commit markers store this number.
+        """
 
         self._dropped: set[CommitEpoch] = set()
-        """Aborted epochs since a branch was last finished. Cleared then, because participants that
-        have finished a branch accept none of an earlier epoch."""
+        """The epochs that were aborted since the sinks last committed.
+
+        A commit clears the set, because the sinks then reject transactions of earlier epochs.
+        """
         self.left_unreleased = False
-        """Whether a partition was handed over unreleased. Stays True: its next owner raises our
-        marker rows, so we must not prepare any more."""
+        """Whether this worker lost a partition without committing a release.
+
+        The partition's next owner fences this incarnation in the sinks, so it must not prepare
+        again. The flag is never reset.
+        """
 
     @property
-    def is_refused(self) -> bool:
-        """Whether participants will refuse further branches of this incarnation."""
+    def is_fenced(self) -> bool:
+        """Whether the two-phase sinks will reject further transactions of this incarnation."""
         return self.left_unreleased and bool(self._participants)
 
     @property
-    def is_left(self) -> bool:
-        """Whether a branch is left anywhere, so that the next epoch must not be prepared."""
+    def is_pending(self) -> bool:
+        """Whether a sink may still hold a prepared transaction, which blocks the next PREPARE."""
         return self.phase is not BranchPhase.NONE
 
     @property
-    def for_markers(self) -> tuple[CommitEpoch, tuple[str, ...], Handover]:
-        """What markers say of branches, including that of the transaction about to be decided.
+    def marker_fields(self) -> tuple[CommitEpoch, tuple[str, ...], ReleaseState]:
+        """The values about two-phase sinks that the next commit markers store.
 
         Returns:
-            k; the participants of that epoch, which are all if there is such an epoch; how
-            partitions are released.
+            three values. The first is the last epoch that wrote to two-phase sinks. The second is
+            the names of those sinks, empty if there is no such epoch. The third is the release
+            state for partitions that are handed over.
         """
-        last = self.number if self.phase is BranchPhase.GIVEN else self.last_committed
-        unfinished = self.phase in (BranchPhase.GIVEN, BranchPhase.FINISHING)
+        last = self.number if self.phase is BranchPhase.PREPARE_SENT else self.last_committed
+        unfinished = self.phase in (BranchPhase.PREPARE_SENT, BranchPhase.FINISHING)
         return (
             last,
             self._participants if last > NO_COMMIT_EPOCH else (),
-            Handover.UNFINISHED if unfinished else Handover.RELEASED,
+            ReleaseState.UNFINISHED if unfinished else ReleaseState.RELEASED,
         )
 
     @property
     def dropped(self) -> frozenset[CommitEpoch]:
-        """Numbers of aborted branches, which are rolled back wherever and whenever they are listed.
+        """The aborted epochs, whose prepared sink transactions are rolled back when found.
 
-        No other branch of ours is rolled back: a participant that was restored to an earlier time
-        lists a committed one again.
+        No other sink transaction of this worker is rolled back. A sink that was restored from a
+        backup may list a committed transaction as prepared again.
         """
         return frozenset(self._dropped)
 
     def prepare(self, commit_epoch: CommitEpoch) -> list[EpochEffect]:
         invariant(
-            not self.is_left and commit_epoch > self.number,
+            not self.is_pending and commit_epoch > self.number,
             "INV-2PC-5: an epoch must not be prepared while a branch of an earlier epoch remains",
             phase=self.phase,
             left=self.number,
             next=commit_epoch,
         )
-        self.phase, self.number = BranchPhase.GIVEN, commit_epoch
-        return [fx.Prepare(commit_epoch)]
+        self.phase, self.number = BranchPhase.PREPARE_SENT, commit_epoch
+        return [fx.PrepareBranch(commit_epoch)]
 
-    def committed(self, commit_epoch: CommitEpoch) -> list[EpochEffect]:
-        """Note that Kafka committed this epoch."""
-        if self.phase is not BranchPhase.GIVEN:
+    def on_committed(self, commit_epoch: CommitEpoch) -> list[EpochEffect]:
+        """Start committing the epoch's branch, if any, now that Kafka has committed the epoch."""
+        if self.phase is not BranchPhase.PREPARE_SENT:
             return []
         invariant(
             self.number == commit_epoch,
@@ -116,28 +128,35 @@ class OwnBranch:
         self.phase, self.last_committed = BranchPhase.FINISHING, commit_epoch
         return [fx.FinishBranch(commit_epoch)]
 
-    def handed_over(self, released: Handover) -> None:
-        """Note that a partition of ours is gone."""
-        if released is Handover.HELD:
+    def on_handed_over(self, released: ReleaseState) -> None:
+        """Record whether a partition left this worker without being released."""
+        if released is ReleaseState.HELD:
             self.left_unreleased = True
 
     def drop(self) -> None:
-        """Note that the attempt is dropped; roll nothing back before its transaction has ended."""
-        if self.phase is BranchPhase.GIVEN:
+        """Mark the sink transaction as aborted.
+
+        The rollback comes later, after the epoch's Kafka transaction has ended.
+        """
+        if self.phase is BranchPhase.PREPARE_SENT:
             self.phase = BranchPhase.DROPPED
             self._dropped.add(self.number)
 
     def abandon(self) -> None:
-        """Leave a transaction of unknown outcome, and its branch, to the partitions' next owners.
+        """Let the partitions' next owners resolve a commit whose outcome is unknown.
 
-        If it was a claim and is committed, its markers name us as an owner that never released.
+        They also resolve its prepared sink transaction. The commit may have been a successful claim
+        of partitions. Its markers then name this worker as an owner that never released them.
         """
         self.left_unreleased = True
-        if self.phase is BranchPhase.GIVEN:
+        if self.phase is BranchPhase.PREPARE_SENT:
             self.phase = BranchPhase.NONE
 
-    def settle(self) -> list[EpochEffect]:
-        """Roll a dropped branch back. No transaction of ours may be open or of unknown outcome."""
+    def roll_back_if_aborted(self) -> list[EpochEffect]:
+        """Start the rollback of the sink transaction, if it was marked as aborted.
+
+        The caller must have no Kafka transaction that is open or has an unknown outcome.
+        """
         if self.phase is not BranchPhase.DROPPED:
             return []
         invariant(
@@ -149,15 +168,15 @@ class OwnBranch:
         self.phase = BranchPhase.ROLLING_BACK
         return [fx.RollBackBranch(self.number)]
 
-    def gone(self, commit_epoch: CommitEpoch, was: BranchPhase) -> None:
-        """Note that participants have finished the branch or rolled it back."""
+    def on_branch_ended(self, commit_epoch: CommitEpoch, expected_phase: BranchPhase) -> None:
+        """Record that the participants have committed or rolled back the branch."""
         invariant(
-            self.phase is was and self.number == commit_epoch,
+            self.phase is expected_phase and self.number == commit_epoch,
             "INV-EPOCH-6: the end of a branch must be reported once, and only on request",
             phase=self.phase,
             branch=self.number,
             reported=commit_epoch,
         )
         self.phase = BranchPhase.NONE
-        if was is BranchPhase.FINISHING:
+        if expected_phase is BranchPhase.FINISHING:
             self._dropped.clear()

@@ -1,4 +1,4 @@
-"""Co-partitioning: which tasks an assignment makes, and whether it can make any.
+"""Co-partitioning: groups an assignment into tasks, and validates partition counts.
 
 All source topics with one partition count form a set, because only those can be joined and share
 tables; partition ``n`` of each of them belongs to task ``(count, n)``. Kafka's range assignor gives
@@ -7,10 +7,10 @@ not report if they do not, so that is checked here.
 
 Ranges move more tasks than needed: when one of eight workers leaves, 19 to 35 of 64 instead of 8.
 The other assignors know nothing of tasks, and gave 8 to 62 tasks to two workers at once. That would
-change if the group subscribed to an empty topic with a partition per task, and workers took those
-of the inputs along. But then the group says of every input that nobody reads it. And no running
-application gets there worker by worker, because a broker refuses members with another strategy.
-With a single input topic ``uniform`` would do as it is.
+change if the group subscribed to an empty topic with a partition per task, and each worker assigned
+itself the matching input partitions. But then the group would show no consumer for any input. And a
+running application could not switch in a rolling restart, because a broker rejects members with
+another strategy. With a single input topic, ``uniform`` would work unchanged.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from onceflow.errors import TopologyError
 from onceflow.ids import Partition, TaskId
 
 
-def tasks(
+def find_complete_tasks(
     assignment: AbstractSet[Partition], partition_counts: Mapping[str, int]
 ) -> dict[TaskId, set[Partition]]:
-    """Return the tasks that can open: ``assignment`` has all partitions of their number."""
-    found = _by_task(assignment, partition_counts)
-    absent = missing(assignment, partition_counts)
+    """Return the tasks whose partitions are all in ``assignment``, with those partitions."""
+    found = _group_by_task(assignment, partition_counts)
+    absent = find_missing_partitions(assignment, partition_counts)
     return {task: partitions for task, partitions in sorted(found.items()) if task not in absent}
 
 
-def missing(
+def find_missing_partitions(
     assignment: AbstractSet[Partition], partition_counts: Mapping[str, int]
 ) -> dict[TaskId, set[Partition]]:
-    """Return the partitions that are missing for tasks of which this worker has others.
+    """Return the missing partitions of each task that is only partly assigned to this worker.
 
     With ``group.protocol=consumer`` an assignment arrives in pieces, so partitions may be missing
     for a while; with the classic protocol none may.
     """
     absent: dict[TaskId, set[Partition]] = {}
-    for task, here in _by_task(assignment, partition_counts).items():
+    for task, here in _group_by_task(assignment, partition_counts).items():
         wanted = {
             Partition(topic, task.number)
             for topic, count in partition_counts.items()
@@ -52,11 +52,11 @@ def missing(
     return absent
 
 
-def check_assignment(
+def check_tasks_not_split(
     assignment: AbstractSet[Partition], partition_counts: Mapping[str, int]
 ) -> None:
-    """Refuse an assignment that splits the partitions of a task between workers."""
-    absent = missing(assignment, partition_counts)
+    """Raise `TopologyError` if the assignment splits the partitions of a task between workers."""
+    absent = find_missing_partitions(assignment, partition_counts)
     if not absent:
         return
     task, lacking = min(absent.items())
@@ -73,8 +73,8 @@ def check_assignment(
     )
 
 
-def count_for_table(sources: Mapping[str, int | None], default: int) -> int:
-    """Return the partition count of a new table for which the app gives none.
+def infer_table_partitions(sources: Mapping[str, int | None], default: int) -> int:
+    """Return the partition count for a new table that does not specify one.
 
     Args:
         sources: the topics of the agents that use it, with their partition counts; None if
@@ -85,12 +85,12 @@ def count_for_table(sources: Mapping[str, int | None], default: int) -> int:
     return counts.pop() if len(counts) == 1 else default
 
 
-def counts_for_tables(
+def infer_topic_partitions(
     table_partition_counts: Mapping[str, int],
     sources: Mapping[str, Mapping[str, int | None]],
     default: int,
 ) -> dict[str, int]:
-    """Return the partition counts of topics to be made, for tables that no other topic could feed.
+    """Choose partition counts for new topics so that each table has a co-partitioned source.
 
     Args:
         table_partition_counts: partition count of each table.
@@ -117,10 +117,10 @@ def counts_for_tables(
     }
 
 
-def check_tables(
+def check_tables_copartitioned(
     table_partition_counts: Mapping[str, int], sources: Mapping[str, Mapping[str, int]]
 ) -> None:
-    """Refuse a table if no source has its partition count, before its changelog is made."""
+    """Raise `TopologyError` if a table has no source topic with the same partition count."""
     for table, count in sorted(table_partition_counts.items()):
         counts = sources.get(table, {})
         if not counts or count in counts.values():
@@ -128,39 +128,39 @@ def check_tables(
         number = next(iter(counts.values())) if len(set(counts.values())) == 1 else "..."
         raise TopologyError(
             f"Table {table} has {count} partitions, but the topics of the agents that use it have "
-            f"a different partition count ({_listed(counts)}), so a key's state and its records "
-            "would be on different workers. No topics were created and no records were processed. "
-            f"Give the table partitions={number} to match the topic whose records update it (and a "
-            "new name, if its changelog exists), or repartition that stream with group_by(..., "
-            f"partitions={count}). See app/docs/repartitioning.md."
+            f"a different partition count ({_format_counts(counts)}), so a key's state and its "
+            "records would be on different workers. No topics were created and no records were "
+            f"processed. Give the table partitions={number} to match the topic whose records "
+            "update it (and a new name, if its changelog exists), or repartition that stream with "
+            f"group_by(..., partitions={count}). See app/docs/repartitioning.md."
         )
 
 
-def check_joins(
+def check_joins_copartitioned(
     join_partition_counts: Mapping[str, int], sources: Mapping[str, Mapping[str, int]]
 ) -> None:
-    """Refuse a join if one of its topics has another partition count."""
+    """Raise `TopologyError` if a join is not co-partitioned with all of its topics."""
     for join, count in sorted(join_partition_counts.items()):
         counts = sources[join]
         if set(counts.values()) == {count}:
             continue
         if len(set(counts.values())) == 1:
-            way_out = f"Give the join partitions={next(iter(counts.values()))}"
+            remedy = f"Give the join partitions={next(iter(counts.values()))}"
         else:
-            way_out = (
+            remedy = (
                 "Repartition one topic to the partition count of the other, with "
                 "stream.group_by(..., topic=...) or stream.through(...), and join the "
                 "repartitioned topic"
             )
         raise TopologyError(
             f"The join {join} has {count} partitions, but its topics are not co-partitioned with "
-            f"it ({_listed(counts)}), so records with the same key would be on different workers. "
-            f"No topics were created and no records were processed. {way_out}. See "
+            f"it ({_format_counts(counts)}), so records with the same key would be on different "
+            f"workers. No topics were created and no records were processed. {remedy}. See "
             "app/docs/joins.md."
         )
 
 
-def _by_task(
+def _group_by_task(
     assignment: AbstractSet[Partition], partition_counts: Mapping[str, int]
 ) -> dict[TaskId, set[Partition]]:
     found: dict[TaskId, set[Partition]] = defaultdict(set)
@@ -176,5 +176,5 @@ def _by_task(
     return found
 
 
-def _listed(partition_counts: Mapping[str, int]) -> str:
+def _format_counts(partition_counts: Mapping[str, int]) -> str:
     return ", ".join(f"{topic}: {count}" for topic, count in sorted(partition_counts.items()))

@@ -12,15 +12,15 @@ from typing import NamedTuple
 
 
 class CrashPoint(StrEnum):
-    """A place in the life of an epoch where a crash must be harmless.
+    """A point in an epoch or takeover at which a crash must be harmless.
 
-    In the order in which an epoch passes them; those of a takeover stand last.
+    The members are in the order in which an epoch reaches them, followed by the takeover's points.
     """
 
     BEFORE_PRODUCE = "before_produce"
     """The epoch's changelog and outputs are serialised, but not yet given to the producer."""
     AFTER_PRODUCE = "after_produce"
-    """The producer's queue has them; the broker may have some."""
+    """The epoch's records are in the producer's queue; the broker may have some."""
     BEFORE_PREPARE = "before_prepare"
     DURING_PREPARE = "during_prepare"
     """One participant has prepared, others may have."""
@@ -38,42 +38,46 @@ class CrashPoint(StrEnum):
     BEFORE_APPLY = "before_apply"
     AFTER_APPLY = "after_apply"
     BEFORE_FINISH = "before_finish"
-    """Kafka has decided; no participant has committed its branch yet."""
+    """Kafka has committed. No sink has committed its prepared transaction yet."""
     DURING_FINISH = "during_finish"
     """One participant has committed, others may have."""
     AFTER_FINISH = "after_finish"
-    """Every participant has committed; the worker has not learned it yet."""
+    """Every participant has committed; the worker has not yet received the result."""
     BEFORE_OUTBOX_APPLY = "before_outbox_apply"
-    """Messages of an outbox sink are read; none of them is in the target."""
+    """Outbox messages have been read, but not yet written to the target database."""
     DURING_OUTBOX_APPLY = "during_outbox_apply"
-    """They are written, and the target's own transaction is not committed."""
+    """Outbox messages are written, but the target's transaction is not yet committed."""
     AFTER_OUTBOX_APPLY = "after_outbox_apply"
-    """The target has them; the worker has not learned it yet."""
+    """The target has committed the outbox messages; the worker does not know it yet."""
     BEFORE_CLAIM = "before_claim"
-    """Partitions are taken over and restored; their markers still name the last owner."""
+    """The new partitions are restored, but their commit markers still name the old owner."""
     AFTER_CLAIM = "after_claim"
     BEFORE_RELEASE = "before_release"
-    """Drained for a revoke or a stop; the markers do not say released yet."""
+    """The worker has drained for a revocation or shutdown. It still owns its partitions."""
     AFTER_RELEASE = "after_release"
     DURING_RESTORE = "during_restore"
-    """A store has replayed a part of its changelog."""
+    """A state store has restored part of its changelog."""
     AFTER_FENCE = "after_fence"
-    """The last owner is fenced; the offsets are not read again yet."""
+    """The previous owner is fenced; the offsets have not been read again yet."""
     AFTER_LIST = "after_list"
-    """The last owner's branches in participants are listed; none of them is finished."""
+    """The previous owner's prepared sink transactions are listed, but not yet resolved."""
     AFTER_RAISE = "after_raise"
-    """The last owner can prepare nothing more; its late branches are not listed yet."""
+    """The previous owner is fenced in the sinks, which have not been listed again yet."""
 
 
 class CrashAt(NamedTuple):
-    """Where the process kills itself: at the ``passing``-th passing (from 1) of a crash point."""
+    """The point at which a fault test makes the process kill itself.
+
+    The process dies when it reaches the crash point ``name`` for the ``passing``-th time. The count
+    starts at 1.
+    """
 
     name: CrashPoint
     passing: int
 
 
 def crash_at(text: str) -> CrashAt:
-    """Read ``name`` or ``name:n``."""
+    """Parse a fault plan of the form ``name`` or ``name:n``."""
     name, _, passing = text.partition(":")
     if name not in set(CrashPoint):
         raise ValueError(f"must be one of {', '.join(CrashPoint)}, optionally followed by :n")

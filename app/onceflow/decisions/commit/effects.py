@@ -1,4 +1,4 @@
-"""The output of ``commit_epoch.CommitEpochs``: what a worker must do for its commit epochs.
+"""Effects that the commit state machine returns, for the engine to perform.
 
 The engine performs the effects of one ``handle`` call in their order, each finished before the next
 begins, and returns results as events. Effects that take long (marked *reports*) run beside the
@@ -14,23 +14,23 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from onceflow.ids import CommitEpoch, Offset, Partition, Stamp
+from onceflow.ids import AttemptId, CommitEpoch, Offset, Partition
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.marker import Kept
+    from onceflow.decisions.commit.marker import OffsetBackupState
 
 
-class ForEpoch(Struct, frozen=True):
-    """A step of one commit epoch."""
+class EpochScopedEffect(Struct, frozen=True):
+    """Base class of the effects that belong to one epoch."""
 
     commit_epoch: CommitEpoch
 
 
 class BeginTakeover(Struct, frozen=True):
-    """Run a ``takeover.Takeover`` for these partitions, after a wait. Reports ``TakenOver``.
+    """Start a takeover of these partitions after a delay. Reports ``TakeoverCompleted``.
 
     At most one runs, each with its own ``assignment``; its ``TakeoverFailed`` ends the worker. The
-    wait follows a refused claim or a fence: news of the group is coming.
+    delay follows a rejected claim or a fence, when a rebalance is expected.
     """
 
     assignment: int
@@ -39,69 +39,73 @@ class BeginTakeover(Struct, frozen=True):
 
 
 class CancelTakeover(Struct, frozen=True):
-    """Stop the last takeover and close its stores; it must report nothing after this."""
+    """Cancel the current takeover and close its stores. It must emit no further events."""
 
 
-class BeginTransaction(ForEpoch, frozen=True):
-    """Begin a transaction on the clean producer (a local call)."""
+class BeginTransaction(EpochScopedEffect, frozen=True):
+    """Begin a Kafka transaction. This is a local call on the producer."""
 
 
 class OpenGate(Struct, frozen=True):
-    """Let readers yield records, after a wait; ``CloseGate`` ends that wait too.
+    """Resume the delivery of records to agents after ``after_s``.
 
-    From now on, actors and unread batches of the claimed partitions belong to ``stamp``: the gate
-    is drained or everything was dropped, so nothing of an older stamp is left.
+    ``CloseGate`` cancels an opening that is still pending. From now on, the actors and unread
+    batches of this worker's partitions belong to ``attempt_id``. Nothing of an older attempt is
+    left, because its records were finished or discarded.
     """
 
-    stamp: Stamp
+    attempt_id: AttemptId
     after_s: float = 0.0
 
 
 class CloseGate(Struct, frozen=True):
-    """Stop yielding between records, bring readers to one position, report ``Drained``.
+    """Pause the delivery of records, and bring all readers of a partition to the same offset.
+    Reports ``GateDrained``.
 
     If the epoch is aborted instead, ``DropAttempt`` follows, and nothing is reported.
     """
 
 
-class Seal(ForEpoch, frozen=True):
-    """Collect the table writes, produce changelog and per-commit outputs. Reports ``Sealed``."""
+class SealEpoch(EpochScopedEffect, frozen=True):
+    """Produce the epoch's changelog records and per-commit outputs. Reports ``EpochSealed``."""
 
 
-class Prepare(ForEpoch, frozen=True):
-    """Prepare the epoch's branch in *every* participant, side by side, even without rows for it.
+class PrepareBranch(EpochScopedEffect, frozen=True):
+    """Prepare the epoch's transaction in *every* two-phase sink, even in those without rows. The
+    sinks prepare concurrently.
 
-    Given only when no branch of an earlier epoch or attempt of ours is left. Reports ``Prepared``
-    once all are durable, else ``PrepareFailed``. An epoch that is aborted meanwhile needs no
-    report; its ``RollBackBranch`` comes when its transaction is certainly over.
+    Emitted only when no branch of an earlier epoch or attempt of ours is left. Reports
+    ``BranchPrepared`` once all are durable, else ``PrepareFailed``. An epoch that is aborted
+    meanwhile needs no report; its ``RollBackBranch`` comes when its transaction is certainly over.
     """
 
 
-class AwaitBranches(ForEpoch, frozen=True):
-    """Start the time limit for these branches of ours, which must end before the epoch prepares.
+class AwaitBranches(EpochScopedEffect, frozen=True):
+    """Start a timeout for this worker's earlier sink transactions to end.
 
-    Reports ``BranchesTimedOut`` after ``AWAIT_BRANCHES_S_MAX``, with an alarm; this is harmless if
-    the epoch went on.
+    The epoch cannot prepare until they have ended. After ``AWAIT_BRANCHES_S_MAX`` the engine raises
+    an alert and reports ``BranchesTimedOut``. That event is harmless if the epoch has continued.
     """
 
     branches: frozenset[CommitEpoch]
 
 
-class FinishBranch(ForEpoch, frozen=True):
-    """Kafka committed the epoch: commit its branch in every participant, retried for ever.
+class FinishBranch(EpochScopedEffect, frozen=True):
+    """Commit the epoch's prepared transaction in every sink, after Kafka has committed. Failures
+    are retried forever.
 
     Runs beside later epochs. Reports ``BranchFinished``, or ``BranchMissing`` when a participant
     neither lists the branch nor shows in its marker row that it was committed.
     """
 
 
-class RollBackBranch(ForEpoch, frozen=True):
-    """The epoch is certainly not committed: roll its branch back in every participant, for ever.
+class RollBackBranch(EpochScopedEffect, frozen=True):
+    """Roll back an aborted epoch's transaction in every two-phase sink, retrying forever.
 
-    Its PREPARE may have failed, or its outcome may be unknown, so that the branch may be missing or
-    still be on its way. So list our own branches afterwards, and roll back every one up to this
-    number. That is safe, because nothing of ours is prepared or finished meanwhile. Reports
-    ``BranchRolledBack`` when none is listed.
+    The PREPARE may have failed or have an unknown outcome, so the transaction may be missing or
+    appear later. The engine therefore lists this worker's prepared transactions afterwards, and
+    rolls back all up to this epoch. That is safe, because this worker prepares and commits nothing
+    meanwhile. Reports ``BranchRolledBack`` when the list is empty.
     """
 
 
@@ -110,60 +114,62 @@ class PositionToCommit(Struct, frozen=True):
 
     offset: Offset
     metadata: str
-    kept: Kept | None = None
-    """The record to write into the topic of positions; None if none is needed."""
+    backup: OffsetBackupState | None = None
+    """The record to write to the offset backup topic, or None if none is needed."""
 
 
-class CommitTransaction(ForEpoch, frozen=True):
-    """Send offsets and markers of *all* claimed partitions, flush, and commit: the decision.
+class CommitTransaction(EpochScopedEffect, frozen=True):
+    """Commit the Kafka transaction, which decides the epoch's outcome. The steps are: send the
+    offsets and commit markers of *all* claimed partitions, flush, and commit.
 
     Offsets go first because their two requests then run while the records are on their way; nothing
-    of either is visible before the commit. The first of the three that fails ends the job.
+    of either is visible before the commit. If one of the three steps fails, the remaining steps are
+    skipped.
 
-    ``membership`` names the group metadata taken in that ``Assigned`` callback. Never use newer
-    metadata: with them the broker would accept offsets of partitions that another worker owns by
-    now. Reports ``TransactionEnded``, ``OffsetsRefused`` or ``SendFailed``.
+    ``membership`` names the group metadata taken in that ``PartitionsAssigned`` callback. Never use
+    newer metadata: with them the broker would accept offsets of partitions that another worker owns
+    by now. Reports ``TransactionEnded``, ``OffsetsRejected`` or ``SendFailed``.
     """
 
     membership: int
     offsets: Mapping[Partition, PositionToCommit]
 
 
-class AbortTransaction(ForEpoch, frozen=True):
-    """Abort the open transaction. Reports ``Aborted``."""
+class AbortTransaction(EpochScopedEffect, frozen=True):
+    """Abort the open transaction. Reports ``AbortCompleted``."""
 
 
-class Apply(ForEpoch, frozen=True):
+class ApplyToStores(EpochScopedEffect, frozen=True):
     """Write the rows of a committed epoch into the stores of ``partitions`` only.
 
     After that the futures of its sends resolve. Partitions that were lost meanwhile are not
-    included: their rows are dropped, and their next owner restores them. Reports ``Applied``.
+    included: their rows are dropped, and their next owner restores them. Reports ``EpochApplied``.
     """
 
     partitions: frozenset[Partition]
 
 
-class SendsFate(StrEnum):
-    """What becomes of sends without an input record in a dropped attempt."""
+class AbortedSendAction(StrEnum):
+    """What happens after an abort to sends that no input record caused."""
 
     REPEAT = "repeat"
-    """They were not committed: the next attempt repeats them."""
+    """The sends were not committed, so the next attempt repeats them."""
     UNKNOWN = "unknown"
-    """Their outcome stays unknown, because every partition was lost: their futures fail."""
+    """The sends' futures fail. The outcome stays unknown, because all partitions were lost."""
 
 
 class DropAttempt(Struct, frozen=True):
-    """Drop the attempt's writes, decoded caches and buffers; restart the actors as ``stamp``.
+    """Discard the attempt's writes, caches and buffers, and restart the actors as ``attempt_id``.
 
-    Work of any other stamp is refused from now on.
+    Work of any other attempt is rejected from now on.
     """
 
-    stamp: Stamp
-    sends: SendsFate = SendsFate.REPEAT
+    attempt_id: AttemptId
+    sends: AbortedSendAction = AbortedSendAction.REPEAT
 
 
-class Rewind(Struct, frozen=True):
-    """Set the consumer back: the next records of these partitions come from these offsets."""
+class RewindConsumer(Struct, frozen=True):
+    """Seek the consumer back to these offsets."""
 
     offsets: Mapping[Partition, Offset]
 
@@ -171,11 +177,12 @@ class Rewind(Struct, frozen=True):
 class ForgetPartitions(Struct, frozen=True):
     """Close the stores of partitions that this worker lost, and drop their buffers and writes.
 
-    The gate is closed and drained or dropped. The others belong to ``stamp`` from now on.
+    The gate is closed and drained or dropped. The remaining partitions belong to ``attempt_id``
+    from now on.
     """
 
     partitions: frozenset[Partition]
-    stamp: Stamp
+    attempt_id: AttemptId
 
 
 class FinishRevoke(Struct, frozen=True):
@@ -183,20 +190,20 @@ class FinishRevoke(Struct, frozen=True):
 
 
 class ReplaceProducer(Struct, frozen=True):
-    """Destroy the producer, make one with the same transactional id. Reports ``ProducerReady``.
+    """Replace the producer, keeping its transactional id. Reports ``ProducerReady``.
 
-    Its ``init_transactions`` is the fence: it ends whatever the old one left open.
+    The new producer's ``init_transactions`` fences the old producer and ends its open transaction.
     """
 
 
 class ReadMarkers(Struct, frozen=True):
-    """Read offsets and markers, stable. Reports ``MarkersRead`` or ``MarkersPending``."""
+    """Read stable offsets and commit markers. Reports ``MarkersRead`` or ``MarkersPending``."""
 
     partitions: frozenset[Partition]
 
 
 class LogFenced(Struct, frozen=True):
-    """Log that markers show another owner of partitions that we had claimed."""
+    """Log that another worker has committed on partitions that this worker owned."""
 
     message: str
 
@@ -208,12 +215,12 @@ class ReplaceIncarnation(Struct, frozen=True):
     """
 
 
-class Stop(Struct, frozen=True):
-    """Close and leave: everything is committed, or left to the next owner."""
+class StopWorker(Struct, frozen=True):
+    """Shut down: all work is committed, or left to the next owner."""
 
 
-class Fail(Struct, frozen=True):
-    """Leave the process with this exit code; commit nothing any more."""
+class FailWorker(Struct, frozen=True):
+    """Exit the process with this code, without any further commit."""
 
     message: str
     exit_code: int
@@ -221,15 +228,15 @@ class Fail(Struct, frozen=True):
 
 CommitStep = (
     CloseGate
-    | Seal
-    | Prepare
+    | SealEpoch
+    | PrepareBranch
     | CommitTransaction
-    | Apply
+    | ApplyToStores
     | FinishBranch
     | BeginTransaction
     | OpenGate
 )
-"""Effects of a commit, in its order."""
+"""The effects of a commit, in the order in which they occur."""
 
 AbortStep = (
     DropAttempt
@@ -239,9 +246,9 @@ AbortStep = (
     | ReplaceProducer
     | ReadMarkers
     | LogFenced
-    | Rewind
+    | RewindConsumer
 )
-"""Effects of an abort, or of finding out the outcome of a transaction."""
+"""The effects that abort a transaction or determine its outcome."""
 
 HandoverStep = (
     BeginTakeover
@@ -249,10 +256,10 @@ HandoverStep = (
     | ForgetPartitions
     | FinishRevoke
     | ReplaceIncarnation
-    | Stop
-    | Fail
+    | StopWorker
+    | FailWorker
 )
-"""Effects when partitions come or go, or the worker ends."""
+"""The effects of an assignment change or a shutdown."""
 
 EpochEffect = CommitStep | AbortStep | HandoverStep
-"""Effects that ``CommitEpochs.handle`` returns."""
+"""Effects that ``CommitStateMachine.handle`` returns."""

@@ -1,6 +1,6 @@
-"""The input of ``commit_epoch.CommitEpochs``: what can happen to a worker's commit epochs.
+"""Events that the engine reports to the commit state machine.
 
-Results of effects name their commit epoch, and reports about records the stamp of their attempt.
+Results of effects name their commit epoch, and reports about records name their attempt id.
 The machine drops those of an older epoch or attempt, so the engine need not know whether a report
 still matters. Values only; must never import anything that acts.
 """
@@ -13,34 +13,34 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
-from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition, Stamp
+from onceflow.ids import AttemptId, CommitEpoch, Incarnation, Offset, Partition
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.marker import CommittedOffset, MarkerClock
+    from onceflow.decisions.commit.marker import CommittedOffset, MarkerWatermark
 
 
 class CommitReason(StrEnum):
-    """Why an epoch ends."""
+    """The reason why an epoch ends."""
 
     INTERVAL = "interval"
     RECORDS = "records"
     BYTES = "bytes"
     ISOLATION = "isolation"
-    """A suspect record comes next, or was just processed alone."""
+    """A suspect record is next, or was just processed in isolation."""
 
 
 class SendFailure(StrEnum):
-    """What a failed produce, flush or send of offsets means for the transaction."""
+    """The consequence of a failed produce, flush or offset send for the transaction."""
 
     ABORTABLE = "abortable"
-    """The transaction must be aborted; the producer can go on."""
+    """The transaction must be aborted; the producer remains usable."""
     BLAMED = "blamed"
-    """The same; ``failures.FailurePolicy`` knows which records may be to blame."""
+    """The transaction must be aborted. ``FailurePolicy`` knows which records may be at fault."""
     FATAL = "fatal"
     """The producer cannot be used any more: fenced, or a fatal error of the client."""
 
 
-class SinkRows(StrEnum):
+class SinkRowPresence(StrEnum):
     """Whether an epoch has rows for two-phase participants."""
 
     NONE = "none"
@@ -48,29 +48,34 @@ class SinkRows(StrEnum):
 
 
 class PrepareFailure(StrEnum):
-    """Why an epoch could not be prepared; in each case its branch may exist somewhere."""
+    """The reason why PREPARE failed. In each case, a sink may still hold a prepared transaction."""
 
     UNAVAILABLE = "unavailable"
-    """A participant does not answer, has no room, or its answer is unknown: abort, try again."""
+    """A participant is unavailable or full, or its response was lost. The epoch is retried."""
     ROWS = "rows"
-    """Rows were refused; ``failures.FailurePolicy`` knows which record is to blame."""
+    """The sink rejected rows; ``FailurePolicy`` knows which record produced them."""
     SUPERSEDED = "superseded"
-    """The marker row was raised: another worker took over from this incarnation, which can never
-    prepare again."""
+    """Another worker took over and fenced this incarnation in the sink.
+
+    This incarnation can never prepare again.
+    """
 
 
-class Outcome(StrEnum):
-    """What is known of a transaction after ``CommitTransaction``."""
+class CommitOutcome(StrEnum):
+    """The outcome of ``CommitTransaction``, as far as the worker knows it."""
 
     COMMITTED = "committed"
     NOT_COMMITTED = "not_committed"
-    """Certain: the client says that the transaction must be aborted."""
+    """Certainly not committed: the client reported that the transaction must be aborted."""
     UNKNOWN = "unknown"
-    """Timed out, fenced or fatal: only the marker shows the outcome, after a fence."""
+    """The commit timed out, was fenced or hit a fatal error.
+
+    To learn the outcome, the worker must fence its producer and then read the commit markers.
+    """
 
 
-class OfEpoch(Struct, frozen=True):
-    """A report about one commit epoch. It is dropped if a later one has begun."""
+class EpochScopedEvent(Struct, frozen=True):
+    """Base class of the events about one epoch, which are ignored once a later one begins."""
 
     commit_epoch: CommitEpoch
 
@@ -78,11 +83,11 @@ class OfEpoch(Struct, frozen=True):
 # From the consumer group.
 
 
-class Assigned(Struct, frozen=True):
-    """The group gave us more partitions; may be empty.
+class PartitionsAssigned(Struct, frozen=True):
+    """The consumer group assigned additional partitions, possibly none, to this worker.
 
-    ``membership`` is the number of the group metadata that the engine took in this very callback;
-    it grows each time. ``CommitTransaction`` names the number whose metadata to send offsets with.
+    ``membership`` is the sequence number of the group metadata that the engine captured in this
+    callback. ``CommitTransaction`` uses it to select the metadata that is sent with the offsets.
     """
 
     partitions: frozenset[Partition]
@@ -90,27 +95,31 @@ class Assigned(Struct, frozen=True):
 
 
 class RevokeRequested(Struct, frozen=True):
-    """The group wants partitions back and waits for ``FinishRevoke`` in the callback.
+    """The consumer group is revoking partitions; its callback waits for ``FinishRevoke``.
 
-    One at a time: the callback blocks, so the next comes after ``FinishRevoke``.
+    The callback blocks, so only one revocation is in progress at a time.
     """
 
     partitions: frozenset[Partition]
 
 
-class DepartureDue(Struct, frozen=True):
-    """The time limit of a revoke or stop passed: abort what is not decided yet.
+class HandoverDrainTimedOut(Struct, frozen=True):
+    """The drain timeout of a revocation or shutdown expired: abort the undecided epoch.
 
-    Some time is left to release the partitions. Harmless when revoke and stop are over.
+    There is still time to release the partitions. Ignored if no revocation or shutdown is pending.
     """
 
 
 class RevokeTimedOut(Struct, frozen=True):
-    """The time for the release passed too: hand over unreleased. Harmless when both are over."""
+    """The final timeout of a revocation or shutdown expired.
+
+    The worker hands its partitions over without committing a release. The event is ignored if no
+    revocation or shutdown is pending.
+    """
 
 
-class Lost(Struct, frozen=True):
-    """Partitions were taken away at once: another worker may own them already."""
+class PartitionsLost(Struct, frozen=True):
+    """Partitions were lost without a revocation: another worker may own them already."""
 
     partitions: frozenset[Partition]
 
@@ -119,86 +128,94 @@ class Lost(Struct, frozen=True):
 
 
 class StopRequested(Struct, frozen=True):
-    """Drain, commit, release everything, stop. The same two events limit its time."""
+    """The worker should drain, commit, release all partitions and stop.
+
+    The same two timeouts apply as for a revocation.
+    """
 
 
 # Taking over.
 
 
-class Start(Struct, frozen=True):
-    """Where a partition begins: decided once, with its claim."""
+class StartPosition(Struct, frozen=True):
+    """The offset and state at which this worker starts a newly assigned partition.
+
+    The worker's first transaction on the partition commits this position.
+    """
 
     offset: Offset
     attempts: int = 0
-    clock: MarkerClock | None = None
-    """The partition's event time at its last commit."""
+    watermark: MarkerWatermark | None = None
+    """The partition's watermark at its last commit."""
     is_new: bool = False
-    """Whether the partition has no marker: its event time begins at that of its task."""
+    """Whether the partition has no commit marker, and so starts at its task's watermark."""
     last_owner: Incarnation | None = None
-    """The writer of the marker. Partitions that one task had together have the same."""
+    """The incarnation that wrote the commit marker. Partitions of one task share it."""
     is_first: bool = False
     """Whether the group has never committed an offset for the partition."""
 
 
-class TakenOver(Struct, frozen=True):
-    """``takeover.Takeover`` finished: fenced, offsets decided, stores restored.
+class TakeoverCompleted(Struct, frozen=True):
+    """The takeover has fenced previous owners, chosen start offsets and restored the stores.
 
-    ``assignment`` is that of ``BeginTakeover``; the event is dropped if it is an older one.
+    ``assignment`` comes from ``BeginTakeover``. The event is ignored if that assignment is
+    outdated.
     """
 
     assignment: int
-    starts: Mapping[Partition, Start]
+    starts: Mapping[Partition, StartPosition]
 
 
 # The open epoch.
 
 
 class CommitDue(Struct, frozen=True):
-    """The epoch is long, large or old enough. Harmless when it is ending already."""
+    """The epoch has reached its time or size limit. Ignored if it is already ending."""
 
     reason: CommitReason
 
 
-class NoteAttempt(Struct, frozen=True):
-    """A single-record attempt at the first uncommitted record of ``partition`` is about to begin.
+class IsolatedAttemptDue(Struct, frozen=True):
+    """The first uncommitted record of ``partition`` is about to be processed alone.
 
-    Ends the epoch like ``CommitDue``; its marker counts the attempt. Only then may the record be
-    yielded.
+    The event ends the epoch, like ``CommitDue``. That epoch's commit marker counts the coming
+    attempt. The record may be delivered only after this commit.
     """
 
     partition: Partition
 
 
-class Drained(OfEpoch, frozen=True):
-    """Every yielded record is done, and all readers of a partition stand at the same record.
+class GateDrained(EpochScopedEvent, frozen=True):
+    """Every yielded record is done, and all readers of a partition are at the same offset.
 
     Args:
         offsets: the next record to read, for every claimed partition.
         has_effects: sends, table writes or outbox entries exist even if no offset moved.
-        is_look_due: it is time to check which partitions rest; see ``marker``.
+        is_backup_due: it is time to refresh the offset backup; see ``marker``.
     """
 
     offsets: Mapping[Partition, Offset]
     has_effects: bool
-    is_look_due: bool = False
+    is_backup_due: bool = False
 
 
-class DrainTimedOut(OfEpoch, frozen=True):
-    """The gate is closed for too long, and no record is to blame: abort and replay."""
+class DrainTimedOut(EpochScopedEvent, frozen=True):
+    """The drain timed out and no single record caused it: abort the epoch and reprocess."""
 
 
 class RecordFailed(Struct, frozen=True):
-    """A record failed or took too long; ``failures.FailurePolicy`` has decided what follows.
+    """A record failed or timed out, and ``FailurePolicy`` has chosen the reaction.
 
     The attempt is aborted in any case: effects of the failed record must not be committed.
 
     Args:
-        stamp: the attempt in which it was processed; if that is an older one, the event is dropped.
-        reopen_after_s: how long to wait before the replay.
-        stop_message: None to replay; else the worker leaves with it (``on_error="stop"``).
+        attempt_id: the attempt in which it was processed; if that is an older one, the event is
+            dropped.
+        reopen_after_s: how long to wait before reprocessing.
+        stop_message: None to reprocess; otherwise the worker exits with it (``on_error="stop"``).
     """
 
-    stamp: Stamp
+    attempt_id: AttemptId
     reopen_after_s: float = 0.0
     stop_message: str | None = None
 
@@ -206,85 +223,91 @@ class RecordFailed(Struct, frozen=True):
 # The end of an epoch.
 
 
-class Sealed(OfEpoch, frozen=True):
-    """Table writes collected, changelog and per-commit outputs handed to the producer.
+class EpochSealed(EpochScopedEvent, frozen=True):
+    """The epoch's changelog records and per-commit outputs were handed to the producer.
 
-    ``clocks``: the present event time of partitions, where it is known.
+    ``watermarks`` holds the current watermark of each partition that has one.
     """
 
-    rows: SinkRows = SinkRows.NONE
-    clocks: Mapping[Partition, MarkerClock] = field(
-        default_factory=dict["Partition", "MarkerClock"]
+    rows: SinkRowPresence = SinkRowPresence.NONE
+    watermarks: Mapping[Partition, MarkerWatermark] = field(
+        default_factory=dict["Partition", "MarkerWatermark"]
     )
 
 
-class Prepared(OfEpoch, frozen=True):
-    """Every participant holds the epoch's branch, durably."""
+class BranchPrepared(EpochScopedEvent, frozen=True):
+    """Every two-phase sink has durably prepared the epoch's transaction."""
 
 
-class PrepareFailed(OfEpoch, frozen=True):
+class PrepareFailed(EpochScopedEvent, frozen=True):
     """A participant did not prepare; others may have."""
 
     kind: PrepareFailure
     message: str = ""
 
 
-class BranchesTimedOut(OfEpoch, frozen=True):
-    """Earlier branches were not gone within the bound of ``AwaitBranches``."""
+class BranchesTimedOut(EpochScopedEvent, frozen=True):
+    """Earlier sink transactions did not end within the timeout of ``AwaitBranches``."""
 
 
 class BranchFinished(Struct, frozen=True):
-    """Every participant shows the rows of a committed epoch."""
+    """Every two-phase sink has committed the epoch's prepared transaction."""
 
     commit_epoch: CommitEpoch
 
 
 class BranchRolledBack(Struct, frozen=True):
-    """No participant lists a branch of ours up to this number any more."""
+    """No sink holds a prepared transaction of this worker up to this epoch any more."""
 
     commit_epoch: CommitEpoch
 
 
 class BranchMissing(Struct, frozen=True):
-    """A participant lost the branch of a committed epoch, or somebody rolled it back."""
+    """A sink no longer has the prepared transaction of an epoch that Kafka committed.
+
+    The sink lost the transaction, or somebody rolled it back.
+    """
 
     commit_epoch: CommitEpoch
     message: str
 
 
-class SendFailed(OfEpoch, frozen=True):
-    """A produce, flush or send of offsets failed, or the commit was refused: it did not happen.
+class SendFailed(EpochScopedEvent, frozen=True):
+    """A produce, flush or offset send failed, or the commit was rejected. Nothing was committed.
 
-    ``stop_message``: leave the process with it after the abort, because a record was refused.
+    ``stop_message``: if set, exit with it after the abort, because a record was rejected.
     """
 
     kind: SendFailure
     stop_message: str | None = None
 
 
-class OffsetsRefused(OfEpoch, frozen=True):
-    """The group refused the offsets: our membership is out of date; news of it is on the way."""
+class OffsetsRejected(EpochScopedEvent, frozen=True):
+    """The group rejected the offsets because our membership is outdated. A rebalance follows."""
 
 
-class TransactionEnded(OfEpoch, frozen=True):
+class TransactionEnded(EpochScopedEvent, frozen=True):
     """``CommitTransaction`` returned.
 
-    ``spent``: it took over a second, or the client retried or saw transport errors; the producer
-    must be replaced even though the call returned. Ignored for an unknown outcome.
+    ``is_producer_unusable``: the call took over a second, or the client retried or saw transport
+    errors; the producer must be replaced even though the call returned. Ignored for an unknown
+    outcome.
     """
 
-    outcome: Outcome
-    spent: bool = False
+    outcome: CommitOutcome
+    is_producer_unusable: bool = False
 
 
-class Applied(OfEpoch, frozen=True):
+class EpochApplied(EpochScopedEvent, frozen=True):
     """The epoch is written to the local stores."""
 
 
-class Aborted(OfEpoch, frozen=True):
-    """``AbortTransaction`` returned. ``spent`` also if it failed or its outcome is unknown."""
+class AbortCompleted(EpochScopedEvent, frozen=True):
+    """``AbortTransaction`` returned. The producer is also unusable if the abort failed or its
+    outcome is unknown.
+    """
 
-    spent: bool = False
+    is_producer_unusable: bool = False
 
 
 class ProducerReady(Struct, frozen=True):
@@ -298,43 +321,43 @@ class MarkersRead(Struct, frozen=True):
 
 
 class MarkersPending(Struct, frozen=True):
-    """An open transaction holds back the offsets that ``ReadMarkers`` named."""
+    """An open transaction blocks the stable read that ``ReadMarkers`` requested."""
 
 
 class IncarnationReplaced(Struct, frozen=True):
-    """The worker is this new incarnation, and its producers are ready."""
+    """The worker now runs as this new incarnation, and its producers are ready."""
 
     incarnation: Incarnation
 
 
 EpochEvent = (
-    Assigned
+    PartitionsAssigned
     | RevokeRequested
-    | DepartureDue
+    | HandoverDrainTimedOut
     | RevokeTimedOut
-    | Lost
+    | PartitionsLost
     | StopRequested
-    | TakenOver
+    | TakeoverCompleted
     | CommitDue
-    | NoteAttempt
-    | Drained
+    | IsolatedAttemptDue
+    | GateDrained
     | DrainTimedOut
     | RecordFailed
-    | Sealed
-    | Prepared
+    | EpochSealed
+    | BranchPrepared
     | PrepareFailed
     | BranchesTimedOut
     | BranchFinished
     | BranchRolledBack
     | BranchMissing
     | SendFailed
-    | OffsetsRefused
+    | OffsetsRejected
     | TransactionEnded
-    | Applied
-    | Aborted
+    | EpochApplied
+    | AbortCompleted
     | ProducerReady
     | MarkersRead
     | MarkersPending
     | IncarnationReplaced
 )
-"""Events that ``CommitEpochs.handle`` takes."""
+"""Events that ``CommitStateMachine.handle`` takes."""

@@ -1,20 +1,20 @@
-"""Evidence that is committed with the offsets: markers, and positions that outlive the offsets.
+"""Commit markers and the offset backup: the evidence that is committed with the offsets.
 
-**The marker** is offset metadata that proves which epoch of which incarnation committed an offset.
-Every transaction writes one for every claimed partition. Its text is compact, versioned and of
-limited size, because Kafka stores it once per partition and commit. Reading is strict: unknown
-metadata is from another program or a newer onceflow, and a guess would resume from offsets whose
+**The commit marker** is offset metadata that proves which epoch of which incarnation committed an
+offset. Every transaction writes one for every claimed partition. Its text is compact, versioned and
+of limited size, because Kafka stores it once per partition and commit. Parsing is strict: unknown
+metadata comes from another program or a newer onceflow, and a guess would resume from offsets whose
 meaning is unknown. This module also has the rule for ``attempts``, the only count that survives a
 killed process.
 
-**Kept positions.** Kafka deletes the offsets of a group some days after its last worker left. An
-application that took this for its first start would count its input again, or skip some of it. So
-positions are kept in a compacted topic as well, as records of the very transactions that commit the
-offsets. Writing them in each transaction would cost milliseconds. Instead a record says whether its
-position is the last one, and *no transaction moves a partition on from a position that was kept as
-the last one without a record that says so* (INV-KEPT-1). Such a record is written when a partition
-is claimed, when it is handed over, and when it rests; the first movement after it revokes it. Only
-if a worker was killed while records flowed, it is not known how far it went beyond the position.
+**The offset backup.** Kafka deletes a group's offsets some days after its last worker left. An
+application that mistook this for its first start would duplicate or skip input. So offsets are also
+written to a compacted topic, in the transactions that commit them. Doing so in every transaction
+would cost milliseconds. Instead a backup record says whether its offset is final, and *no
+transaction advances a partition past a final offset without writing a record that says so*
+(INV-KEPT-1). A final record is written when a partition is claimed, handed over or idle; the next
+progress revokes it. The backup is therefore inexact only if a worker was killed while records were
+flowing.
 """
 
 from __future__ import annotations
@@ -30,30 +30,30 @@ from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition, is_same_to
 from onceflow.limits import MARKER_BYTES_MAX
 
 _VERSION: Final = "of1"
-"""Grows when a field changes its meaning; an older onceflow then refuses to start."""
+"""The marker format's version. An older onceflow fails to start on a newer format."""
 
 PROBATION_ATTEMPTS: Final = 2
-"""Owners lost in a row at one offset before its record is tried alone.
+"""How many owners must crash in a row at one offset before its record is tried alone.
 
-One lost owner is ordinary (a killed process); two without any progress in between point at the
-records. From there on single-record attempts are noted in the marker before they begin, so that
-counts above this number are exact and blame one record.
+One crash is ordinary, such as a killed process. Two crashes without progress in between suggest a
+poison pill. From then on, the commit marker counts each single-record attempt before it begins.
+Counts above this number are therefore exact and identify one record.
 """
 
 
 NO_COMMIT_EPOCH: Final = CommitEpoch(0)
-"""Commit epochs count from 1."""
+"""The placeholder for "no epoch". Commit epochs count from 1."""
 
-CLOCK_MS_MAX: Final = 8 * 10**12
-"""Largest clock that a marker holds, in the year 2223."""
+WATERMARK_MS_MAX: Final = 8 * 10**12
+"""The largest watermark that a marker can hold, in the year 2223."""
 
-_CLOCK_FROM: Final = 10**12
-_COMMIT_EPOCHS: Final = 500_000
-_TIMED_FROM: Final = _CLOCK_FROM * 2 * _COMMIT_EPOCHS
-"""A number with as many digits as this one, 19, holds a clock beside the commit epoch."""
+_WATERMARK_BASE: Final = 10**12
+_EPOCH_MODULUS: Final = 500_000
+_PACKED_EPOCH_MIN: Final = _WATERMARK_BASE * 2 * _EPOCH_MODULUS
+"""The smallest value of a marker's epoch field that also encodes a watermark (19 digits)."""
 
 
-class Handover(StrEnum):
+class ReleaseState(StrEnum):
     """Whether the owner named by a marker may still write."""
 
     HELD = "h"
@@ -61,12 +61,15 @@ class Handover(StrEnum):
     RELEASED = "r"
     """The owner handed the partition over with this very transaction: no fence needed."""
     UNFINISHED = "u"
-    """The same, but participants had yet to commit the owner's last branch. An app without them
-    must not replace this marker, which proves that branch."""
+    """The owner released the partition before the sinks had committed its last transaction.
+
+    Only this marker shows that the sinks must commit. An app without these sinks must therefore not
+    overwrite the marker.
+    """
 
 
-class MarkerClock(NamedTuple):
-    """The event time of a partition.
+class MarkerWatermark(NamedTuple):
+    """The watermark of a partition, as stored in its commit marker.
 
     Fields:
         clock_ms: milliseconds since 1970.
@@ -78,72 +81,75 @@ class MarkerClock(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Marker:
+class CommitMarker:
     """Offset metadata of one claimed partition in one committed transaction."""
 
     incarnation: Incarnation
     """The incarnation that committed it."""
     commit_epoch: CommitEpoch
-    """The attempt of that incarnation; the same number on all its claimed partitions."""
+    """The epoch that wrote the marker. It is the same on all partitions of the incarnation."""
     with_participants: CommitEpoch = NO_COMMIT_EPOCH
-    """k: the incarnation's last committed epoch that had participants; 0 for none."""
-    released: Handover = Handover.HELD
+    """The incarnation's last committed epoch that wrote to two-phase sinks, or 0 if none."""
+    released: ReleaseState = ReleaseState.HELD
     attempts: int = 0
-    """How often processing from this very offset was begun without progress.
+    """The number of times that processing began at this offset without making progress.
 
-    Up to ``PROBATION_ATTEMPTS``: owners lost in a row at this offset. Above: the number of further
-    single-record attempts, each noted before it began. Invariant: 0 after progress.
+    Up to ``PROBATION_ATTEMPTS``, it counts consecutive owners lost at this offset. Above that, it
+    counts single-record attempts, each recorded before it began. Invariant: 0 after progress.
     """
     participants: tuple[str, ...] = ()
-    """Names of the participants of ``with_participants``; each of them has to show that epoch.
+    """The names of the two-phase sinks that must have committed epoch ``with_participants``.
 
-    So one that was added since is not taken for a restored one, and a removed one is missed.
+    This distinguishes a newly added sink from one restored from a backup, and detects a removed
+    sink.
     """
-    clock: MarkerClock | None = None
-    """The event time of the partition; None if it is not known or not needed."""
+    clock: MarkerWatermark | None = None
+    """The partition's watermark; None if it is not known or not needed."""
 
-    def is_of(self, incarnation: Incarnation, commit_epoch: CommitEpoch) -> bool:
-        """Whether this transaction wrote the marker.
+    def is_written_by(self, incarnation: Incarnation, commit_epoch: CommitEpoch) -> bool:
+        """Return whether this incarnation wrote the marker in this epoch.
 
-        A marker with a clock distinguishes only the last 500,000 commit epochs of an incarnation.
-        Callers only ask about a transaction and the last committed one before it.
+        A marker with a watermark distinguishes only the last 500,000 commit epochs of an
+        incarnation. Callers only test for the current transaction and the last committed one before
+        it.
         """
         own = self.commit_epoch
         if self.clock is not None:
-            own, commit_epoch = (CommitEpoch(n % _COMMIT_EPOCHS) for n in (own, commit_epoch))
+            own, commit_epoch = (CommitEpoch(n % _EPOCH_MODULUS) for n in (own, commit_epoch))
         return self.incarnation == incarnation and own == commit_epoch
 
     @property
-    def _number(self) -> int:
-        """The commit epoch, combined with the clock if there is one.
+    def _packed_epoch(self) -> int:
+        """The commit epoch, packed into one integer with the watermark if there is one.
 
         An older onceflow reads this number in another worker's marker without interpreting it. So
         workers of both versions can run together, and the marker does not grow.
         """
-        clock = self.clock
+        watermark = self.clock
         invariant(
-            self.commit_epoch < _TIMED_FROM
-            and (clock is None or 0 <= clock.clock_ms <= CLOCK_MS_MAX),
+            self.commit_epoch < _PACKED_EPOCH_MIN
+            and (watermark is None or 0 <= watermark.clock_ms <= WATERMARK_MS_MAX),
             "INV-MARKER: a commit marker must fit its size limit and decode to what was encoded",
             commit_epoch=self.commit_epoch,
-            clock=clock,
+            clock=watermark,
         )
-        if clock is None:
+        if watermark is None:
             return self.commit_epoch
-        timed = (_CLOCK_FROM + clock.clock_ms) * 2 + clock.has_due_left
-        return timed * _COMMIT_EPOCHS + self.commit_epoch % _COMMIT_EPOCHS
+        timed = (_WATERMARK_BASE + watermark.clock_ms) * 2 + watermark.has_due_left
+        return timed * _EPOCH_MODULUS + self.commit_epoch % _EPOCH_MODULUS
 
     def encode(self) -> str:
         """Return the offset metadata for Kafka: ASCII, at most 256 bytes."""
         fields = (
-            f"{self.incarnation}:{self._number}:{self.with_participants}"
+            f"{self.incarnation}:{self._packed_epoch}:{self.with_participants}"
             f":{self.released.value}:{self.attempts}"
         )
         if self.participants:
             fields += ":" + ",".join(self.participants)
         text = f"{_VERSION}:{fields}"
         invariant(
-            len(text.encode()) <= MARKER_BYTES_MAX and _FORM.fullmatch(fields) is not None,
+            len(text.encode()) <= MARKER_BYTES_MAX
+            and _MARKER_PATTERN.fullmatch(fields) is not None,
             "INV-MARKER: a commit marker must fit its size limit and decode to what was encoded",
             marker=text,
         )
@@ -152,23 +158,23 @@ class Marker:
 
 @dataclass(frozen=True, slots=True)
 class CommittedOffset:
-    """What Kafka has for one partition of the group: a position and its writer."""
+    """The group's committed offset of one partition, with its commit marker."""
 
     offset: Offset | None
-    """None if the group never committed this partition."""
-    marker: Marker | None
-    """None if onceflow did not write it (nothing committed, or by another application)."""
+    """The committed offset, or None if the group never committed this partition."""
+    marker: CommitMarker | None
+    """The commit marker, or None if onceflow did not commit an offset for the partition."""
 
 
-_FORM: Final = re.compile(
+_MARKER_PATTERN: Final = re.compile(
     r"(?P<incarnation>[A-Za-z0-9_-]{1,64}):(?P<commit_epoch>[0-9]{1,19})"
     r":(?P<with_participants>[0-9]{1,19}):(?P<released>[hru]):(?P<attempts>[0-9]{1,9})"
     r"(:(?P<participants>[a-z0-9_]{1,16}(,[a-z0-9_]{1,16})*))?"
 )
 
 
-def parse(metadata: str | None) -> Marker | None:
-    """Read offset metadata.
+def parse_marker(metadata: str | None) -> CommitMarker | None:
+    """Parse a commit marker from offset metadata.
 
     Returns:
         The marker, or None for empty metadata: offsets that onceflow never wrote, such as those of
@@ -185,7 +191,7 @@ def parse(metadata: str | None) -> Marker | None:
             "Run the newer version again, or stop the other program and reset the application. See "
             "app/docs/troubleshooting.md."
         )
-    found = _FORM.fullmatch(rest)
+    found = _MARKER_PATTERN.fullmatch(rest)
     if found is None:
         raise DataAtRisk(
             f"the committed offset has a damaged commit marker: {metadata[:80]!r}. It is unknown "
@@ -194,98 +200,102 @@ def parse(metadata: str | None) -> Marker | None:
             "app/docs/troubleshooting.md."
         )
     names = found["participants"]
-    number, clock = int(found["commit_epoch"]), None
-    if number >= _TIMED_FROM:
-        timed, number = divmod(number, _COMMIT_EPOCHS)
-        clock = MarkerClock(timed // 2 - _CLOCK_FROM, has_due_left=timed % 2 == 1)
-    return Marker(
+    number, watermark = int(found["commit_epoch"]), None
+    if number >= _PACKED_EPOCH_MIN:
+        timed, number = divmod(number, _EPOCH_MODULUS)
+        watermark = MarkerWatermark(timed // 2 - _WATERMARK_BASE, has_due_left=timed % 2 == 1)
+    return CommitMarker(
         incarnation=Incarnation(found["incarnation"]),
         commit_epoch=CommitEpoch(number),
         with_participants=CommitEpoch(int(found["with_participants"])),
-        released=Handover(found["released"]),
+        released=ReleaseState(found["released"]),
         attempts=int(found["attempts"]),
         participants=tuple(names.split(",")) if names else (),
-        clock=clock,
+        clock=watermark,
     )
 
 
-def claim_attempts(previous: Marker | None, own: Collection[Incarnation]) -> int:
-    """Return the ``attempts`` with which a partition is claimed.
+def count_attempts_at_claim(previous: CommitMarker | None, own: Collection[Incarnation]) -> int:
+    """Return the attempt count for this worker's first commit marker on a partition.
 
-    An owner lost without progress counts, up to ``PROBATION_ATTEMPTS``. An owner that released the
-    partition does not count, nor does one whose records were committed since. Nor do the ``own``
-    incarnations of this process: if the group took the partition away for a while, the attempt that
-    we noted last killed nobody.
+    The count grows by one if the previous owner died without progress, up to
+    ``PROBATION_ATTEMPTS``. It does not grow if that owner released the partition or committed
+    records.
+
+    It also does not grow for the ``own`` incarnations of this process. The group only took the
+    partition away for a while, so the last recorded attempt did not crash the process.
     """
     if previous is None:
         return 0
-    if previous.released is not Handover.HELD:
+    if previous.released is not ReleaseState.HELD:
         return previous.attempts
     if previous.incarnation in own:
         return previous.attempts - (previous.attempts > PROBATION_ATTEMPTS)
     return max(previous.attempts, min(previous.attempts + 1, PROBATION_ATTEMPTS))
 
 
-def commit_attempts(present: int, *, moved: bool, noted: bool) -> int:
+def count_attempts_at_commit(present: int, *, moved: bool, is_isolating: bool) -> int:
     """Return the ``attempts`` of a partition for an epoch's marker.
 
     Args:
         present: the count in the last committed marker.
         moved: whether the epoch commits a higher offset than the last one.
-        noted: whether a single-record attempt at the committed offset is about to begin.
+        is_isolating: whether a single-record attempt at the committed offset is about to begin.
     """
-    kept = 0 if moved else present
-    return max(kept, PROBATION_ATTEMPTS) + 1 if noted else kept
+    count = 0 if moved else present
+    return max(count, PROBATION_ATTEMPTS) + 1 if is_isolating else count
 
 
-def noted_attempts(attempts: int) -> int:
-    """Return how many single-record attempts at this very offset were begun and not finished."""
+def count_isolated_attempts(attempts: int) -> int:
+    """Return the number of unfinished single-record attempts that ``attempts`` includes."""
     return max(0, attempts - PROBATION_ATTEMPTS)
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
-    """The last record that a worker wrote about the position of one of its partitions."""
+class OffsetBackupState:
+    """The last offset backup record that this worker wrote for one of its partitions."""
 
     offset: Offset
     is_last: bool
-    """Whether the partition stands there until another record says otherwise."""
+    """Whether the offset is final: no later offset is committed without a new backup record."""
 
 
-NOTHING_KEPT: Final = Kept(Offset(-1), is_last=False)
+NO_BACKUP: Final = OffsetBackupState(Offset(-1), is_last=False)
 
 
-def kept_after(last: Kept, offset: Offset, *, is_look_due: bool) -> Kept:
-    """Return what has to be kept of a partition once ``offset`` is committed.
+def compute_next_backup_state(
+    last: OffsetBackupState, offset: Offset, *, is_backup_due: bool
+) -> OffsetBackupState:
+    """Return the offset backup state of a partition once ``offset`` is committed.
 
-    It is ``last`` itself if no record is needed.
+    Returns ``last`` itself if no backup record is needed.
 
     Args:
-        last: what is kept at present.
-        offset: the one being committed; it never goes back.
-        is_look_due: whether it is time to check which partitions rest, and to keep the positions
-            of the others, so that little is unknown after a kill.
+        last: the current state.
+        offset: the offset being committed; it never decreases.
+        is_backup_due: whether the periodic backup is due. It marks the offsets of idle partitions
+            as final and refreshes the others, so that little is unknown after a kill.
     """
-    if offset == last.offset and (last.is_last or is_look_due):
-        return last if last.is_last else Kept(offset, is_last=True)
-    return Kept(offset, is_last=False) if last.is_last or is_look_due else last
+    if offset == last.offset and (last.is_last or is_backup_due):
+        return last if last.is_last else OffsetBackupState(offset, is_last=True)
+    return OffsetBackupState(offset, is_last=False) if last.is_last or is_backup_due else last
 
 
 @dataclass(frozen=True, slots=True)
-class KeptPosition:
-    """A record of the topic of positions.
+class OffsetBackupRecord:
+    """A record of the offset backup topic.
 
     Attributes:
-        topic_id: of the topic that the offset belongs to. If that was deleted and made again, the
-            topic of this name has another id.
-        offset: the one committed with this record.
-        metadata: of that offset: the marker.
-        is_last: as in ``Kept``.
-        tables: names of the tables that follow the partition and have had all of it so far; None
-            if that is not known. A program without one of the tables leaves its name out, so that
-            the table gets the missed records once it is back.
-        delay_ms: how late the data of the partition is, see `decisions.event_time.watermarks`; None
-            if that is not known.
+        topic_id: the id of the offset's topic. A topic that was deleted and recreated has another
+            id.
+        offset: the offset that was committed together with this record.
+        metadata: the encoded commit marker of that offset.
+        is_last: whether the offset is final; see ``OffsetBackupState``.
+        tables: the tables that are materialized from the partition and have received all of its
+            records so far, or None if unknown. An application without one of the tables omits its
+            name, so that the table receives the missed records once it is declared again.
+        delay_ms: the delay of the partition's data (see `decisions.event_time.watermarks`), or None
+            if unknown.
     """
 
     topic_id: str
@@ -296,26 +306,28 @@ class KeptPosition:
     delay_ms: int | None = None
 
 
-def recall(
-    kept: Mapping[Partition, KeptPosition], topic_ids: Mapping[str, str]
+def restore_offsets_from_backup(
+    backups: Mapping[Partition, OffsetBackupRecord], topic_ids: Mapping[str, str]
 ) -> dict[Partition, CommittedOffset]:
     """Return committed offsets that Kafka has deleted, with their markers.
 
-    If a partition moved on from its kept position, it has a marker and no offset.
+    If a partition advanced past its backup, it has a marker and no offset.
 
     Args:
-        kept: of partitions without a committed offset.
-        topic_ids: of the topics that exist now. Positions of a topic with another id are ignored.
+        backups: the backup records of the partitions without a committed offset.
+        topic_ids: the current id of each topic. Backups with another id are ignored.
     """
     return {
-        partition: CommittedOffset(Offset(at.offset) if at.is_last else None, parse(at.metadata))
-        for partition, at in sorted(kept.items())
+        partition: CommittedOffset(
+            Offset(at.offset) if at.is_last else None, parse_marker(at.metadata)
+        )
+        for partition, at in sorted(backups.items())
         if partition.topic in topic_ids and is_same_topic(topic_ids[partition.topic], at.topic_id)
     }
 
 
-def unknown(committed: Mapping[Partition, CommittedOffset]) -> str | None:
-    """Return why nobody may go on with these partitions: some have a marker, but no offset."""
+def explain_lost_offsets(committed: Mapping[Partition, CommittedOffset]) -> str | None:
+    """Return an error message if any of these partitions has a marker but no offset."""
     lost = [p for p, at in sorted(committed.items()) if at.offset is None and at.marker is not None]
     if not lost:
         return None
@@ -332,8 +344,8 @@ def unknown(committed: Mapping[Partition, CommittedOffset]) -> str | None:
     )
 
 
-def forgotten(app: str, changelogs: list[str]) -> DataAtRisk:
-    """Return the error for an application that has state, and no position in any of its input."""
+def offsets_expired_error(app: str, changelogs: list[str]) -> DataAtRisk:
+    """Return the error for an application that has state but no committed input offset."""
     return DataAtRisk(
         f"{app} has run before: there are records in {', '.join(changelogs)}. But Kafka has no "
         "committed offset for any of its input partitions. Kafka deletes offsets some days after "

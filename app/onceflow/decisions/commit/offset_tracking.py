@@ -1,4 +1,4 @@
-"""How an offset becomes committed, and what markers prove.
+"""Computes a transaction's offsets and commit markers, and derives its outcome from markers.
 
 The rules by which positions go into a transaction (INV-EPOCH-2, INV-EPOCH-5), and by which an
 unknown outcome is decided from markers alone.
@@ -14,40 +14,44 @@ from typing import TYPE_CHECKING
 
 from onceflow.decisions.commit.effects import PositionToCommit
 from onceflow.decisions.commit.marker import (
+    NO_BACKUP,
     NO_COMMIT_EPOCH,
-    NOTHING_KEPT,
+    CommitMarker,
     CommittedOffset,
-    Handover,
-    Kept,
-    Marker,
-    MarkerClock,
-    commit_attempts,
-    kept_after,
+    MarkerWatermark,
+    OffsetBackupState,
+    ReleaseState,
+    compute_next_backup_state,
+    count_attempts_at_commit,
 )
 from onceflow.errors import invariant
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 
 if TYPE_CHECKING:
-    from onceflow.decisions.commit.events import Drained, Start
+    from onceflow.decisions.commit.events import GateDrained, StartPosition
 
 
 @dataclass(frozen=True, slots=True)
-class Claimed:
+class ClaimedPosition:
     """A partition's committed position, as our last committed transaction wrote it."""
 
     offset: Offset
     attempts: int = 0
-    released: Handover = Handover.HELD
-    is_noted: bool = False
-    """Whether we noted the last of ``attempts``, and made no progress since."""
-    outlived: int = 0
-    """How many of ``attempts`` we noted, and they failed without killing us. Markers leave them
-    out: the next owner would take them for deaths, and give the record up for agents that never
-    failed on it."""
-    kept: Kept = NOTHING_KEPT
-    """The last record that we wrote about it into the topic of positions."""
-    clock: MarkerClock | None = field(default=None, compare=False)
-    """Event time in the partition. No reason for a commit: it moves on while nothing happens."""
+    released: ReleaseState = ReleaseState.HELD
+    is_attempt_recorded: bool = False
+    """Whether this worker added the latest attempt to ``attempts``, with no progress since."""
+    survived_attempts: int = 0
+    """The number of this worker's counted attempts that did not crash the process.
+
+    Commit markers omit these attempts. The next owner would count them as crashes, and withhold the
+    record from agents that never failed on it.
+    """
+    backup: OffsetBackupState = NO_BACKUP
+    """The last offset backup record that this worker wrote for the partition."""
+    watermark: MarkerWatermark | None = field(default=None, compare=False)
+    """The partition's watermark. It also advances while the partition is idle, so a change in it
+    alone does not trigger a commit.
+    """
 
 
 class EpochKind(Enum):
@@ -55,27 +59,27 @@ class EpochKind(Enum):
 
     RECORDS = auto()
     CLAIM = auto()
-    """The first after an assignment: start offsets, no effects of records."""
+    """The first transaction after an assignment, which commits only the start offsets."""
     RELEASE = auto()
-    """The last one before partitions are handed over, when no records are left to commit."""
+    """A transaction without records that only marks partitions as handed over."""
 
 
 @dataclass(frozen=True, slots=True)
 class PendingTransaction:
-    """A transaction between its drain and its outcome."""
+    """A transaction whose epoch has drained and whose outcome is not yet known."""
 
     kind: EpochKind
     commit_epoch: CommitEpoch
-    positions: Mapping[Partition, Claimed]
-    """Of all claimed partitions, and of those being claimed. Invariant: never empty."""
+    positions: Mapping[Partition, ClaimedPosition]
+    """The positions of all partitions that are claimed or being claimed. Invariant: never empty."""
     with_participants: CommitEpoch = NO_COMMIT_EPOCH
-    """k of its markers: our last epoch with participants if this one is committed."""
+    """The last epoch that wrote to two-phase sinks, assuming that this transaction commits."""
     participants: tuple[str, ...] = ()
-    """The participants of that epoch."""
-    released: Handover = Handover.RELEASED
-    """What the markers say of partitions that are handed over."""
+    """The names of the participants in the epoch ``with_participants``."""
+    released: ReleaseState = ReleaseState.RELEASED
+    """The release state to write for partitions that are handed over."""
 
-    def check_covers(self, claimed: AbstractSet[Partition]) -> None:
+    def check_includes_partitions(self, claimed: AbstractSet[Partition]) -> None:
         """Check that no claimed partition is left out."""
         invariant(
             self.positions.keys() >= claimed,
@@ -84,50 +88,54 @@ class PendingTransaction:
             positions=self.positions,
         )
 
-    def with_clocks(self, clocks: Mapping[Partition, MarkerClock]) -> PendingTransaction:
-        """Return the same transaction with the clocks that its seal computed."""
+    def with_watermarks(
+        self, watermarks: Mapping[Partition, MarkerWatermark]
+    ) -> PendingTransaction:
+        """Return a copy whose positions have the watermarks from the end of the epoch."""
         positions = dict(self.positions)
-        for partition, clock in clocks.items():
-            last = positions[partition].clock
+        for partition, watermark in watermarks.items():
+            last = positions[partition].watermark
             invariant(
-                last is None or clock.clock_ms >= last.clock_ms,
+                last is None or watermark.clock_ms >= last.clock_ms,
                 "INV-CLOCK-3: a committed watermark must never decrease",
                 partition=partition,
                 committed=last,
-                sealed=clock,
+                sealed=watermark,
             )
-            positions[partition] = replace(positions[partition], clock=clock)
+            positions[partition] = replace(positions[partition], watermark=watermark)
         return replace(self, positions=positions)
 
 
-def claims(starts: Mapping[Partition, Start]) -> dict[Partition, Claimed]:
-    """Return the positions of partitions that are to be claimed."""
+def build_claim_positions(
+    starts: Mapping[Partition, StartPosition],
+) -> dict[Partition, ClaimedPosition]:
+    """Return the positions to commit in the first transaction on newly assigned partitions."""
     return {
-        each: Claimed(
+        each: ClaimedPosition(
             start.offset,
             start.attempts,
-            kept=Kept(start.offset, is_last=True),
-            clock=start.clock,
+            backup=OffsetBackupState(start.offset, is_last=True),
+            watermark=start.watermark,
         )
         for each, start in starts.items()
     }
 
 
-def drained_positions(
-    committed: Mapping[Partition, Claimed],
-    drained: Drained,
-    noted: AbstractSet[Partition],
+def advance_positions(
+    committed: Mapping[Partition, ClaimedPosition],
+    drained: GateDrained,
+    isolating: AbstractSet[Partition],
     *,
-    is_outlived: bool = False,
-) -> dict[Partition, Claimed]:
+    was_aborted: bool = False,
+) -> dict[Partition, ClaimedPosition]:
     """Return the positions after a drained epoch.
 
     Args:
-        committed: those before it.
-        drained: what was read.
-        noted: partitions whose first record is tried alone next.
-        is_outlived: whether an attempt was dropped since the last commit: what that had noted has
-            killed nobody.
+        committed: the positions before the epoch.
+        drained: the offsets that the epoch reached.
+        isolating: the partitions whose first record is processed in isolation next.
+        was_aborted: whether an attempt was aborted since the last commit. The worker survived it,
+            so it must not count as a crash.
     """
     invariant(
         committed.keys() == drained.offsets.keys(),
@@ -135,12 +143,12 @@ def drained_positions(
         claimed=set(committed),
         drained=set(drained.offsets),
     )
-    positions: dict[Partition, Claimed] = {}
+    positions: dict[Partition, ClaimedPosition] = {}
     for partition, last in committed.items():
         offset = drained.offsets[partition]
-        is_over = is_outlived and last.is_noted
-        is_same = offset == last.offset and partition not in noted and not is_over
-        if is_same and not drained.is_look_due:
+        has_survived = was_aborted and last.is_attempt_recorded
+        is_same = offset == last.offset and partition not in isolating and not has_survived
+        if is_same and not drained.is_backup_due:
             positions[partition] = last
             continue
         invariant(
@@ -150,36 +158,36 @@ def drained_positions(
             committed=last.offset,
             drained=offset,
         )
-        moved, is_noted = offset > last.offset, partition in noted
-        attempts = commit_attempts(last.attempts, moved=moved, noted=is_noted)
-        is_noted = is_noted or (last.is_noted and not moved and not is_over)
-        kept = kept_after(last.kept, offset, is_look_due=drained.is_look_due)
-        positions[partition] = Claimed(
+        moved, is_recorded = offset > last.offset, partition in isolating
+        attempts = count_attempts_at_commit(last.attempts, moved=moved, is_isolating=is_recorded)
+        is_recorded = is_recorded or (last.is_attempt_recorded and not moved and not has_survived)
+        backup = compute_next_backup_state(last.backup, offset, is_backup_due=drained.is_backup_due)
+        positions[partition] = ClaimedPosition(
             offset,
             attempts,
-            is_noted=is_noted,
-            outlived=0 if moved else last.outlived + is_over,
-            kept=kept,
-            clock=last.clock,
+            is_attempt_recorded=is_recorded,
+            survived_attempts=0 if moved else last.survived_attempts + has_survived,
+            backup=backup,
+            watermark=last.watermark,
         )
     return positions
 
 
-def release(
-    positions: Mapping[Partition, Claimed], leaving: AbstractSet[Partition]
-) -> dict[Partition, Claimed]:
+def mark_positions_released(
+    positions: Mapping[Partition, ClaimedPosition], leaving: AbstractSet[Partition]
+) -> dict[Partition, ClaimedPosition]:
     """Return the same positions, with ``leaving`` marked as handed over.
 
-    An attempt that we noted has not killed us, and may not have begun: it is taken back, since the
-    next owner would count it as a death.
+    A recorded attempt has not crashed this worker and may not have begun. It is subtracted, because
+    the next owner would count it as a crash.
     """
     return {
         partition: replace(
             position,
-            released=Handover.RELEASED,
-            attempts=position.attempts - position.is_noted,
-            is_noted=False,
-            kept=Kept(position.offset, is_last=True),
+            released=ReleaseState.RELEASED,
+            attempts=position.attempts - position.is_attempt_recorded,
+            is_attempt_recorded=False,
+            backup=OffsetBackupState(position.offset, is_last=True),
         )
         if partition in leaving
         else position
@@ -187,52 +195,54 @@ def release(
     }
 
 
-def without_attempts(positions: Mapping[Partition, Claimed]) -> dict[Partition, Claimed]:
-    """Return the same positions, with no crash counted against their next records."""
+def reset_attempts(
+    positions: Mapping[Partition, ClaimedPosition],
+) -> dict[Partition, ClaimedPosition]:
+    """Return the positions with their attempt counts reset to zero."""
     return {
-        partition: replace(position, attempts=0, is_noted=False, outlived=0)
+        partition: replace(position, attempts=0, is_attempt_recorded=False, survived_attempts=0)
         for partition, position in positions.items()
     }
 
 
-def to_send(
-    pending: PendingTransaction, own: Incarnation, committed: Mapping[Partition, Claimed]
+def build_commit_offsets(
+    pending: PendingTransaction, own: Incarnation, committed: Mapping[Partition, ClaimedPosition]
 ) -> dict[Partition, PositionToCommit]:
-    """Return offsets and marker texts of a transaction, and what to keep of its positions."""
+    """Return the offset, commit marker and backup record to commit for each partition."""
     invariant(
         pending.positions and all(at.offset >= 0 for at in pending.positions.values()),
         "INV-EPOCH-5: every transaction must have at least one explicit offset, and none may be "
         "negative",
         positions=pending.positions,
     )
-    resting = {p: at for p, at in pending.positions.items() if at.kept.is_last}
+    final = {p: at for p, at in pending.positions.items() if at.backup.is_last}
     invariant(
-        all(at.kept.offset == at.offset for at in resting.values()),
+        all(at.backup.offset == at.offset for at in final.values()),
         "INV-KEPT-1: a final offset in the offset backup must equal the committed offset",
         positions=pending.positions,
     )
-    # If one comes to rest, keep all: a position that stays the last one needs the last marker.
-    rests = any(at != committed.get(partition) for partition, at in resting.items())
+    # If one backup becomes final, write all: a final backup needs the latest marker.
+    becomes_final = any(at != committed.get(partition) for partition, at in final.items())
     return {
         partition: PositionToCommit(
             at.offset,
-            Marker(
+            CommitMarker(
                 own,
                 pending.commit_epoch,
                 pending.with_participants,
-                at.released if at.released is Handover.HELD else pending.released,
-                at.attempts - at.outlived,
+                at.released if at.released is ReleaseState.HELD else pending.released,
+                at.attempts - at.survived_attempts,
                 pending.participants,
-                at.clock,
+                at.watermark,
             ).encode(),
-            at.kept if rests or at.kept is not committed[partition].kept else None,
+            at.backup if becomes_final or at.backup is not committed[partition].backup else None,
         )
         for partition, at in pending.positions.items()
     }
 
 
-class Verdict(StrEnum):
-    """What markers prove about a transaction of unknown outcome."""
+class TransactionVerdict(StrEnum):
+    """The outcome of an in-doubt Kafka commit, as derived from the commit markers."""
 
     COMMITTED = "committed"
     NOT_COMMITTED = "not_committed"
@@ -243,19 +253,19 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Proof:
-    """A verdict and the partition that shows it."""
+class TransactionOutcomeEvidence:
+    """A `TransactionVerdict`, with the partition and committed offset that are its evidence."""
 
-    verdict: Verdict
+    verdict: TransactionVerdict
     partition: Partition | None = None
     found: CommittedOffset | None = None
 
     def explain(self) -> str:
-        """Return what was found, what it means, and what to do."""
+        """Return an error message that describes the unexpected offset and the action to take."""
         where = ""
         if self.partition is not None:
             where = f" of {self.partition.topic}[{self.partition.number}]"
-        if self.verdict is Verdict.FENCED:
+        if self.verdict is TransactionVerdict.FENCED:
             return (
                 f"this worker was fenced: the committed offset{where} was written by another "
                 f"worker while this one considered itself the owner: {self.found}"
@@ -269,44 +279,60 @@ class Proof:
         )
 
 
-def judge(
+def determine_commit_outcome(
     markers: Mapping[Partition, CommittedOffset],
     pending: PendingTransaction | None,
-    committed: Mapping[Partition, Claimed],
+    committed: Mapping[Partition, ClaimedPosition],
     identity: tuple[Incarnation, CommitEpoch],
-) -> Proof:
-    """Decide by markers that were read stable, after we fenced ourselves."""
+) -> TransactionOutcomeEvidence:
+    """Determine from the commit markers whether a Kafka transaction was committed.
+
+    The markers must come from a stable read, made after the transaction's producer was fenced.
+    """
     own, last_epoch = identity
     if pending is not None:
         names = {
-            partition: _is_ours(found, own, pending.commit_epoch, pending.positions[partition])
+            partition: _matches_own_commit(
+                found, own, pending.commit_epoch, pending.positions[partition]
+            )
             for partition, found in markers.items()
         }
         if names and all(names.values()):
-            return Proof(Verdict.COMMITTED)
+            return TransactionOutcomeEvidence(TransactionVerdict.COMMITTED)
         if any(names.values()):
             # A transaction commits all its offsets or none: the others are from later writers.
-            return _overwritten({p: markers[p] for p, named in names.items() if not named}, own)
+            return _classify_changed_offsets(
+                {p: markers[p] for p, named in names.items() if not named}, own
+            )
     changed = {
         partition: found
         for partition, found in markers.items()
-        if partition in committed and not _is_ours(found, own, last_epoch, committed[partition])
+        if partition in committed
+        and not _matches_own_commit(found, own, last_epoch, committed[partition])
     }
-    return _overwritten(changed, own) if changed else Proof(Verdict.NOT_COMMITTED)
+    return (
+        _classify_changed_offsets(changed, own)
+        if changed
+        else TransactionOutcomeEvidence(TransactionVerdict.NOT_COMMITTED)
+    )
 
 
-def _overwritten(changed: Mapping[Partition, CommittedOffset], own: Incarnation) -> Proof:
-    """Judge offsets that are not as we left them: only other incarnations may have written them."""
+def _classify_changed_offsets(
+    changed: Mapping[Partition, CommittedOffset], own: Incarnation
+) -> TransactionOutcomeEvidence:
+    """Return FENCED if other incarnations wrote all of the changed offsets, else FOREIGN_CHANGE."""
     for partition, found in changed.items():
         if found.marker is None or found.marker.incarnation == own:
-            return Proof(Verdict.FOREIGN_CHANGE, partition, found)
-    return Proof(Verdict.FENCED, *next(iter(changed.items())))
+            return TransactionOutcomeEvidence(TransactionVerdict.FOREIGN_CHANGE, partition, found)
+    return TransactionOutcomeEvidence(TransactionVerdict.FENCED, *next(iter(changed.items())))
 
 
-def _is_ours(
-    found: CommittedOffset, own: Incarnation, commit_epoch: CommitEpoch, expected: Claimed
+def _matches_own_commit(
+    found: CommittedOffset, own: Incarnation, commit_epoch: CommitEpoch, expected: ClaimedPosition
 ) -> bool:
     marker = found.marker
     return (
-        marker is not None and marker.is_of(own, commit_epoch) and found.offset == expected.offset
+        marker is not None
+        and marker.is_written_by(own, commit_epoch)
+        and found.offset == expected.offset
     )

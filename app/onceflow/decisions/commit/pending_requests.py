@@ -1,6 +1,6 @@
-"""The requests of the consumer group and of the process.
+"""Pending assignment changes and stop requests.
 
-`commit_epoch.CommitEpochs` fulfils them between epochs, because no epoch may span a change of
+`CommitStateMachine` fulfils them between epochs, because no epoch may span a change of
 assignment (INV-EPOCH-4).
 """
 
@@ -10,41 +10,45 @@ from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 from enum import Enum, auto
 
-from onceflow.decisions.commit.marker import Handover
-from onceflow.decisions.commit.offset_tracking import Claimed
+from onceflow.decisions.commit.marker import ReleaseState
+from onceflow.decisions.commit.offset_tracking import ClaimedPosition
 from onceflow.errors import invariant
 from onceflow.ids import Partition
 
 
-class Goodbye(Enum):
+class PartitionReleaseStatus(Enum):
     """Whether leaving partitions can still be marked as released."""
 
     POSSIBLE = auto()
-    GIVEN_UP = auto()
+    ABANDONED = auto()
 
 
-class Wishes:
+class PendingAssignmentChanges:
     """Requested changes of the assignment that are not carried out yet."""
 
     def __init__(self) -> None:
         self.joining: set[Partition] = set()
-        """Assigned, not claimed; shrunk by a committed claim, a loss or a revoke."""
+        """The partitions that are assigned but not yet claimed, lost or revoked."""
         self.membership: int | None = None
-        """Group metadata of the latest ``Assigned``; cleared when it is adopted."""
+        """The number of the latest group metadata, or None once the state machine uses it."""
         self.leaving: frozenset[Partition] | None = None
-        """Requested by the group, whose callback waits; None without a request."""
+        """The partitions that the group is revoking, or None if no revocation is pending."""
         self.lost: set[Partition] = set()
-        """Claimed, or being claimed, but gone; cleared when they are forgotten. Invariant: no
-        transaction is sent while it has a partition."""
+        """The claimed (or being claimed) partitions that were lost and are not yet forgotten.
+        Invariant: no transaction is committed while this set is not empty.
+        """
         self.stopping = False
-        """Set by ``StopRequested``, for ever."""
-        self.goodbye = Goodbye.POSSIBLE
-        """GIVEN_UP once the time limit passes or the release fails; POSSIBLE after the revoke."""
+        """Whether ``StopRequested`` has arrived. Never reset."""
+        self.release_chance = PartitionReleaseStatus.POSSIBLE
+        """Whether departing partitions can still be marked as released.
 
-    def assigned(
+        A timeout or a failed release sets ABANDONED. The end of the revocation resets the value.
+        """
+
+    def on_assigned(
         self, partitions: frozenset[Partition], membership: int, held: AbstractSet[Partition]
     ) -> None:
-        """Note partitions that the group gave us."""
+        """Record newly assigned partitions."""
         mine = held - self.lost
         invariant(
             not partitions & mine,
@@ -55,8 +59,10 @@ class Wishes:
         self.joining |= partitions
         self.membership = membership
 
-    def revoked(self, partitions: frozenset[Partition], on_the_way: AbstractSet[Partition]) -> None:
-        """Note partitions that the group takes back."""
+    def on_revoked(
+        self, partitions: frozenset[Partition], in_transaction: AbstractSet[Partition]
+    ) -> None:
+        """Record partitions that the group revokes."""
         invariant(
             not self.leaving,
             "INV-EPOCH-4: only one revocation may be in progress at a time",
@@ -64,36 +70,36 @@ class Wishes:
             asked=partitions,
         )
         # A claim under way cannot be taken back; its partitions are released after it.
-        self.joining -= partitions - on_the_way
+        self.joining -= partitions - in_transaction
         self.leaving = partitions
 
-    def lose(self, partitions: frozenset[Partition], held: AbstractSet[Partition]) -> None:
-        """Note partitions that are gone; ``held`` are those claimed or being claimed."""
+    def on_lost(self, partitions: frozenset[Partition], held: AbstractSet[Partition]) -> None:
+        """Record lost partitions. ``held`` are the partitions that are claimed or being claimed."""
         self.lost |= partitions & held
         self.joining -= partitions
         if self.leaving is not None:
             # A partition that is lost while a revoke waits may join again before the revoke ends.
             self.leaving -= partitions
 
-    def rejoin(self, claimed: AbstractSet[Partition]) -> None:
-        """Note that claimed partitions are lost, but still assigned, so that they join again."""
+    def schedule_reclaim(self, claimed: AbstractSet[Partition]) -> None:
+        """Mark the claimed partitions as lost but still assigned, to take them over again."""
         self.joining |= claimed - self.lost
         self.lost |= claimed
 
     @property
-    def departs(self) -> bool:
-        """Whether partitions are to be handed over, by a revoke or a stop."""
+    def is_handing_over(self) -> bool:
+        """Whether a revocation or shutdown is pending."""
         return self.leaving is not None or self.stopping
 
-    def departing(self, claimed: AbstractSet[Partition]) -> set[Partition]:
+    def select_departing_partitions(self, claimed: AbstractSet[Partition]) -> set[Partition]:
         """Return the claimed partitions that a commit should mark as released."""
         wanted = claimed if self.stopping else (self.leaving or frozenset[Partition]())
         return set(wanted & claimed)
 
-    def unreleased(
-        self, departing: set[Partition], claimed: Mapping[Partition, Claimed]
+    def select_unreleased(
+        self, departing: set[Partition], claimed: Mapping[Partition, ClaimedPosition]
     ) -> set[Partition]:
-        """Return the departing partitions whose release is worth a transaction of its own."""
-        if self.goodbye is Goodbye.GIVEN_UP:
+        """Return the departing partitions that still need a release transaction."""
+        if self.release_chance is PartitionReleaseStatus.ABANDONED:
             return set()
-        return {each for each in departing if claimed[each].released is Handover.HELD}
+        return {each for each in departing if claimed[each].released is ReleaseState.HELD}

@@ -1,6 +1,6 @@
-"""How long to wait before the next attempt, by why the last ones were dropped.
+"""Back-off before the next attempt, depending on why the previous attempts were aborted.
 
-So nothing is tried again in a hot loop. Must never import a clock.
+This prevents retries in a hot loop. Must never import a clock.
 """
 
 from __future__ import annotations
@@ -10,45 +10,45 @@ from typing import Final
 from onceflow.limits import PARTICIPANT_RETRY_S, PARTICIPANT_RETRY_S_MAX, REFUSED_BACKOFF_S
 
 _DOUBLINGS_MAX: Final = 10
-"""Largest exponent; the wait reaches its own limit long before."""
+"""The cap on the back-off exponent. The delay reaches its own limit much earlier."""
 
 
-class Waits:
-    """The wait before the next opening or takeover."""
+class RetryBackoff:
+    """The delay before the gate next opens or the next takeover starts."""
 
     def __init__(self) -> None:
         self._wait_s = 0.0
-        """Set by failures, used up by ``take``."""
-        self._given_up_in_a_row = 0
-        """Attempts since the last commit."""
+        """The next delay. Failures set it, and ``take_delay`` resets it."""
+        self._aborts_in_a_row = 0
+        """The number of aborted attempts since the last commit."""
 
-    def record_failed(self, after_s: float) -> None:
-        """Wait as long as the failure policy says."""
+    def on_record_failed(self, after_s: float) -> None:
+        """Set the delay that the failure policy chose."""
         self._wait_s = after_s
 
-    def membership_doubted(self) -> None:
-        """Wait a little for news of the group."""
+    def on_stale_membership(self) -> None:
+        """Wait briefly for the expected rebalance."""
         self._wait_s = REFUSED_BACKOFF_S
 
-    def unasked(self) -> None:
-        """Wait from the second time on, because the reason may recur at once."""
-        if self._given_up_in_a_row:
+    def on_unexpected_abort(self) -> None:
+        """Back off from the second abort in a row, because the cause may recur immediately."""
+        if self._aborts_in_a_row:
             self._wait_s = REFUSED_BACKOFF_S
 
-    def participant_refused(self) -> None:
-        """Wait longer each time that participants refuse the epoch, up to a limit."""
-        doubled_s = PARTICIPANT_RETRY_S * 2.0 ** min(self._given_up_in_a_row, _DOUBLINGS_MAX)
+    def on_participant_failed(self) -> None:
+        """Back off exponentially, up to a limit, while participants reject the epoch."""
+        doubled_s = PARTICIPANT_RETRY_S * 2.0 ** min(self._aborts_in_a_row, _DOUBLINGS_MAX)
         self._wait_s = min(doubled_s, PARTICIPANT_RETRY_S_MAX)
 
-    def given_up(self) -> None:
+    def count_abort(self) -> None:
         """Count a dropped attempt."""
-        self._given_up_in_a_row += 1
+        self._aborts_in_a_row += 1
 
-    def committed(self) -> None:
+    def on_commit(self) -> None:
         """Reset the count after a commit."""
-        self._given_up_in_a_row = 0
+        self._aborts_in_a_row = 0
 
-    def take(self) -> float:
+    def take_delay(self) -> float:
         """Return the wait in seconds, and reset it."""
         wait_s, self._wait_s = self._wait_s, 0.0
         return wait_s

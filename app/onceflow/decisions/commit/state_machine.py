@@ -1,164 +1,83 @@
-"""The commit epochs of a worker: a table from state and event to the step that follows.
+"""The commit state machine of a worker: a transition table from state and event to effects.
 
 Decides when a transaction begins, what it commits, whether it is committed, aborted or resolved
 from markers, when partitions may be claimed and handed over, and when two-phase participants
 prepare. Events in, effects out: no clock, thread or I/O may be imported here.
 
 An epoch is the work between two openings of the gate under one assignment. It ends either fully
-drained and committed, or aborted and replayed from the committed offsets, so nothing is ever
-committed below a gap. Every request that needs the epoch to end is stored in ``Wishes`` and closes
-the gate. When the epoch is over, ``_settle`` fulfils all requests in one fixed order: it forgets
-lost partitions, releases leaving ones, obeys a stop, takes over joining ones, and only then opens
-the gate again. So no epoch spans a change of assignment (INV-EPOCH-4).
+drained and committed, or aborted and reprocessed from the committed offsets, so nothing is ever
+committed below a gap. Every request that needs the epoch to end is stored in
+``PendingAssignmentChanges`` and closes the gate. When the epoch is over,
+``_apply_pending_requests`` fulfils all requests in one fixed order: it forgets lost partitions,
+releases leaving ones, obeys a stop, takes over joining ones, and only then opens the gate again. So
+no epoch spans a change of assignment (INV-EPOCH-4).
 
-After an unknown outcome or with a spent producer, the state is RESOLVING: the producer is replaced,
-which fences the old one, and the markers are read.
+After an unknown outcome or with an unusable producer, the state is RESOLVING: the producer is
+replaced, which fences the old one, and the markers are read.
 
 No record is processed while an epoch commits. Kafka would take the next epoch's sends meanwhile.
-But every table, aggregate, timer and sink would then have changes of two epochs, of which the later
-one falls with the earlier.
+But every table, aggregate, timer and sink would then have changes of two epochs, and an abort of
+the earlier epoch would have to undo the later one too.
 
 An epoch with rows for participants is prepared between its seal and its decision. Its branch is
-finished beside later epochs, or rolled back by ``_settle``, where no transaction is in doubt.
+finished beside later epochs, or rolled back by ``_apply_pending_requests``, where no transaction is
+in doubt.
 
 A worker that finds itself fenced, by markers or by a participant, treats all its partitions as lost
-and assigned again. If participants refuse its incarnation (`epoch_branches`), ``_settle`` gives up
-every partition unreleased, and a new incarnation takes them over. To Kafka, participants and other
-workers that is a crash between two epochs and a restart, so takeovers need no special case.
+and assigned again. If participants reject its incarnation (`branch_state`),
+``_apply_pending_requests`` drops every partition unreleased, and a new incarnation takes them over.
+To Kafka, participants and other workers that is a crash between two epochs and a restart, so
+takeovers need no special case.
 
-A pair of state and event that is neither in ``CommitEpochs.TRANSITIONS`` nor in ``IGNORED`` is a
-bug and refused.
+A pair of state and event that is neither in ``CommitStateMachine.TRANSITIONS`` nor in ``IGNORED``
+is a bug and violates an invariant.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from enum import Enum, auto
-from typing import ClassVar, Final, get_args
+from typing import ClassVar, Final
 
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.branch_state import BranchPhase, OwnBranch
+from onceflow.decisions.commit.branch_state import BranchPhase, OwnBranchState
 from onceflow.decisions.commit.effects import EpochEffect
+from onceflow.decisions.commit.epoch_states import (
+    BETWEEN_EPOCHS,
+    BUSY,
+    COMMITTING,
+    IGNORED,
+    LIVE,
+    TERMINAL,
+    UNDECIDED,
+    EpochState,
+    is_stale_event,
+)
 from onceflow.decisions.commit.events import EpochEvent
 from onceflow.decisions.commit.offset_tracking import (
-    Claimed,
+    ClaimedPosition,
     EpochKind,
     PendingTransaction,
-    Verdict,
-    claims,
-    drained_positions,
-    judge,
-    release,
-    to_send,
-    without_attempts,
+    TransactionVerdict,
+    advance_positions,
+    build_claim_positions,
+    build_commit_offsets,
+    determine_commit_outcome,
+    mark_positions_released,
+    reset_attempts,
 )
-from onceflow.decisions.commit.pending_requests import Goodbye, Wishes
-from onceflow.decisions.commit.retry_backoff import Waits
-from onceflow.decisions.commit.unknown_outcome import Doubt, MarkerQuestion
+from onceflow.decisions.commit.pending_requests import (
+    PartitionReleaseStatus,
+    PendingAssignmentChanges,
+)
+from onceflow.decisions.commit.retry_backoff import RetryBackoff
+from onceflow.decisions.commit.unknown_outcome import CommitOutcomeCheck, MarkerReadReason
 from onceflow.errors import invariant
-from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition, Stamp
+from onceflow.ids import AttemptId, CommitEpoch, Incarnation, Offset, Partition
 
 
-class EpochState(Enum):
-    """The state of a worker between two commits."""
-
-    UNASSIGNED = auto()
-    """This worker has no partition."""
-    TAKING_OVER = auto()
-    """A ``takeover.Takeover`` runs; partitions that are claimed already wait for it."""
-    CLAIMING = auto()
-    """The claim's transaction is being decided."""
-    OPEN = auto()
-    """The gate is open, or will open after a wait."""
-    DRAINING = auto()
-    """The gate is closed; records that agents have in hand are being finished."""
-    SEALING = auto()
-    """Drained; changelog and per-commit outputs are being produced."""
-    AWAITING_BRANCH = auto()
-    """Sealed, with rows for participants; a branch of an earlier epoch must end first."""
-    PREPARING = auto()
-    """Participants are preparing the epoch's branch."""
-    DECIDING = auto()
-    """Offsets, flush and commit are under way."""
-    APPLYING = auto()
-    """Kafka has decided; the local stores are being written."""
-    ABORTING = auto()
-    """The attempt is dropped; its transaction is being aborted."""
-    RESOLVING = auto()
-    """The producer is being replaced, or markers are read after that."""
-    FINISHING = auto()
-    """The process or the incarnation is to end, and waits for a branch in a participant."""
-    RESTARTING = auto()
-    """The incarnation has ended; the producers of the next one are being created."""
-    STOPPED = auto()
-    FAILED = auto()
-
-
-BETWEEN: Final = (EpochState.UNASSIGNED, EpochState.TAKING_OVER, EpochState.FINISHING)
-"""No epoch is open or ending: requests can be fulfilled at once."""
-SEALED: Final = (EpochState.AWAITING_BRANCH, EpochState.PREPARING)
-"""Everything but the offsets is in the transaction; participants prepare first."""
-UNDECIDED: Final = (EpochState.DRAINING, EpochState.SEALING, *SEALED)
-"""An epoch is ending and can still be aborted."""
-ON_THE_WAY: Final = (EpochState.CLAIMING, EpochState.DECIDING)
-"""The end of the transaction was sent and cannot be stopped."""
-_RECOVERING: Final = (EpochState.ABORTING, EpochState.RESOLVING, EpochState.RESTARTING)
-BUSY: Final = (*ON_THE_WAY, EpochState.APPLYING, *_RECOVERING)
-"""The epoch is over but for its last steps; requests wait for these."""
-OVER: Final = (EpochState.STOPPED, EpochState.FAILED)
-LIVE: Final = (*BETWEEN, EpochState.OPEN, *UNDECIDED, *BUSY)
-_AFTER_ABORT: Final = (*BETWEEN, *_RECOVERING)
-
-_IGNORED_ROWS: Final = (
-    # Timers and requests that the present state has fulfilled already.
-    ((EpochState.UNASSIGNED, EpochState.TAKING_OVER, EpochState.OPEN), ev.RevokeTimedOut),
-    ((*BETWEEN, EpochState.OPEN, *BUSY), ev.DepartureDue),
-    ((*BETWEEN, *UNDECIDED, *BUSY), ev.CommitDue),
-    ((*BETWEEN, *UNDECIDED, *BUSY), ev.NoteAttempt),
-    ((*BETWEEN, EpochState.OPEN, EpochState.SEALING, *SEALED, *BUSY), ev.DrainTimedOut),
-    ((*BETWEEN, EpochState.PREPARING, *BUSY), ev.BranchesTimedOut),
-    # Reports of an attempt that was aborted before they came.
-    (_AFTER_ABORT, ev.Drained),
-    (_AFTER_ABORT, ev.Sealed),
-    (_AFTER_ABORT, ev.Prepared),
-    (_AFTER_ABORT, ev.PrepareFailed),
-    (_RECOVERING, ev.SendFailed),
-    # Everything is drained there: the end of the transaction shows the same.
-    ((*BETWEEN, *BUSY), ev.RecordFailed),
-    # After the end all reports are ignored; only the group's callback must return.
-    *((OVER, event) for event in get_args(ev.EpochEvent) if event is not ev.RevokeRequested),
-)
-IGNORED: Final[frozenset[tuple[EpochState, type[EpochEvent]]]] = frozenset(
-    (state, event) for states, event in _IGNORED_ROWS for state in states
-)
-"""Events that may come late or twice and have no effect."""
-
-
-def is_late(event: EpochEvent, stamp: Stamp, begun: CommitEpoch) -> bool:
-    """Whether an event reports about an older epoch, attempt or assignment.
-
-    Reports about branches are never late, because branches outlive their epoch.
-    """
-    match event:
-        case ev.RecordFailed():
-            return event.stamp != stamp
-        case ev.TakenOver():
-            return event.assignment != stamp.assignment
-        case ev.OfEpoch():
-            invariant(
-                event.commit_epoch <= begun,
-                "INV-EPOCH-6: no event may refer to an epoch that has not begun",
-                reported=event.commit_epoch,
-                begun=begun,
-            )
-            return event.commit_epoch < begun
-        case _:
-            return False
-
-
-class CommitEpochs:
-    """The commit epochs of one worker process, one after the other.
+class CommitStateMachine:
+    """Decides when a worker begins, commits and aborts epochs, and claims and releases partitions.
 
     The engine gives every event to ``handle`` on one thread and performs the returned effects in
     order. The first transactional producer is ready before the first event. Markers name ``own``
@@ -167,46 +86,57 @@ class CommitEpochs:
 
     def __init__(self, own: Incarnation, participants: tuple[str, ...] = ()) -> None:
         self._own = own
-        """The present incarnation. Epochs and stamps keep growing when it is replaced."""
+        """The present incarnation. Epochs and attempt ids keep growing when it is replaced."""
         self._participants: Final = participants
         self.state = EpochState.UNASSIGNED
-        """Advanced by the handlers of ``TRANSITIONS``."""
-        self.stamp = Stamp(0, 0)
-        """Of the present work. The assignment grows with each change of partitions or membership,
-        the attempt with each abort. Invariant: never returns to an earlier value."""
+        """The current state. Only the handlers in ``TRANSITIONS`` and their helpers change it."""
+        self.attempt_id = AttemptId(0, 0)
+        """The id of the current attempt, which never returns to an earlier value.
+
+        Its assignment number grows with each change of partitions or group membership. Its attempt
+        number grows with each abort.
+        """
         self.commit_epoch = CommitEpoch(0)
-        """Number of the last begun transaction; grows by one at each begin. Invariant: never used
-        for two transactions (if nothing happened in a begun one, the next epoch uses it)."""
-        self._claimed: dict[Partition, Claimed] = {}
-        """The partitions of this worker, each by a committed claim, with their committed positions.
-        Advanced by a commit, shrunk by ``_forget``. Invariant (INV-EPOCH-2): offsets only grow."""
+        """The number of the most recently begun transaction. Invariant: two transactions never
+        share a number. The next epoch reuses a transaction that stayed empty.
+        """
+        self._claimed: dict[Partition, ClaimedPosition] = {}
+        """The committed position of each partition that this worker has claimed.
+
+        Commits advance the positions, and ``_forget_partitions`` removes them. Invariant
+        (INV-EPOCH-2): offsets only grow.
+        """
         self._committed_epoch = CommitEpoch(0)
-        """Number in the markers of ``_claimed``; advanced with it."""
+        """The epoch in the last committed markers. Updated together with ``_claimed``."""
         self._membership = 0
-        """Group metadata of the present assignment; adopted between epochs (INV-EPOCH-4)."""
-        self._begun = False
+        """The number of the current group metadata. Changes only between epochs (INV-EPOCH-4)."""
+        self._is_txn_open = False
         """Whether a transaction is open on the producer. Invariant: False while RESOLVING."""
         self._begun_assignment = 0
-        """Assignment under which the open epoch works. Invariant at the commit: the present one."""
+        """The assignment number at the start of the open epoch.
+
+        Invariant: the assignment number is unchanged when the epoch commits.
+        """
         self._pending: PendingTransaction | None = None
-        """What the ending transaction commits; set at the drain, claim or release, cleared by its
-        outcome."""
-        self._noted: set[Partition] = set()
-        """Partitions whose marker is to count one single-record attempt; cleared at epoch's end."""
-        self._is_outlived = False
+        """The contents of the transaction that is being committed. Set at a drain, claim or
+        release, and cleared when the outcome is known.
+        """
+        self._isolating: set[Partition] = set()
+        """The partitions whose next commit marker records a single-record attempt."""
+        self._was_aborted = False
         """Whether an attempt was dropped since the last commit."""
-        self._wishes: Final = Wishes()
-        """Requests that came meanwhile; fulfilled and cleared by ``_settle``."""
+        self._requests: Final = PendingAssignmentChanges()
+        """The requests that ``_apply_pending_requests`` fulfils when the epoch is over."""
         self.is_rewind_due = False
-        """An attempt was dropped: the consumer is set back before the gate opens."""
-        self._waits: Final = Waits()
-        """Before the next opening or takeover; set by failures, used up by ``_settle``."""
+        """Whether the consumer must seek back before the gate opens, after a dropped attempt."""
+        self._backoff: Final = RetryBackoff()
+        """The delay before the gate next opens or the next takeover starts."""
         self._stop_message: str | None = None
-        """Message with which the worker leaves after the abort (``on_error="stop"``)."""
-        self._doubt: Final = Doubt()
-        """Open question about the last transaction. Invariant: none while a transaction is open."""
-        self.branch = OwnBranch(participants)
-        """Our branch in participants. Invariant: GIVEN only with a transaction under way."""
+        """The message with which the worker exits after the abort (``on_error="stop"``)."""
+        self._outcome_check: Final = CommitOutcomeCheck()
+        """The pending read of commit markers. Invariant: none while a transaction is open."""
+        self.branch = OwnBranchState(participants)
+        """Our branch in participants. Invariant: PREPARE_SENT only with a transaction under way."""
 
     @property
     def committed_offsets(self) -> dict[Partition, Offset]:
@@ -214,28 +144,28 @@ class CommitEpochs:
         return {partition: at.offset for partition, at in self._claimed.items()}
 
     def has_claimed(self, partitions: Iterable[Partition]) -> bool:
-        """Return whether all of these partitions are this worker's, each by a committed claim."""
+        """Return whether this worker has committed a claim for all of these partitions."""
         return all(partition in self._claimed for partition in partitions)
 
     @property
     def committed_attempts(self) -> dict[Partition, int]:
-        """``Marker.attempts`` of every claimed partition, for ``failures``."""
+        """The ``CommitMarker.attempts`` of every claimed partition, for the failure policy."""
         return {partition: at.attempts for partition, at in self._claimed.items()}
 
     @property
     def membership(self) -> int:
-        """Number of the group metadata that transactions carry; older ones are not needed."""
+        """The number of the group metadata that transactions use. Older metadata is obsolete."""
         return self._membership
 
     @property
-    def on_the_way(self) -> PendingTransaction | None:
+    def pending_transaction(self) -> PendingTransaction | None:
         """The transaction that is being decided; None if there is none."""
         return self._pending
 
     def handle(self, event: EpochEvent) -> list[EpochEffect]:
         """Handle an event; return the effects that follow, in order."""
         key = (self.state, type(event))
-        if is_late(event, self.stamp, self.commit_epoch) or key in IGNORED:
+        if is_stale_event(event, self.attempt_id, self.commit_epoch) or key in IGNORED:
             return []
         handler = self.TRANSITIONS.get(key)
         invariant(
@@ -246,127 +176,148 @@ class CommitEpochs:
         )
         return [] if handler is None else handler(self, event)
 
-    # What the group and the process say.
+    # Requests from the consumer group and the process.
 
-    def _assigned(self, event: ev.Assigned) -> list[EpochEffect]:
-        self._wishes.assigned(event.partitions, event.membership, self._claimed.keys())
-        return self._obey()
+    def _on_assigned(self, event: ev.PartitionsAssigned) -> list[EpochEffect]:
+        self._requests.on_assigned(event.partitions, event.membership, self._claimed.keys())
+        return self._handle_rebalance_or_stop()
 
-    def _revoke_requested(self, event: ev.RevokeRequested) -> list[EpochEffect]:
-        self._wishes.revoked(event.partitions, self._on_the_way())
-        return self._obey()
+    def _on_revoke_requested(self, event: ev.RevokeRequested) -> list[EpochEffect]:
+        self._requests.on_revoked(event.partitions, self._get_pending_partitions())
+        return self._handle_rebalance_or_stop()
 
-    def _stop_requested(self, _: ev.StopRequested) -> list[EpochEffect]:
-        self._wishes.stopping = True
-        return self._obey()
+    def _on_stop_requested(self, _: ev.StopRequested) -> list[EpochEffect]:
+        self._requests.stopping = True
+        return self._handle_rebalance_or_stop()
 
-    def _obey(self) -> list[EpochEffect]:
-        """Fulfil a new request at once, end the epoch for it, or leave it to ``_settle``."""
-        if self.state in BETWEEN:
-            return [*self._cancel_takeover(), *self._settle()]
-        return self._drain() if self.state is EpochState.OPEN else []
+    def _handle_rebalance_or_stop(self) -> list[EpochEffect]:
+        """Carry out a new rebalance or stop request, or end the epoch so that it can be.
 
-    def _revoke_over(self, _: ev.RevokeRequested) -> list[EpochEffect]:
+        If the epoch is already ending, the request waits.
+        """
+        if self.state in BETWEEN_EPOCHS:
+            return [*self._cancel_takeover(), *self._apply_pending_requests()]
+        return self._start_drain() if self.state is EpochState.OPEN else []
+
+    def _on_revoke_after_stop(self, _: ev.RevokeRequested) -> list[EpochEffect]:
         return [fx.FinishRevoke()]
 
-    def _departure_due(self, _: ev.DepartureDue | ev.RevokeTimedOut) -> list[EpochEffect]:
+    def _on_handover_drain_timeout(
+        self, _: ev.HandoverDrainTimedOut | ev.RevokeTimedOut
+    ) -> list[EpochEffect]:
         """Abort if draining or preparing took too long, so that time is left for the release."""
-        return self._abort() if self._wishes.departs else []
+        return self._abort() if self._requests.is_handing_over else []
 
-    def _departure_timed_out_undecided(self, event: ev.RevokeTimedOut) -> list[EpochEffect]:
-        """Abort after the last time limit, and hand the partitions over unreleased."""
-        if self._wishes.departs:
-            self._wishes.goodbye = Goodbye.GIVEN_UP
-        return self._departure_due(event)
+    def _on_revoke_timeout_undecided(self, event: ev.RevokeTimedOut) -> list[EpochEffect]:
+        """Abort when the release timeout expires, and hand the partitions over unreleased."""
+        if self._requests.is_handing_over:
+            self._requests.release_chance = PartitionReleaseStatus.ABANDONED
+        return self._on_handover_drain_timeout(event)
 
-    def _departure_timed_out(self, _: ev.RevokeTimedOut) -> list[EpochEffect]:
-        """Do not let the group wait for a transaction whose end cannot be stopped."""
+    def _on_revoke_timeout_busy(self, _: ev.RevokeTimedOut) -> list[EpochEffect]:
+        """Complete the revocation or shutdown without waiting for the transaction's outcome."""
         effects: list[EpochEffect] = []
-        if self._wishes.leaving is not None:
-            self._lose(self._wishes.leaving)
-            self._wishes.leaving = None
+        if self._requests.leaving is not None:
+            self._mark_lost(self._requests.leaving)
+            self._requests.leaving = None
             effects.append(fx.FinishRevoke())
-        if self._wishes.stopping:
+        if self._requests.stopping:
             self.state = EpochState.STOPPED
-            effects.append(fx.Stop())
+            effects.append(fx.StopWorker())
         return effects
 
-    def _lost_between(self, event: ev.Lost) -> list[EpochEffect]:
-        known = event.partitions & (self._wishes.joining | self._claimed.keys())
-        self._lose(event.partitions)
+    def _on_lost_between_epochs(self, event: ev.PartitionsLost) -> list[EpochEffect]:
+        known = event.partitions & (self._requests.joining | self._claimed.keys())
+        self._mark_lost(event.partitions)
         if not known:
             return []
         # A transaction that was begun and not used yet ends here: if no partition is left, sends
         # without a record need a transaction of their own.
-        return [*self._cancel_takeover(), *(self._abort() if self._begun else self._settle())]
+        return [
+            *self._cancel_takeover(),
+            *(self._abort() if self._is_txn_open else self._apply_pending_requests()),
+        ]
 
-    def _lost_undecided(self, event: ev.Lost) -> list[EpochEffect]:
-        self._lose(event.partitions)
-        return self._abort() if self._wishes.lost else []
+    def _on_lost_undecided(self, event: ev.PartitionsLost) -> list[EpochEffect]:
+        self._mark_lost(event.partitions)
+        return self._abort() if self._requests.lost else []
 
-    def _lost_busy(self, event: ev.Lost) -> list[EpochEffect]:
-        self._lose(event.partitions)
+    def _on_lost_while_busy(self, event: ev.PartitionsLost) -> list[EpochEffect]:
+        self._mark_lost(event.partitions)
         return []
 
-    def _lose(self, partitions: frozenset[Partition]) -> None:
-        self._wishes.lose(partitions, self._claimed.keys() | self._on_the_way())
+    def _mark_lost(self, partitions: frozenset[Partition]) -> None:
+        self._requests.on_lost(partitions, self._claimed.keys() | self._get_pending_partitions())
 
     def _cancel_takeover(self) -> list[EpochEffect]:
         if self.state is not EpochState.TAKING_OVER:
             return []
-        # It may have ended just before, with its report under way: the report is late then.
-        self.stamp = Stamp(self.stamp.assignment + 1, 0)
+        # The takeover may just have finished. A new assignment number makes its event stale.
+        self.attempt_id = AttemptId(self.attempt_id.assignment + 1, 0)
         return [fx.CancelTakeover()]
 
-    def _on_the_way(self) -> frozenset[Partition]:
-        """Partitions of the transaction that is being decided."""
+    def _get_pending_partitions(self) -> frozenset[Partition]:
+        """Return the partitions of the pending transaction."""
         return frozenset(self._pending.positions) if self._pending is not None else frozenset()
 
     # Between two epochs.
 
-    def _settle(self) -> list[EpochEffect]:
+    def _apply_pending_requests(self) -> list[EpochEffect]:
         """Fulfil the requests that came during the last epoch, in the one order that is safe."""
         invariant(
             self._pending is None, "INV-EPOCH-4: the assignment may change only between epochs"
         )
         if self._stop_message is not None:
             return self._stop_for_record(self._stop_message)
-        wishes = self._wishes
-        effects = [*self.branch.settle(), *self._forget(wishes.lost)]
-        wishes.lost.clear()
-        if wishes.unreleased(departing := self._departing(), self._claimed):
-            positions = release(self._claimed, departing)
-            return [*effects, *self._begin(), *self._decide(EpochKind.RELEASE, positions)]
-        if wishes.leaving is not None:
-            wishes.joining -= wishes.leaving
-            effects += [*self._forget(wishes.leaving), fx.FinishRevoke()]
-            wishes.leaving = None
-        if wishes.stopping:
-            return [*effects, *self._leave()]
-        wishes.goodbye = Goodbye.POSSIBLE
-        return [*effects, *(self._restart() if self.branch.is_refused else self._go_on())]
+        requests = self._requests
+        effects = [*self.branch.roll_back_if_aborted(), *self._forget_partitions(requests.lost)]
+        requests.lost.clear()
+        if requests.select_unreleased(
+            departing := self._select_departing_partitions(), self._claimed
+        ):
+            positions = mark_positions_released(self._claimed, departing)
+            return [
+                *effects,
+                *self._begin_transaction(),
+                *self._commit_transaction(EpochKind.RELEASE, positions),
+            ]
+        if requests.leaving is not None:
+            requests.joining -= requests.leaving
+            effects += [*self._forget_partitions(requests.leaving), fx.FinishRevoke()]
+            requests.leaving = None
+        if requests.stopping:
+            return [*effects, *self._stop_worker()]
+        requests.release_chance = PartitionReleaseStatus.POSSIBLE
+        return [
+            *effects,
+            *(
+                self._replace_incarnation()
+                if self.branch.is_fenced
+                else self._start_epoch_or_takeover()
+            ),
+        ]
 
-    def _restart(self) -> list[EpochEffect]:
+    def _replace_incarnation(self) -> list[EpochEffect]:
         """End this incarnation, and leave its partitions to the next one.
 
-        A branch of known outcome is ended first: the takeover needs the participants anyway.
+        A sink transaction with a known outcome is ended first. The takeover needs the sinks anyway.
         """
-        self._wishes.joining |= self._claimed.keys()
-        effects = self._forget(set(self._claimed))
-        if self.branch.is_left:
+        self._requests.joining |= self._claimed.keys()
+        effects = self._forget_partitions(set(self._claimed))
+        if self.branch.is_pending:
             self.state = EpochState.FINISHING
             return effects
-        self.state, self._begun = EpochState.RESTARTING, False
+        self.state, self._is_txn_open = EpochState.RESTARTING, False
         return [*effects, fx.ReplaceIncarnation()]
 
-    def _restarted(self, event: ev.IncarnationReplaced) -> list[EpochEffect]:
-        self._own, self.branch = event.incarnation, OwnBranch(self._participants)
-        return self._settle()
+    def _on_incarnation_replaced(self, event: ev.IncarnationReplaced) -> list[EpochEffect]:
+        self._own, self.branch = event.incarnation, OwnBranchState(self._participants)
+        return self._apply_pending_requests()
 
-    def _fenced(self) -> None:
-        """Take all partitions over again, unless the group has news of their owner by then."""
-        self._wishes.rejoin(self._claimed.keys())
-        self._waits.membership_doubted()
+    def _on_fenced(self) -> None:
+        """Take all partitions over again after a delay, unless a rebalance removes them."""
+        self._requests.schedule_reclaim(self._claimed.keys())
+        self._backoff.on_stale_membership()
 
     def _stop_for_record(self, message: str) -> list[EpochEffect]:
         """Release all partitions if that is possible, then exit (``on_error="stop"``).
@@ -374,162 +325,173 @@ class CommitEpochs:
         Without the release the next owner would count this exit as a crash that the record caused,
         and after a few of them keep the record from the corrected agent.
         """
-        wishes = self._wishes
+        requests = self._requests
         if (
-            wishes.lost
-            or self.branch.is_left
-            or not wishes.unreleased({*self._claimed}, self._claimed)
+            requests.lost
+            or self.branch.is_pending
+            or not requests.select_unreleased({*self._claimed}, self._claimed)
         ):
-            return self._fail(message, exit_code=1)
-        positions = release(without_attempts(self._claimed), self._claimed.keys())
-        return [*self._begin(), *self._decide(EpochKind.RELEASE, positions)]
+            return self._fail_worker(message, exit_code=1)
+        positions = mark_positions_released(reset_attempts(self._claimed), self._claimed.keys())
+        return [*self._begin_transaction(), *self._commit_transaction(EpochKind.RELEASE, positions)]
 
-    def _departing(self) -> set[Partition]:
-        """Return the partitions to release; a stop releases none while a branch is left."""
-        departing = self._wishes.departing(self._claimed.keys())
-        return departing & (self._wishes.leaving or set()) if self.branch.is_left else departing
+    def _select_departing_partitions(self) -> set[Partition]:
+        """Return the partitions to release. A shutdown waits for the sink transaction first."""
+        departing = self._requests.select_departing_partitions(self._claimed.keys())
+        return (
+            departing & (self._requests.leaving or set()) if self.branch.is_pending else departing
+        )
 
-    def _leave(self) -> list[EpochEffect]:
-        """Stop, but first let participants finish, within the time limit of the stop."""
-        if self.branch.is_left and self._wishes.goodbye is Goodbye.POSSIBLE:
+    def _stop_worker(self) -> list[EpochEffect]:
+        """Stop the worker once its sink transaction has ended or the shutdown has timed out."""
+        if (
+            self.branch.is_pending
+            and self._requests.release_chance is PartitionReleaseStatus.POSSIBLE
+        ):
             self.state = EpochState.FINISHING
             return []
         self.state = EpochState.STOPPED
-        return [*self._forget(set(self._claimed)), fx.Stop()]
+        return [*self._forget_partitions(set(self._claimed)), fx.StopWorker()]
 
-    def _forget(self, partitions: set[Partition] | frozenset[Partition]) -> list[EpochEffect]:
+    def _forget_partitions(
+        self, partitions: set[Partition] | frozenset[Partition]
+    ) -> list[EpochEffect]:
         gone = frozenset(partitions & self._claimed.keys())
         if not gone:
             return []
         for partition in gone:
-            self.branch.handed_over(self._claimed.pop(partition).released)
-        self.stamp = Stamp(self.stamp.assignment + 1, 0)
-        return [fx.ForgetPartitions(gone, self.stamp)]
+            self.branch.on_handed_over(self._claimed.pop(partition).released)
+        self.attempt_id = AttemptId(self.attempt_id.assignment + 1, 0)
+        return [fx.ForgetPartitions(gone, self.attempt_id)]
 
-    def _go_on(self) -> list[EpochEffect]:
-        after_s = self._waits.take()
-        if self._wishes.membership is not None:
-            self._membership, self._wishes.membership = self._wishes.membership, None
-            self.stamp = Stamp(self.stamp.assignment + 1, 0)
+    def _start_epoch_or_takeover(self) -> list[EpochEffect]:
+        after_s = self._backoff.take_delay()
+        if self._requests.membership is not None:
+            self._membership, self._requests.membership = self._requests.membership, None
+            self.attempt_id = AttemptId(self.attempt_id.assignment + 1, 0)
         effects: list[EpochEffect] = []
         if self.is_rewind_due and self._claimed:
-            effects.append(fx.Rewind(self.committed_offsets))
+            effects.append(fx.RewindConsumer(self.committed_offsets))
         self.is_rewind_due = False
-        if self._wishes.joining:
+        if self._requests.joining:
             self.state = EpochState.TAKING_OVER
-            self.stamp = Stamp(self.stamp.assignment + 1, 0)
-            joining = frozenset(self._wishes.joining)
-            effects.append(fx.BeginTakeover(self.stamp.assignment, joining, after_s))
+            self.attempt_id = AttemptId(self.attempt_id.assignment + 1, 0)
+            joining = frozenset(self._requests.joining)
+            effects.append(fx.BeginTakeover(self.attempt_id.assignment, joining, after_s))
         elif self._claimed:
-            effects += [*self._begin(), fx.OpenGate(self.stamp, after_s)]
+            effects += [*self._begin_transaction(), fx.OpenGate(self.attempt_id, after_s)]
             self.state = EpochState.OPEN
         else:
             self.state = EpochState.UNASSIGNED
         return effects
 
-    def _begin(self) -> list[EpochEffect]:
-        """Begin a transaction, or use a begun one in which nothing happened."""
+    def _begin_transaction(self) -> list[EpochEffect]:
+        """Begin a transaction, or reuse the open one if it is still empty."""
         invariant(
-            self._doubt.question is MarkerQuestion.NONE,
+            self._outcome_check.reason is MarkerReadReason.NONE,
             "INV-EPOCH-7: after a producer is replaced, commit markers must be read before the "
             "next epoch",
-            question=self._doubt.question,
+            question=self._outcome_check.reason,
         )
-        self._begun_assignment = self.stamp.assignment
-        if self._begun:
+        self._begun_assignment = self.attempt_id.assignment
+        if self._is_txn_open:
             return []
-        self._begun = True
+        self._is_txn_open = True
         self.commit_epoch = CommitEpoch(self.commit_epoch + 1)
         return [fx.BeginTransaction(self.commit_epoch)]
 
-    def _taken_over(self, event: ev.TakenOver) -> list[EpochEffect]:
+    def _on_takeover_completed(self, event: ev.TakeoverCompleted) -> list[EpochEffect]:
         invariant(
-            set(event.starts) == self._wishes.joining,
+            set(event.starts) == self._requests.joining,
             "INV-EPOCH-5: exactly the newly assigned partitions must be claimed",
-            joining=self._wishes.joining,
+            joining=self._requests.joining,
             starts=event.starts,
         )
-        claimed = {**self._claimed, **claims(event.starts)}
-        return [*self._begin(), *self._decide(EpochKind.CLAIM, claimed)]
+        claimed = {**self._claimed, **build_claim_positions(event.starts)}
+        return [*self._begin_transaction(), *self._commit_transaction(EpochKind.CLAIM, claimed)]
 
     # The end of an epoch.
 
-    def _note_attempt(self, event: ev.NoteAttempt) -> list[EpochEffect]:
+    def _on_isolated_attempt_due(self, event: ev.IsolatedAttemptDue) -> list[EpochEffect]:
         invariant(
             event.partition in self._claimed,
             "INV-EPOCH-5: attempts may be recorded only for claimed partitions",
             partition=event.partition,
         )
-        self._noted.add(event.partition)
-        return self._drain()
+        self._isolating.add(event.partition)
+        return self._start_drain()
 
-    def _drain(self, _: ev.CommitDue | None = None) -> list[EpochEffect]:
+    def _start_drain(self, _: ev.CommitDue | None = None) -> list[EpochEffect]:
         self.state = EpochState.DRAINING
         return [fx.CloseGate()]
 
-    def _drained(self, event: ev.Drained) -> list[EpochEffect]:
-        positions = drained_positions(
-            self._claimed, event, self._noted, is_outlived=self._is_outlived
+    def _on_drained(self, event: ev.GateDrained) -> list[EpochEffect]:
+        positions = advance_positions(
+            self._claimed, event, self._isolating, was_aborted=self._was_aborted
         )
         if positions == self._claimed and not event.has_effects:
             # A commit of an empty transaction would be wasted; the next epoch uses the begun one.
-            return self._settle()
-        self._noted.clear()
+            return self._apply_pending_requests()
+        self._isolating.clear()
         self._pending = PendingTransaction(EpochKind.RECORDS, self.commit_epoch, positions)
         self.state = EpochState.SEALING
-        return [fx.Seal(self.commit_epoch)]
+        return [fx.SealEpoch(self.commit_epoch)]
 
-    def _sealed(self, event: ev.Sealed) -> list[EpochEffect]:
-        self._pending = self._pending and self._pending.with_clocks(event.clocks)
-        if event.rows is ev.SinkRows.NONE:
-            return self._decide_records()
-        if self.branch.is_left:
+    def _on_sealed(self, event: ev.EpochSealed) -> list[EpochEffect]:
+        self._pending = self._pending and self._pending.with_watermarks(event.watermarks)
+        if event.rows is ev.SinkRowPresence.NONE:
+            return self._commit_records()
+        if self.branch.is_pending:
             self.state = EpochState.AWAITING_BRANCH
             return [fx.AwaitBranches(self.commit_epoch, frozenset([self.branch.number]))]
         self.state = EpochState.PREPARING
         return self.branch.prepare(self.commit_epoch)
 
-    def _decide_records(self, _: ev.Prepared | None = None) -> list[EpochEffect]:
+    def _commit_records(self, _: ev.BranchPrepared | None = None) -> list[EpochEffect]:
         invariant(
             self._pending is not None,
             "INV-EPOCH-1: an epoch must be drained before it is committed or aborted",
         )
         if self._pending is None:
             return []
-        positions = release(self._pending.positions, self._departing())
-        return self._decide(EpochKind.RECORDS, positions)
+        positions = mark_positions_released(
+            self._pending.positions, self._select_departing_partitions()
+        )
+        return self._commit_transaction(EpochKind.RECORDS, positions)
 
-    def _decide(self, kind: EpochKind, positions: Mapping[Partition, Claimed]) -> list[EpochEffect]:
+    def _commit_transaction(
+        self, kind: EpochKind, positions: Mapping[Partition, ClaimedPosition]
+    ) -> list[EpochEffect]:
         invariant(
-            self._begun
-            and self._begun_assignment == self.stamp.assignment
-            and not self._wishes.lost,
+            self._is_txn_open
+            and self._begun_assignment == self.attempt_id.assignment
+            and not self._requests.lost,
             "INV-EPOCH-4: the assignment must not change between an epoch's start and commit",
             begun=self._begun_assignment,
-            present=self.stamp.assignment,
-            lost=self._wishes.lost,
+            present=self.attempt_id.assignment,
+            lost=self._requests.lost,
         )
-        k = self.branch.for_markers
+        k = self.branch.marker_fields
         self._pending = PendingTransaction(kind, self.commit_epoch, positions, *k)
-        self._pending.check_covers(self._claimed.keys())
+        self._pending.check_includes_partitions(self._claimed.keys())
         self.state = EpochState.CLAIMING if kind is EpochKind.CLAIM else EpochState.DECIDING
-        offsets = to_send(self._pending, self._own, self._claimed)
+        offsets = build_commit_offsets(self._pending, self._own, self._claimed)
         return [fx.CommitTransaction(self.commit_epoch, self._membership, offsets)]
 
-    def _transaction_ended(self, event: ev.TransactionEnded) -> list[EpochEffect]:
+    def _on_transaction_ended(self, event: ev.TransactionEnded) -> list[EpochEffect]:
         match event.outcome:
-            case ev.Outcome.COMMITTED:
-                if event.spent:
-                    self._doubt.question = MarkerQuestion.COMMITTED
-                return self._committed()
-            case ev.Outcome.NOT_COMMITTED:
-                return self._abort_unasked()
-            case ev.Outcome.UNKNOWN:
-                self._doubt.question = MarkerQuestion.OUTCOME
-                return self._resolve()
+            case ev.CommitOutcome.COMMITTED:
+                if event.is_producer_unusable:
+                    self._outcome_check.reason = MarkerReadReason.COMMITTED
+                return self._on_committed()
+            case ev.CommitOutcome.NOT_COMMITTED:
+                return self._abort_unexpectedly()
+            case ev.CommitOutcome.UNKNOWN:
+                self._outcome_check.reason = MarkerReadReason.OUTCOME
+                return self._replace_producer()
 
-    def _committed(self) -> list[EpochEffect]:
-        """Adopt the positions of the pending transaction, which is committed."""
+    def _on_committed(self) -> list[EpochEffect]:
+        """Adopt the pending transaction's positions, now that it has committed."""
         pending, self._pending = self._pending, None
         invariant(pending is not None, "INV-EPOCH-1: only a pending transaction may be committed")
         if pending is None:
@@ -537,219 +499,233 @@ class CommitEpochs:
         joined = pending.positions.keys() - self._claimed.keys()
         self._claimed = dict(pending.positions)
         self._committed_epoch = pending.commit_epoch
-        self._begun = False
-        self._waits.committed()
+        self._is_txn_open = False
+        self._backoff.on_commit()
         if pending.kind is EpochKind.RECORDS:
-            self._is_outlived = False
+            self._was_aborted = False
             self.state = EpochState.APPLYING
-            held = frozenset(self._claimed.keys() - self._wishes.lost)
-            finish = self.branch.committed(pending.commit_epoch)
-            return [fx.Apply(pending.commit_epoch, held), *finish]
+            held = frozenset(self._claimed.keys() - self._requests.lost)
+            finish = self.branch.on_committed(pending.commit_epoch)
+            return [fx.ApplyToStores(pending.commit_epoch, held), *finish]
         effects: list[EpochEffect] = []
         if pending.kind is EpochKind.CLAIM:
             # A partition that was lost during the claim is forgotten at once. It joins again if the
             # group gave it back in between.
-            held = joined - self._wishes.lost
-            self._wishes.joining -= held
+            held = joined - self._requests.lost
+            self._requests.joining -= held
             starts = {partition: self._claimed[partition].offset for partition in held}
-            effects += [fx.Rewind(starts)] if starts else []
-        return [*effects, *self._after_outcome()]
+            effects += [fx.RewindConsumer(starts)] if starts else []
+        return [*effects, *self._continue_after_outcome()]
 
-    def _applied(self, _: ev.Applied) -> list[EpochEffect]:
-        return self._after_outcome()
+    def _on_applied(self, _: ev.EpochApplied) -> list[EpochEffect]:
+        return self._continue_after_outcome()
 
-    def _after_outcome(self) -> list[EpochEffect]:
-        return self._settle() if self._doubt.question is MarkerQuestion.NONE else self._resolve()
+    def _continue_after_outcome(self) -> list[EpochEffect]:
+        return (
+            self._apply_pending_requests()
+            if self._outcome_check.reason is MarkerReadReason.NONE
+            else self._replace_producer()
+        )
 
     # Branches in participants.
 
-    def _prepare_failed(self, event: ev.PrepareFailed) -> list[EpochEffect]:
+    def _on_prepare_failed(self, event: ev.PrepareFailed) -> list[EpochEffect]:
         match event.kind:
             case ev.PrepareFailure.SUPERSEDED:
-                self._fenced()
+                self._on_fenced()
                 return self._abort()
             case ev.PrepareFailure.UNAVAILABLE:
-                return self._abort_and_wait(event)
+                return self._abort_with_backoff(event)
             case ev.PrepareFailure.ROWS:
-                return self._abort_unasked()
+                return self._abort_unexpectedly()
 
-    def _branch_finished(self, event: ev.BranchFinished) -> list[EpochEffect]:
-        self.branch.gone(event.commit_epoch, BranchPhase.FINISHING)
-        return self._after_branch()
+    def _on_branch_finished(self, event: ev.BranchFinished) -> list[EpochEffect]:
+        self.branch.on_branch_ended(event.commit_epoch, BranchPhase.FINISHING)
+        return self._continue_after_branch()
 
-    def _branch_rolled_back(self, event: ev.BranchRolledBack) -> list[EpochEffect]:
-        self.branch.gone(event.commit_epoch, BranchPhase.ROLLING_BACK)
-        return self._after_branch()
+    def _on_branch_rolled_back(self, event: ev.BranchRolledBack) -> list[EpochEffect]:
+        self.branch.on_branch_ended(event.commit_epoch, BranchPhase.ROLLING_BACK)
+        return self._continue_after_branch()
 
-    def _after_branch(self) -> list[EpochEffect]:
-        """Go on with the step that waited until no branch is left."""
+    def _continue_after_branch(self) -> list[EpochEffect]:
+        """Resume the step that was waiting for the prepared sink transaction to end."""
         if self.state is EpochState.AWAITING_BRANCH:
             self.state = EpochState.PREPARING
             return self.branch.prepare(self.commit_epoch)
-        return self._settle() if self.state is EpochState.FINISHING else []
+        return self._apply_pending_requests() if self.state is EpochState.FINISHING else []
 
-    def _branch_missing(self, event: ev.BranchMissing) -> list[EpochEffect]:
-        return self._fail(event.message, exit_code=4)
+    def _on_branch_missing(self, event: ev.BranchMissing) -> list[EpochEffect]:
+        return self._fail_worker(event.message, exit_code=4)
 
     # Aborting.
 
-    def _record_failed(self, event: ev.RecordFailed) -> list[EpochEffect]:
-        self._waits.record_failed(event.reopen_after_s)
+    def _on_record_failed(self, event: ev.RecordFailed) -> list[EpochEffect]:
+        self._backoff.on_record_failed(event.reopen_after_s)
         self._stop_message = self._stop_message or event.stop_message
         return self._abort()
 
-    def _offsets_refused(self, _: ev.OffsetsRefused) -> list[EpochEffect]:
-        self._waits.membership_doubted()
+    def _on_offsets_rejected(self, _: ev.OffsetsRejected) -> list[EpochEffect]:
+        self._backoff.on_stale_membership()
         return self._abort()
 
-    def _send_failed(self, event: ev.SendFailed) -> list[EpochEffect]:
+    def _on_send_failed(self, event: ev.SendFailed) -> list[EpochEffect]:
         self._stop_message = self._stop_message or event.stop_message
         if event.kind is not ev.SendFailure.FATAL:
-            return self._abort() if event.kind is ev.SendFailure.BLAMED else self._abort_unasked()
-        self._doubt.question = MarkerQuestion.ABORTED
-        return [*self._drop(), *self._resolve()]
+            return (
+                self._abort() if event.kind is ev.SendFailure.BLAMED else self._abort_unexpectedly()
+            )
+        self._outcome_check.reason = MarkerReadReason.ABORTED
+        return [*self._drop_attempt(), *self._replace_producer()]
 
-    def _send_failed_between(self, _: ev.SendFailed) -> list[EpochEffect]:
-        """Replace the producer, which cannot be used any more; no record is in its transaction."""
-        self._doubt.question = MarkerQuestion.ABORTED
-        return [*self._cancel_takeover(), *self._resolve()]
+    def _on_send_failed_between_epochs(self, _: ev.SendFailed) -> list[EpochEffect]:
+        """Replace the unusable producer. Its transaction contains no records."""
+        self._outcome_check.reason = MarkerReadReason.ABORTED
+        return [*self._cancel_takeover(), *self._replace_producer()]
 
-    def _send_failed_applying(self, _: ev.SendFailed) -> list[EpochEffect]:
-        self._doubt.question = MarkerQuestion.COMMITTED
+    def _on_send_failed_applying(self, _: ev.SendFailed) -> list[EpochEffect]:
+        self._outcome_check.reason = MarkerReadReason.COMMITTED
         return []
 
-    def _abort_unasked(self, _: ev.DrainTimedOut | None = None) -> list[EpochEffect]:
-        """Abort for a reason that may recur at once."""
-        self._waits.unasked()
+    def _abort_unexpectedly(self, _: ev.DrainTimedOut | None = None) -> list[EpochEffect]:
+        """Abort, and back off if it happens repeatedly, because the cause may recur immediately."""
+        self._backoff.on_unexpected_abort()
         return self._abort()
 
-    def _abort_and_wait(self, _: ev.PrepareFailed | ev.BranchesTimedOut) -> list[EpochEffect]:
-        """Abort because of participants; they are tried again after growing waits."""
-        self._waits.participant_refused()
+    def _abort_with_backoff(self, _: ev.PrepareFailed | ev.BranchesTimedOut) -> list[EpochEffect]:
+        """Abort because a participant is unavailable, and retry with exponential back-off."""
+        self._backoff.on_participant_failed()
         return self._abort()
 
     def _abort(self) -> list[EpochEffect]:
-        effects = self._drop()
+        effects = self._drop_attempt()
         self.state = EpochState.ABORTING
         return [*effects, fx.AbortTransaction(self.commit_epoch)]
 
-    def _drop(self, sends: fx.SendsFate = fx.SendsFate.REPEAT) -> list[EpochEffect]:
-        """Drop the attempt, whatever becomes of its transaction on the producer."""
+    def _drop_attempt(
+        self, sends: fx.AbortedSendAction = fx.AbortedSendAction.REPEAT
+    ) -> list[EpochEffect]:
+        """Discard the current attempt. Ending its Kafka transaction is left to the caller."""
         kind = EpochKind.RECORDS if self._pending is None else self._pending.kind
         self._pending = None
         self.branch.drop()
-        self._is_outlived = True
-        self._noted.clear()
-        self._waits.given_up()
+        self._was_aborted = True
+        self._isolating.clear()
+        self._backoff.count_abort()
         if kind is EpochKind.RELEASE:
-            self._wishes.goodbye = Goodbye.GIVEN_UP
+            self._requests.release_chance = PartitionReleaseStatus.ABANDONED
         if kind is not EpochKind.RECORDS:
             # After a failed claim the stores are closed, because the partitions may not return.
             return [fx.CancelTakeover()] if kind is EpochKind.CLAIM else []
         self.is_rewind_due = True
-        self.stamp = Stamp(self.stamp.assignment, self.stamp.attempt + 1)
+        self.attempt_id = AttemptId(self.attempt_id.assignment, self.attempt_id.attempt + 1)
         close = [fx.CloseGate()] if self.state is EpochState.OPEN else []
-        return [*close, fx.DropAttempt(self.stamp, sends)]
+        return [*close, fx.DropAttempt(self.attempt_id, sends)]
 
-    def _aborted(self, event: ev.Aborted) -> list[EpochEffect]:
-        self._begun = False
-        if event.spent:
-            self._doubt.question = MarkerQuestion.ABORTED
-        return self._after_outcome()
+    def _on_aborted(self, event: ev.AbortCompleted) -> list[EpochEffect]:
+        self._is_txn_open = False
+        if event.is_producer_unusable:
+            self._outcome_check.reason = MarkerReadReason.ABORTED
+        return self._continue_after_outcome()
 
-    # A spent producer, an unknown outcome.
+    # Unusable producers and unknown outcomes.
 
-    def _resolve(self) -> list[EpochEffect]:
-        self._begun = False
+    def _replace_producer(self) -> list[EpochEffect]:
+        self._is_txn_open = False
         self.state = EpochState.RESOLVING
         return [fx.ReplaceProducer()]
 
     def _read_markers(self, _: ev.ProducerReady | None = None) -> list[EpochEffect]:
-        asked = (self._claimed.keys() | self._on_the_way()) - self._wishes.lost
-        if not asked:
-            return self._nobody_to_ask()
-        return [fx.ReadMarkers(self._doubt.ask(asked))]
+        partitions = (self._claimed.keys() | self._get_pending_partitions()) - self._requests.lost
+        if not partitions:
+            return self._continue_without_markers()
+        return [fx.ReadMarkers(self._outcome_check.request_markers(partitions))]
 
-    def _nobody_to_ask(self) -> list[EpochEffect]:
-        """Go on without markers: every partition was lost, and its next owner reads them."""
-        unknown = self._doubt.settle() is MarkerQuestion.OUTCOME
+    def _continue_without_markers(self) -> list[EpochEffect]:
+        """Skip the marker check: all partitions were lost, so their next owners perform it."""
+        unknown = self._outcome_check.finish_check() is MarkerReadReason.OUTCOME
         if unknown:
             self.branch.abandon()
-        fate = fx.SendsFate.UNKNOWN if unknown else fx.SendsFate.REPEAT
-        effects = self._drop(fate) if self._pending is not None else []
-        return [*effects, *self._settle()]
+        send_action = fx.AbortedSendAction.UNKNOWN if unknown else fx.AbortedSendAction.REPEAT
+        effects = self._drop_attempt(send_action) if self._pending is not None else []
+        return [*effects, *self._apply_pending_requests()]
 
-    def _markers_pending(self, _: ev.MarkersPending) -> list[EpochEffect]:
-        """Read the markers of the remaining partitions again, unless our transaction is committed.
+    def _on_markers_pending(self, _: ev.MarkersPending) -> list[EpochEffect]:
+        """Retry a blocked read of the commit markers, unless our commit is known to have succeeded.
 
         Kafka 4.4 may never write the end of a committed transaction into a partition whose only
-        broker it counts as gone. The next transaction of this producer that writes there commits
-        the earlier records as well. Another worker could not: it would wait for ever.
+        broker it considers offline. The next transaction of this producer that writes there commits
+        the earlier records as well. Another worker could not do so, and would wait forever.
         """
-        if self._doubt.question is not MarkerQuestion.COMMITTED:
+        if self._outcome_check.reason is not MarkerReadReason.COMMITTED:
             return self._read_markers()
-        self._doubt.settle()
-        return self._settle()
+        self._outcome_check.finish_check()
+        return self._apply_pending_requests()
 
-    def _markers_read(self, event: ev.MarkersRead) -> list[EpochEffect]:
-        ours = self._doubt.answer(event.markers, self._wishes.lost)
+    def _on_markers_read(self, event: ev.MarkersRead) -> list[EpochEffect]:
+        ours = self._outcome_check.accept_markers(event.markers, self._requests.lost)
         if not ours:
-            return self._nobody_to_ask()
-        proof = judge(ours, self._pending, self._claimed, (self._own, self._committed_epoch))
+            return self._continue_without_markers()
+        proof = determine_commit_outcome(
+            ours, self._pending, self._claimed, (self._own, self._committed_epoch)
+        )
         match proof.verdict:
-            case Verdict.COMMITTED:
-                self._doubt.settle()
-                return self._committed()
-            case Verdict.NOT_COMMITTED:
-                effects = self._drop() if self._doubt.settle() is MarkerQuestion.OUTCOME else []
-                return [*effects, *self._settle()]
-            case Verdict.FENCED:
-                self._fenced()
-                return [fx.LogFenced(proof.explain()), *self._nobody_to_ask()]
-            case Verdict.FOREIGN_CHANGE:
-                return self._fail(proof.explain(), exit_code=4)
+            case TransactionVerdict.COMMITTED:
+                self._outcome_check.finish_check()
+                return self._on_committed()
+            case TransactionVerdict.NOT_COMMITTED:
+                effects = (
+                    self._drop_attempt()
+                    if self._outcome_check.finish_check() is MarkerReadReason.OUTCOME
+                    else []
+                )
+                return [*effects, *self._apply_pending_requests()]
+            case TransactionVerdict.FENCED:
+                self._on_fenced()
+                return [fx.LogFenced(proof.explain()), *self._continue_without_markers()]
+            case TransactionVerdict.FOREIGN_CHANGE:
+                return self._fail_worker(proof.explain(), exit_code=4)
 
-    def _fail(self, message: str, *, exit_code: int) -> list[EpochEffect]:
+    def _fail_worker(self, message: str, *, exit_code: int) -> list[EpochEffect]:
         self.state = EpochState.FAILED
-        waiting = [fx.FinishRevoke()] if self._wishes.leaving is not None else []
-        self._wishes.leaving = None
-        return [fx.Fail(message, exit_code), *waiting]
+        waiting = [fx.FinishRevoke()] if self._requests.leaving is not None else []
+        self._requests.leaving = None
+        return [fx.FailWorker(message, exit_code), *waiting]
 
     _ROWS = (
-        (LIVE, ev.Assigned, _assigned),
-        (LIVE, ev.RevokeRequested, _revoke_requested),
-        (OVER, ev.RevokeRequested, _revoke_over),
-        (UNDECIDED, ev.DepartureDue, _departure_due),
-        (UNDECIDED, ev.RevokeTimedOut, _departure_timed_out_undecided),
-        ((*BUSY, EpochState.FINISHING), ev.RevokeTimedOut, _departure_timed_out),
-        (BETWEEN, ev.Lost, _lost_between),
-        ((EpochState.OPEN, *UNDECIDED), ev.Lost, _lost_undecided),
-        (BUSY, ev.Lost, _lost_busy),
-        (LIVE, ev.StopRequested, _stop_requested),
-        ((EpochState.TAKING_OVER,), ev.TakenOver, _taken_over),
-        ((EpochState.OPEN,), ev.CommitDue, _drain),
-        ((EpochState.OPEN,), ev.NoteAttempt, _note_attempt),
-        ((EpochState.DRAINING,), ev.Drained, _drained),
-        ((EpochState.DRAINING,), ev.DrainTimedOut, _abort_unasked),
-        ((EpochState.OPEN, *UNDECIDED), ev.RecordFailed, _record_failed),
-        ((EpochState.SEALING,), ev.Sealed, _sealed),
-        ((EpochState.PREPARING,), ev.Prepared, _decide_records),
-        ((EpochState.PREPARING,), ev.PrepareFailed, _prepare_failed),
-        ((EpochState.AWAITING_BRANCH,), ev.BranchesTimedOut, _abort_and_wait),
-        (LIVE, ev.BranchFinished, _branch_finished),
-        (LIVE, ev.BranchRolledBack, _branch_rolled_back),
-        (LIVE, ev.BranchMissing, _branch_missing),
-        (BETWEEN, ev.SendFailed, _send_failed_between),
-        ((EpochState.OPEN, *UNDECIDED, *ON_THE_WAY), ev.SendFailed, _send_failed),
-        ((EpochState.APPLYING,), ev.SendFailed, _send_failed_applying),
-        (ON_THE_WAY, ev.OffsetsRefused, _offsets_refused),
-        (ON_THE_WAY, ev.TransactionEnded, _transaction_ended),
-        ((EpochState.APPLYING,), ev.Applied, _applied),
-        ((EpochState.ABORTING,), ev.Aborted, _aborted),
+        (LIVE, ev.PartitionsAssigned, _on_assigned),
+        (LIVE, ev.RevokeRequested, _on_revoke_requested),
+        (TERMINAL, ev.RevokeRequested, _on_revoke_after_stop),
+        (UNDECIDED, ev.HandoverDrainTimedOut, _on_handover_drain_timeout),
+        (UNDECIDED, ev.RevokeTimedOut, _on_revoke_timeout_undecided),
+        ((*BUSY, EpochState.FINISHING), ev.RevokeTimedOut, _on_revoke_timeout_busy),
+        (BETWEEN_EPOCHS, ev.PartitionsLost, _on_lost_between_epochs),
+        ((EpochState.OPEN, *UNDECIDED), ev.PartitionsLost, _on_lost_undecided),
+        (BUSY, ev.PartitionsLost, _on_lost_while_busy),
+        (LIVE, ev.StopRequested, _on_stop_requested),
+        ((EpochState.TAKING_OVER,), ev.TakeoverCompleted, _on_takeover_completed),
+        ((EpochState.OPEN,), ev.CommitDue, _start_drain),
+        ((EpochState.OPEN,), ev.IsolatedAttemptDue, _on_isolated_attempt_due),
+        ((EpochState.DRAINING,), ev.GateDrained, _on_drained),
+        ((EpochState.DRAINING,), ev.DrainTimedOut, _abort_unexpectedly),
+        ((EpochState.OPEN, *UNDECIDED), ev.RecordFailed, _on_record_failed),
+        ((EpochState.SEALING,), ev.EpochSealed, _on_sealed),
+        ((EpochState.PREPARING,), ev.BranchPrepared, _commit_records),
+        ((EpochState.PREPARING,), ev.PrepareFailed, _on_prepare_failed),
+        ((EpochState.AWAITING_BRANCH,), ev.BranchesTimedOut, _abort_with_backoff),
+        (LIVE, ev.BranchFinished, _on_branch_finished),
+        (LIVE, ev.BranchRolledBack, _on_branch_rolled_back),
+        (LIVE, ev.BranchMissing, _on_branch_missing),
+        (BETWEEN_EPOCHS, ev.SendFailed, _on_send_failed_between_epochs),
+        ((EpochState.OPEN, *UNDECIDED, *COMMITTING), ev.SendFailed, _on_send_failed),
+        ((EpochState.APPLYING,), ev.SendFailed, _on_send_failed_applying),
+        (COMMITTING, ev.OffsetsRejected, _on_offsets_rejected),
+        (COMMITTING, ev.TransactionEnded, _on_transaction_ended),
+        ((EpochState.APPLYING,), ev.EpochApplied, _on_applied),
+        ((EpochState.ABORTING,), ev.AbortCompleted, _on_aborted),
         ((EpochState.RESOLVING,), ev.ProducerReady, _read_markers),
-        ((EpochState.RESOLVING,), ev.MarkersRead, _markers_read),
-        ((EpochState.RESOLVING,), ev.MarkersPending, _markers_pending),
-        ((EpochState.RESTARTING,), ev.IncarnationReplaced, _restarted),
+        ((EpochState.RESOLVING,), ev.MarkersRead, _on_markers_read),
+        ((EpochState.RESOLVING,), ev.MarkersPending, _on_markers_pending),
+        ((EpochState.RESTARTING,), ev.IncarnationReplaced, _on_incarnation_replaced),
     )
     TRANSITIONS: ClassVar[
         Mapping[tuple[EpochState, type[EpochEvent]], Callable[..., list[EpochEffect]]]

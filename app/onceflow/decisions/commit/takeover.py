@@ -1,12 +1,12 @@
-"""Taking over partitions: fence the last owners, clear participants, restore, then claim.
+"""The takeover of partitions: fence previous owners, resolve branches, restore, then claim.
 
-Decides only the order of the steps (see ARCHITECTURE). Theory: offsets can be trusted only
+Decides only the order of the steps (see ARCHITECTURE). Offsets can be trusted only
 after every worker that might still commit them is fenced. So the first reading (unstable, it may
-show an old marker) only names the workers to fence, and the second (stable) counts. If the second
-names an owner that was not fenced, the round is repeated for that one. Owners that released their
-partition, and we ourselves, are not fenced. If the app has two-phase participants, the branches
-that those owners left there are resolved next (``branches``), before the first record and before
-the claim.
+show an old marker) only identifies the workers to fence, and the second (stable) one is
+authoritative. If the second names an owner that was not fenced, the round is repeated for that one.
+Owners that released their partition, and we ourselves, are not fenced. If the app has two-phase
+participants, the branches that those owners left there are resolved next (`branch_recovery`),
+before the first record and before the claim.
 
 Must never import clocks, I/O or Faust: waiting and reading are effects.
 """
@@ -23,25 +23,29 @@ from onceflow.decisions.commit.branch_recovery import (
     BranchEffect,
     BranchEvent,
     FenceIncarnations,
-    HeuristicFound,
+    HeuristicOutcomeFound,
     IncarnationsFenced,
-    Participants,
     SinksMissing,
-    answered,
-    markers_of,
-    not_configured,
+    TwoPhaseSinkPresence,
+    expect_response,
+    explain_missing_sinks,
+    extract_markers,
+    find_unreleased_owners,
     resolve_branches,
-    unreleased,
 )
-from onceflow.decisions.commit.events import Start
-from onceflow.decisions.commit.marker import CommittedOffset, claim_attempts, unknown
+from onceflow.decisions.commit.events import StartPosition
+from onceflow.decisions.commit.marker import (
+    CommittedOffset,
+    count_attempts_at_claim,
+    explain_lost_offsets,
+)
 from onceflow.errors import invariant
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 from onceflow.limits import PENDING_RETRY_S
 
 
 class ResetPolicy(StrEnum):
-    """Where a partition without a committed offset starts."""
+    """The start position for a partition that has no committed offset."""
 
     EARLIEST = "earliest"
     LATEST = "latest"
@@ -51,7 +55,7 @@ class ResetPolicy(StrEnum):
 
 
 class LastMarkersRead(Struct, frozen=True):
-    """Result of ``ReadLastMarkers``, for every partition asked."""
+    """Result of ``ReadLastMarkers``, for every requested partition."""
 
     markers: Mapping[Partition, CommittedOffset]
 
@@ -62,14 +66,14 @@ class StableMarkersRead(Struct, frozen=True):
     markers: Mapping[Partition, CommittedOffset]
 
 
-class StillPending(Struct, frozen=True):
-    """Result of ``ReadStableMarkers``: an open transaction holds these offsets back."""
+class OffsetsStillPending(Struct, frozen=True):
+    """Result of ``ReadStableMarkers`` if an open transaction blocks these partitions."""
 
     partitions: frozenset[Partition]
 
 
 class LogBounds(Struct, frozen=True):
-    """First offset still in a partition's log, and the one after the last (high watermark)."""
+    """A partition's log start offset and log end offset (high watermark)."""
 
     log_start_offset: Offset
     log_end_offset: Offset
@@ -81,12 +85,17 @@ class LogBoundsRead(Struct, frozen=True):
     bounds: Mapping[Partition, LogBounds]
 
 
-class Restored(Struct, frozen=True):
+class TasksRestored(Struct, frozen=True):
     """Result of ``RestoreTasks``: the stores hold every committed change."""
 
 
 TakeoverEvent = (
-    LastMarkersRead | StableMarkersRead | StillPending | LogBoundsRead | Restored | BranchEvent
+    LastMarkersRead
+    | StableMarkersRead
+    | OffsetsStillPending
+    | LogBoundsRead
+    | TasksRestored
+    | BranchEvent
 )
 
 
@@ -94,17 +103,17 @@ TakeoverEvent = (
 
 
 class ReadLastMarkers(Struct, frozen=True):
-    """Read committed offsets and metadata, *not* stable: open transactions must not delay it."""
+    """Read committed offsets and their markers without waiting for open transactions."""
 
     partitions: frozenset[Partition]
 
 
 class ReadStableMarkers(Struct, frozen=True):
-    """Wait, then read committed offsets and metadata, stable and read_committed.
+    """Wait, then read the stable committed offsets and their markers (read_committed).
 
-    Answered by ``StableMarkersRead``, or ``StillPending`` when it times out.
+    Answered by ``StableMarkersRead``, or ``OffsetsStillPending`` when it times out.
 
-    ``waited_reads``: how many readings before an open transaction of an unknown owner held back.
+    ``waited_reads``: how many earlier reads were blocked by an unknown owner's open transaction.
     """
 
     partitions: frozenset[Partition]
@@ -125,22 +134,25 @@ class RestoreTasks(Struct, frozen=True):
 
 
 class ReadyToClaim(Struct, frozen=True):
-    """Done: give ``starts`` to ``CommitEpochs`` as ``TakenOver``."""
+    """The takeover succeeded: pass ``starts`` to the state machine as ``TakeoverCompleted``."""
 
-    starts: Mapping[Partition, Start]
+    starts: Mapping[Partition, StartPosition]
     settled: Mapping[Incarnation, CommitEpoch] = field(
         default_factory=dict["Incarnation", "CommitEpoch"]
     )
-    """As of ``branches.Resolved``."""
+    """The last committed epoch with sink writes of each fenced previous owner.
+
+    See ``BranchesResolved.settled``.
+    """
 
 
 class TakeoverFailed(Struct, frozen=True):
-    """The partitions cannot be taken over: leave the process with this code."""
+    """The partitions cannot be taken over: exit the process with this code."""
 
     message: str
     exit_code: int
-    heuristic: HeuristicFound | None = None
-    """Set if a participant contradicts Kafka."""
+    heuristic: HeuristicOutcomeFound | None = None
+    """The mismatch between a participant and Kafka, if that caused the failure."""
 
 
 TakeoverEffect = (
@@ -155,76 +167,76 @@ TakeoverEffect = (
 
 T = TypeVar("T")
 
-Steps: TypeAlias = Generator[TakeoverEffect, object, T]
-"""Yields effects, is sent the events that answer them, and returns what was found out."""
+TakeoverSteps: TypeAlias = Generator[TakeoverEffect, object, T]
+"""A generator that yields effects, receives their response events, and returns a result."""
 
 
 class TakeoverOptions(Struct, frozen=True):
-    """What a takeover needs to know besides the partitions.
+    """The settings of a takeover.
 
-    ``dead`` are workers of this machine that were killed and may have a transaction open, though no
-    marker names them.
-
-    ``followed`` are topics that tables follow: without a committed offset they begin at their
-    first record, whatever the policy.
-
-    ``former`` are the earlier incarnations of this process. They are fenced like any other owner,
-    but their end was no crash that a record could have caused.
-
-    ``skipped`` are topics whose records another version processes, so they may have been deleted.
-
-    ``from_end`` are topics whose new partitions begin at the end, whatever ``reset_policy`` is.
+    Fields:
+        materialized: the topics that tables are materialized from. Without a committed offset they
+            start at their first record, regardless of ``reset_policy``.
+        dead: killed workers of this machine, which may have an open transaction although no marker
+            names them.
+        former: the earlier incarnations of this process. They are fenced like any other owner, but
+            their end does not count as a crash caused by a record.
+        skipped: the topics that another version processes, so their records may have been deleted.
+        from_end: the topics whose new partitions start at the end, regardless of ``reset_policy``.
     """
 
     own: Incarnation
     reset_policy: ResetPolicy
-    participants: Participants = Participants.NONE
-    followed: frozenset[str] = frozenset()
+    participants: TwoPhaseSinkPresence = TwoPhaseSinkPresence.NONE
+    materialized: frozenset[str] = frozenset()
     dead: frozenset[Incarnation] = frozenset()
     former: frozenset[Incarnation] = frozenset()
     skipped: frozenset[str] = frozenset()
     from_end: frozenset[str] = frozenset()
 
 
-class _CannotTakeOver(Exception):  # noqa: N818 - never leaves this module
-    """Ends a takeover with an effect."""
+class _TakeoverError(Exception):
+    """Raised to end a takeover with a `TakeoverFailed` effect."""
 
-    def __init__(self, message: str, exit_code: int, found: HeuristicFound | None = None) -> None:
+    def __init__(
+        self, message: str, exit_code: int, found: HeuristicOutcomeFound | None = None
+    ) -> None:
         super().__init__(message)
         self.effect = TakeoverFailed(message, exit_code, found)
 
 
-def take_over(partitions: frozenset[Partition], options: TakeoverOptions) -> Steps[None]:
+def take_over(partitions: frozenset[Partition], options: TakeoverOptions) -> TakeoverSteps[None]:
     """Take over a fixed set of partitions; a change of the assignment needs another takeover.
 
     The last effect is ``ReadyToClaim`` or ``TakeoverFailed``.
     """
     invariant(partitions, "INV-TAKEOVER-1: a takeover must have at least one partition")
-    markers = answered((yield ReadLastMarkers(partitions)), LastMarkersRead).markers
+    markers = expect_response((yield ReadLastMarkers(partitions)), LastMarkersRead).markers
     fenced = frozenset({options.own})
-    to_fence = (_owners(partitions, markers) - fenced) | options.dead
+    to_fence = (_find_owners_to_fence(partitions, markers) - fenced) | options.dead
     settled: Mapping[Incarnation, CommitEpoch] | None = None
     try:
         while settled is None:
             if to_fence:
-                answered((yield FenceIncarnations(to_fence)), IncarnationsFenced)
+                expect_response((yield FenceIncarnations(to_fence)), IncarnationsFenced)
                 fenced |= to_fence
-            markers = yield from _stable_markers(partitions)
+            markers = yield from _read_stable_markers(partitions)
             # A transaction that was committed after the first reading may name an owner that is not
             # fenced: it may still write.
-            to_fence = _owners(partitions, markers) - fenced
+            to_fence = _find_owners_to_fence(partitions, markers) - fenced
             if not to_fence:
-                settled = yield from _without_branches(markers, options)
-        bounds = answered((yield ReadLogBounds(partitions)), LogBoundsRead).bounds
+                settled = yield from _resolve_previous_branches(markers, options)
+        bounds = expect_response((yield ReadLogBounds(partitions)), LogBoundsRead).bounds
         starts = {
-            each: _start(each, markers[each], bounds[each], options) for each in sorted(markers)
+            each: _choose_start_position(each, markers[each], bounds[each], options)
+            for each in sorted(markers)
         }
-    except _CannotTakeOver as failure:
+    except _TakeoverError as failure:
         yield failure.effect
         return
-    answered((yield RestoreTasks(partitions)), Restored)
+    expect_response((yield RestoreTasks(partitions)), TasksRestored)
     invariant(
-        _owners(partitions, markers) <= fenced and frozenset(starts) == partitions,
+        _find_owners_to_fence(partitions, markers) <= fenced and frozenset(starts) == partitions,
         "INV-TAKEOVER-4: a claim requires that all previous owners are fenced and start offsets "
         "are known",
         starts=starts,
@@ -232,88 +244,95 @@ def take_over(partitions: frozenset[Partition], options: TakeoverOptions) -> Ste
     yield ReadyToClaim(starts, settled)
 
 
-def _owners(
+def _find_owners_to_fence(
     partitions: frozenset[Partition], markers: Mapping[Partition, CommittedOffset]
 ) -> frozenset[Incarnation]:
-    """Return the incarnations that may still write, by the markers of all partitions."""
+    """Return the incarnations that may still write, according to the commit markers."""
     invariant(
         frozenset(markers) == partitions,
         "INV-TAKEOVER-3: commit markers must be read for exactly the partitions being taken over",
         asked=partitions,
         read=set(markers),
     )
-    return unreleased(markers)
+    return find_unreleased_owners(markers)
 
 
-def _stable_markers(partitions: frozenset[Partition]) -> Steps[Mapping[Partition, CommittedOffset]]:
-    """Read until no open transaction holds offsets back; a new process would wait as well."""
+def _read_stable_markers(
+    partitions: frozenset[Partition],
+) -> TakeoverSteps[Mapping[Partition, CommittedOffset]]:
+    """Read the commit markers, retrying while an open transaction blocks the offsets.
+
+    There is no retry limit, because a restart of the process would not end the wait.
+    """
     event = yield ReadStableMarkers(partitions)
     reads = 0
-    while isinstance(event, StillPending):
+    while isinstance(event, OffsetsStillPending):
         reads += 1
         event = yield ReadStableMarkers(partitions, PENDING_RETRY_S, reads)
-    return answered(event, StableMarkersRead).markers
+    return expect_response(event, StableMarkersRead).markers
 
 
-def _without_branches(
+def _resolve_previous_branches(
     markers: Mapping[Partition, CommittedOffset], options: TakeoverOptions
-) -> Steps[Mapping[Incarnation, CommitEpoch] | None]:
-    """End the branches of earlier owners; return those that are settled, as ``Resolved`` says.
+) -> TakeoverSteps[Mapping[Incarnation, CommitEpoch] | None]:
+    """Commit or roll back the prepared sink transactions of previous owners.
 
-    None if the markers have changed since, so that everything has to begin again.
+    Returns:
+        ``BranchesResolved.settled``, or None if the commit markers have changed meanwhile. The
+        takeover then has to begin again.
     """
-    if (message := unknown(markers)) is not None:
-        raise _CannotTakeOver(message, exit_code=4)
-    if options.participants is Participants.NONE:
-        if (message := not_configured(markers_of(markers), frozenset())) is not None:
-            raise _CannotTakeOver(message, exit_code=2)
+    if (message := explain_lost_offsets(markers)) is not None:
+        raise _TakeoverError(message, exit_code=4)
+    if options.participants is TwoPhaseSinkPresence.NONE:
+        if (message := explain_missing_sinks(extract_markers(markers), frozenset())) is not None:
+            raise _TakeoverError(message, exit_code=2)
         return {}
     found = yield from resolve_branches(options.own, markers)
     match found:
         case SinksMissing(message):
-            raise _CannotTakeOver(message, exit_code=2)
-        case HeuristicFound(message):
-            raise _CannotTakeOver(message, 4, found)
+            raise _TakeoverError(message, exit_code=2)
+        case HeuristicOutcomeFound(message):
+            raise _TakeoverError(message, 4, found)
         case _:
             return None if found is None else found.settled
 
 
-def _start(
-    partition: Partition, committed: CommittedOffset, bound: LogBounds, options: TakeoverOptions
-) -> Start:
-    """Return where a partition begins."""
+def _choose_start_position(
+    partition: Partition, committed: CommittedOffset, bounds: LogBounds, options: TakeoverOptions
+) -> StartPosition:
+    """Return the position at which processing of a partition starts."""
     offset, marker = committed.offset, committed.marker
     if offset is None:
-        is_whole = partition.topic in options.followed or (
+        from_start = partition.topic in options.materialized or (
             options.reset_policy is ResetPolicy.EARLIEST and partition.topic not in options.from_end
         )
-        begin = bound.log_start_offset if is_whole else bound.log_end_offset
-        return Start(begin, is_new=True, is_first=True)
+        begin = bounds.log_start_offset if from_start else bounds.log_end_offset
+        return StartPosition(begin, is_new=True, is_first=True)
     if partition.topic in options.skipped:
-        offset = max(offset, bound.log_start_offset)
-    _check_in_log(partition, offset, bound)
-    clock, owner = (None, None) if marker is None else (marker.clock, marker.incarnation)
+        offset = max(offset, bounds.log_start_offset)
+    _check_offset_in_log(partition, offset, bounds)
+    watermark, owner = (None, None) if marker is None else (marker.clock, marker.incarnation)
     # At the end of the log there is no record that a lost owner could have begun.
-    is_read = offset == bound.log_end_offset
-    attempts = 0 if is_read else claim_attempts(marker, {options.own, *options.former})
-    return Start(offset, attempts, clock, marker is None, owner)
+    is_at_end = offset == bounds.log_end_offset
+    attempts = 0 if is_at_end else count_attempts_at_claim(marker, {options.own, *options.former})
+    return StartPosition(offset, attempts, watermark, marker is None, owner)
 
 
-def _check_in_log(partition: Partition, offset: Offset, bound: LogBounds) -> None:
-    """Refuse to go on at a committed offset that is not in the log."""
-    if bound.log_start_offset <= offset <= bound.log_end_offset:
+def _check_offset_in_log(partition: Partition, offset: Offset, bounds: LogBounds) -> None:
+    """Fail the takeover if the committed offset is outside the partition's log."""
+    if bounds.log_start_offset <= offset <= bounds.log_end_offset:
         return
     where = f"{partition.topic}[{partition.number}]"
-    if offset < bound.log_start_offset:
-        raise _CannotTakeOver(
-            f"records {offset} to {bound.log_start_offset - 1} of {where} were deleted before they "
-            "were processed (by retention or manually). Continuing would lose them silently. "
+    if offset < bounds.log_start_offset:
+        raise _TakeoverError(
+            f"records {offset} to {bounds.log_start_offset - 1} of {where} were deleted before "
+            "they were processed (by retention or manually). Continuing would lose them silently. "
             "Restore the records, or accept the loss: stop all workers and move the group's offset "
             "forward (kafka-consumer-groups.sh --reset-offsets). See app/docs/troubleshooting.md.",
             exit_code=4,
         )
-    raise _CannotTakeOver(
-        f"offset {offset} of {where} was committed, but its log ends at {bound.log_end_offset}: "
+    raise _TakeoverError(
+        f"offset {offset} of {where} was committed, but its log ends at {bounds.log_end_offset}: "
         "the topic was truncated or recreated. Continuing would skip or duplicate records. Find "
         "out what happened to the topic, then stop all workers and set the group's offset "
         "(kafka-consumer-groups.sh --reset-offsets). See app/docs/troubleshooting.md.",

@@ -1,9 +1,10 @@
-"""When a bounded run is over: all input is read, and no window or timer is left to wait for.
+"""Decides when a bounded run is complete: all input is read, and no window or timer is pending.
 
 A run reads to the ends that all partitions had at its start, and then to their new ends, because
-the application may have written there. Each round brings its records one topic further, so the run
-is over when nothing was added. Other programs may write without end. So the run is also over after
-as many rounds with additions as there are topics: all that followed from the first ends is read.
+the application may have written there. Each round moves the records one topic downstream, so the
+run is complete when no end offset has advanced. External producers may never stop, so the run is
+also complete after as many rounds with new records as there are topics: by then, every record
+derived from the initial input has been read.
 """
 
 from __future__ import annotations
@@ -14,45 +15,50 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
 
-from onceflow.decisions.event_time.watermarks import Feeds
+from onceflow.decisions.event_time.watermarks import FeedingTopics
 from onceflow.ids import Partition
 
 
-class RunUntil(StrEnum):
-    """When a worker ends by itself."""
+class WorkerExitCondition(StrEnum):
+    """The condition on which a worker exits by itself."""
 
     STOPPED = "stopped"
-    """Never."""
+    """The worker runs until it is stopped."""
     READ = "read"
-    """When all input is read. Another worker of the run closes the windows."""
+    """Exit when all input is read. Another worker of the run closes the windows."""
     CLOSED = "closed"
-    """When all windows are closed as well."""
+    """Exit when all input is read and all windows are closed."""
 
 
-class ReadingOn:
-    """Decides whether a run has to read on to new ends."""
+class BoundedRunTracker:
+    """Decides whether a bounded run is complete or must continue to new end offsets."""
 
     def __init__(self) -> None:
-        self._before: Mapping[Partition, int] = {}
-        self._times = 0
+        self._previous_ends: Mapping[Partition, int] = {}
+        self._rounds = 0
 
-    def is_over(self, ends: Mapping[Partition, int], sent_to: AbstractSet[str]) -> bool:
-        """Return whether the run is over, once it has read to the ends of the last call.
+    def is_complete(self, ends: Mapping[Partition, int], sent_to: AbstractSet[str]) -> bool:
+        """Record the current end offsets and return whether the run is complete. Call this after
+        reading to the end offsets of the previous call.
 
         Args:
-            ends: the present ends of all partitions that the application reads, at least one; the
-                run reads to them next.
-            sent_to: topics that the application has sent to: an agent may send to itself, as long
-                as it finds more to do.
+            ends: the current end offsets of all input partitions (at least one). The run reads to
+                these offsets next.
+            sent_to: the topics that the application has produced to. Their growth does not count
+                towards the round limit, since an agent may keep sending work to itself.
         """
-        grown = {each.topic for each, end in ends.items() if self._before.get(each) != end}
-        self._before = ends
-        self._times += not grown <= sent_to
-        return not grown or self._times > len({partition.topic for partition in ends}) + 1
+        advanced_topics = {
+            each.topic for each, end in ends.items() if self._previous_ends.get(each) != end
+        }
+        self._previous_ends = ends
+        self._rounds += not advanced_topics <= sent_to
+        return (
+            not advanced_topics or self._rounds > len({partition.topic for partition in ends}) + 1
+        )
 
 
-class Dues(NamedTuple):
-    """When the first and the last stored entry is due, in ms of event time."""
+class DueTimeRange(NamedTuple):
+    """The due times of the first and last stored entries, in ms of event time."""
 
     first_ms: int
     last_ms: int
@@ -61,52 +67,57 @@ class Dues(NamedTuple):
 _SECOND_MS = 1_000
 
 
-def second_after(due_ms: int) -> int:
-    """Return the end of the second in which an entry is due."""
+def round_up_to_second(due_ms: int) -> int:
+    """Round a due time up to a whole second."""
     return -(-due_ms // _SECOND_MS) * _SECOND_MS
 
 
-class Closings(NamedTuple):
-    """When windows may close: at a moment, and every ``step_ms`` before and after it."""
+class WindowClosingSchedule(NamedTuple):
+    """The times at which windows may close: ``origin_ms`` plus any multiple of ``step_ms``."""
 
-    moment_ms: int
+    origin_ms: int
     step_ms: int
 
-    def before_next(self, due_ms: int) -> int:
-        """Return the last clock after ``due_ms`` at which no further window closes."""
-        return due_ms + self.step_ms - (due_ms - self.moment_ms) % self.step_ms - 1
+    def last_ms_before_next(self, due_ms: int) -> int:
+        """Return the time just before the first closing that follows ``due_ms``."""
+        return due_ms + self.step_ms - (due_ms - self.origin_ms) % self.step_ms - 1
 
 
-EACH_SECOND = Closings(1, _SECOND_MS)
-"""For sessions, timers and joins, which may end at any time: those that are due within a second are
-closed together."""
+EACH_SECOND = WindowClosingSchedule(1, _SECOND_MS)
+"""The closing schedule for sessions, timers and joins, which may end at any time. Entries that are
+due within the same second are closed together.
+"""
 
 
 @dataclass(slots=True)
-class Closing:
-    """The clock up to which windows are closed next.
+class ClosingTarget:
+    """The watermark up to which a bounded run closes windows next.
 
-    Results may be sent to a topic of the application, and count in a window that is due later. So
-    closing goes on only until such a window may close, and waits there until all that was sent is
-    processed. It does not wait for topics whose records count in no window.
+    A window result may be sent to one of the application's own topics and count in a window that is
+    due later. Closing therefore stops before such a window can close, until all emitted records are
+    processed. It does not wait for topics that feed no window.
 
     Attributes:
-        until_ms: the clock.
-        awaited: per topic the moments at which a window may close that counts its records.
+        until_ms: the target watermark.
+        awaited: per topic, the closing schedules of the windows that it feeds.
         limits_ms: per set of input topics, how far its tables may advance at most, because an
             upstream table can still emit results with later timestamps.
     """
 
     until_ms: int
-    awaited: Mapping[str, frozenset[Closings]]
-    limits_ms: Mapping[Feeds, int] = field(default_factory=dict["Feeds", "int"])
+    awaited: Mapping[str, frozenset[WindowClosingSchedule]]
+    limits_ms: Mapping[FeedingTopics, int] = field(default_factory=dict["FeedingTopics", "int"])
 
-    def until_ms_of(self, feeds: Feeds) -> int:
-        """Return the clock up to which the tables with these input topics are closed."""
+    def get_limit_ms(self, feeds: FeedingTopics) -> int:
+        """Return the watermark up to which the tables with these input topics are closed."""
         return min(self.until_ms, self.limits_ms.get(feeds, self.until_ms))
 
-    def called(self, due_ms: int, sent_to: Iterable[str]) -> None:
-        """Update ``until_ms`` after a result, by the topics that the epoch has sent to so far."""
+    def limit_after_callback(self, due_ms: int, sent_to: Iterable[str]) -> None:
+        """Lower the target watermark after a callback has emitted a result.
+
+        The windows that the topics in ``sent_to`` feed must not close before they have received the
+        result.
+        """
         for topic in self.awaited.keys() & sent_to:
-            clocks_ms = [each.before_next(due_ms) for each in self.awaited[topic]]
-            self.until_ms = min([self.until_ms, *clocks_ms])
+            watermarks_ms = [each.last_ms_before_next(due_ms) for each in self.awaited[topic]]
+            self.until_ms = min([self.until_ms, *watermarks_ms])

@@ -1,18 +1,19 @@
-"""The windows and timers of a task that are due: each is handled once, in the order of event time.
+"""Orders a task's due windows and timers, so that each fires once, in event-time order.
 
-At the end of an epoch all of them that are due by the task's clock are handled: a window's result
-is emitted, a timer fires. Each is deleted in the same transaction, so this happens once. If an
-epoch has no time for all of them, the rest stays in the store and comes first in the next epoch,
+At the end of an epoch all entries that are due at the task's watermark are handled: a window's
+result is emitted, a timer fires. Each is deleted in the same transaction, so this happens once. If
+an epoch has no time for all of them, the rest stays in the store and comes first in the next epoch,
 also on another worker.
 
-An entry is found by its *alarm*, the moment at which to look at it. An alarm may ring early, never
-late (INV-ALARM-1). The alarm of a window is its due time, which its key contains.
+Entries are found through a timer index, which holds the time at which to check each entry. That
+time may be early, but never late (INV-ALARM-1). A window is indexed by its due time, which its key
+contains.
 
 Handling one entry may change other tables: counts per key, for instance, may go into a table of
 maxima, which has to be handled after them. So the order is that of due times over all tables. At
 equal times it is the order in which the app declares the tables, with timers last (INV-DUE-1),
 and within a table the order of the keys. During a call, every window that comes later in this order
-is open, even if the clock is beyond it.
+is open, even if the watermark has passed it.
 """
 
 from __future__ import annotations
@@ -26,136 +27,143 @@ from onceflow.errors import invariant
 Key = TypeVar("Key", bytes, str, int)
 
 _END_MS = 1 << 63
-"""Later than everything."""
+"""A sentinel that is later than any timestamp."""
 
 
-class DueEntries(Generic[Key]):
-    """The entries of one table that are due by a clock, in order.
+class DueEntryQueue(Generic[Key]):
+    """The entries of one table that are due at a watermark, ordered by due time.
 
     Fields:
-        known_ms: ``take`` will return everything that is due up to this time. The entries that are
-            due beyond the clock come after it.
-        least_ms: nothing is due before this time.
+        complete_until_ms: ``pop`` will return every entry that is due up to this time. Entries left
+            out because they are due after the watermark are all due later than this.
+        earliest_ms: nothing is due before this time.
     """
 
     def __init__(
         self,
-        alarms: Iterator[tuple[int, Key]],
+        index_entries: Iterator[tuple[int, Key]],
         due_of: Callable[[Key], int | None],
-        clock_ms: int,
+        watermark_ms: int,
     ) -> None:
-        """Begin.
+        """Create the queue.
 
         Args:
-            alarms: those that ring up to the clock, as (time, key), in order; read as far as
-                needed.
-            due_of: returns when an entry is due in this epoch, None if it is gone. Called again
-                before an entry is returned, because handling earlier ones may have changed it.
-            clock_ms: the task's clock.
+            index_entries: the timer index entries up to the watermark, as sorted (time, key) pairs.
+                Read lazily.
+            due_of: returns an entry's current due time, or None if it was deleted. Called again
+                before an entry is returned, because earlier callbacks may have changed it.
+            watermark_ms: the task's watermark.
         """
-        self.known_ms = _END_MS
-        self._alarms = alarms
-        self._alarm = next(alarms, None)
-        self.least_ms = _END_MS if self._alarm is None else self._alarm[0]
+        self.complete_until_ms = _END_MS
+        self._index_entries = index_entries
+        self._next_index_entry = next(index_entries, None)
+        self.earliest_ms = _END_MS if self._next_index_entry is None else self._next_index_entry[0]
         self._due_of = due_of
-        self._clock_ms = clock_ms
-        self._rung: list[tuple[int, Key]] = []
-        """A heap of (due time, key). Invariant: its first is due before all others."""
+        self._watermark_ms = watermark_ms
+        self._due_heap: list[tuple[int, Key]] = []
+        """A heap of (due time, key). Invariant: its first entry is due before all others."""
 
-    def look_again(self, key: Key) -> None:
-        """Take up an entry that was made or changed after its alarm was read."""
+    def requeue(self, key: Key) -> None:
+        """Queue an entry that was created or changed after its index entry was read."""
         due_ms = self._due_of(key)
         if due_ms is not None:
-            self._wait(due_ms, key)
+            self._enqueue(due_ms, key)
 
-    def _wait(self, due_ms: int, key: Key) -> None:
-        if due_ms > self._clock_ms:
-            self.known_ms = min(self.known_ms, due_ms - 1)
+    def _enqueue(self, due_ms: int, key: Key) -> None:
+        if due_ms > self._watermark_ms:
+            self.complete_until_ms = min(self.complete_until_ms, due_ms - 1)
         else:
-            heappush(self._rung, (due_ms, key))
-            self.least_ms = min(self.least_ms, due_ms)
+            heappush(self._due_heap, (due_ms, key))
+            self.earliest_ms = min(self.earliest_ms, due_ms)
 
     def next_due_ms(self) -> int | None:
-        """Return when the next entry is due; None if there is none."""
-        while self._hear():
-            expected_ms, key = self._rung[0]
+        """Return the due time of the next entry, or None if no entry is due."""
+        while self._load_earliest_due_entry():
+            expected_ms, key = self._due_heap[0]
             if self._due_of(key) == expected_ms:
-                self.least_ms = expected_ms
+                self.earliest_ms = expected_ms
                 return expected_ms
-            heappop(self._rung)
-            self.look_again(key)
-        self.least_ms = _END_MS
+            heappop(self._due_heap)
+            self.requeue(key)
+        self.earliest_ms = _END_MS
         return None
 
-    def _hear(self) -> bool:
-        """Read alarms until no later one can belong to an entry that is due before the first."""
-        while self._alarm is not None and not (self._rung and self._rung[0] <= self._alarm):
-            alarm_ms, key = self._alarm
+    def _load_earliest_due_entry(self) -> bool:
+        """Read the timer index until the heap's first entry is certainly the earliest. Return
+        whether any entry is due.
+        """
+        while self._next_index_entry is not None and not (
+            self._due_heap and self._due_heap[0] <= self._next_index_entry
+        ):
+            index_time_ms, key = self._next_index_entry
             due_ms = self._due_of(key)
             invariant(
-                due_ms is None or due_ms >= alarm_ms,
+                due_ms is None or due_ms >= index_time_ms,
                 "INV-ALARM-1: an alarm must fire on time",
                 key=key,
-                alarm_ms=alarm_ms,
+                alarm_ms=index_time_ms,
                 due_ms=due_ms,
             )
             if due_ms is not None:
-                self._wait(due_ms, key)
-            self._alarm = next(self._alarms, None)
-        return bool(self._rung)
+                self._enqueue(due_ms, key)
+            self._next_index_entry = next(self._index_entries, None)
+        return bool(self._due_heap)
 
-    def take(self) -> Key:
-        """Return the entry of which ``next_due_ms`` gave the time; the caller deletes it."""
-        return heappop(self._rung)[1]
+    def pop(self) -> Key:
+        """Remove and return the key that ``next_due_ms`` found. The caller deletes the entry."""
+        return heappop(self._due_heap)[1]
 
 
-class Turn(NamedTuple):
-    """The turn of an entry in the order of handling."""
+class FiringPosition(NamedTuple):
+    """The position of an entry in the firing order: its due time, then the rank of its table."""
 
     due_ms: int
     rank: int
 
 
-class Agenda(Generic[Key]):
-    """All that is due in one task at the end of one epoch, over all tables and timers.
+class FiringQueue(Generic[Key]):
+    """Merges the due windows and timers of all tables of a task into one firing order.
 
     Fields:
-        now: the turn of the entry being handled. Advanced by ``take``. Invariant (INV-DUE-1):
-            never goes back.
+        now: the position of the entry being handled. Advanced by ``pop``. Invariant (INV-DUE-1): it
+            never decreases.
     """
 
-    def __init__(self, tables: Sequence[DueEntries[Key]]) -> None:
-        self.now = Turn(-(1 << 63), 0)
+    def __init__(self, tables: Sequence[DueEntryQueue[Key]]) -> None:
+        self.now = FiringPosition(-(1 << 63), 0)
         self._tables = tables
 
-    def next_turn(self) -> Turn | None:
-        """Return the next turn, None if nothing is left. The marker says whether there is one."""
+    def peek_next(self) -> FiringPosition | None:
+        """Return the position of the next due window or timer, or None if none is left.
+
+        The commit marker records whether any due entry is left.
+        """
         while self._tables:
-            least_ms = [each.least_ms for each in self._tables]
+            least_ms = [each.earliest_ms for each in self._tables]
             due_ms = min(least_ms)
             rank = least_ms.index(due_ms)
             if due_ms == _END_MS:
                 break
             if self._tables[rank].next_due_ms() == due_ms:
-                return Turn(due_ms, rank)
+                return FiringPosition(due_ms, rank)
         return None
 
-    def take(self, turn: Turn) -> Key:
-        """Return the entry of the turn that ``next_turn`` gave; the caller deletes it."""
+    def pop(self, position: FiringPosition) -> Key:
+        """Remove and return the key that ``peek_next`` found. The caller deletes the entry."""
         invariant(
-            turn >= self.now,
+            position >= self.now,
             "INV-DUE-1: due windows and timers must be handled in time order",
             now=self.now,
-            turn=turn,
+            turn=position,
         )
-        self.now = turn
-        return self._tables[turn.rank].take()
+        self.now = position
+        return self._tables[position.rank].pop()
 
-    def known_ms(self) -> int:
-        """Return the time up to which this epoch handles all that is due, as far as is known."""
-        return min([each.known_ms for each in self._tables], default=_END_MS)
+    def complete_until_ms(self) -> int:
+        """Return the time up to which all due entries are known to be queued in this epoch."""
+        return min([each.complete_until_ms for each in self._tables], default=_END_MS)
 
-    def clocks_ms(self) -> list[int]:
-        """Return per table the clock by which a write during the present call is late."""
+    def callback_watermarks_ms(self) -> list[int]:
+        """Return each table's watermark for detecting late writes in the current callback."""
         due_ms, now = self.now
         return [due_ms if rank <= now else due_ms - 1 for rank in range(len(self._tables))]

@@ -7,11 +7,11 @@ multiples of the step since 1970. Source:
 https://github.com/faust-streaming/faust/blob/v0.15.3/faust/_cython/windows.pyx
 
 Faust's windows count in whole seconds. A fractional size or step would lose windows there or raise,
-and is refused here. Since all bounds are whole, only the second of a timestamp matters. Integers
-keep the arithmetic exact where Faust's is not: it rounds moments before 1970 up into the next
-window, and counts steps in 32 bits, which ends in 2038 for steps of a second.
+and is rejected here. Since all bounds are whole, only the second of a timestamp matters. Integers
+keep the arithmetic exact where Faust's is not: it rounds timestamps before 1970 up into the next
+window, and counts steps in 32 bits, which overflows in 2038 for one-second steps.
 
-Times are seconds since 1970, always passed in; never a clock.
+Times are seconds since 1970 and are always passed in; this module never reads a clock.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from typing import Final
 from onceflow.errors import ConfigError
 
 WindowRange = tuple[float, float]
-"""First and last moment of a window in seconds, both inside it, as Faust writes them."""
+"""A window's first and last timestamp in seconds, both inclusive, as Faust writes them."""
 
 _END_GAP_S: Final = 0.1
-"""Faust's distance between a window's last moment and the next window's start."""
+"""The gap that Faust leaves between a window's last timestamp and the next window's start."""
 
 
 @dataclass(frozen=True, slots=True)
 class HoppingWindows:
     """Windows of ``size_s`` that begin every ``step_s``; tumbling if both are equal.
 
-    ``expires_s`` is 0 for windows that are kept for ever, which is Faust's default.
+    ``expires_s`` is 0 for windows that are kept forever, which is Faust's default.
     """
 
     size_s: float
@@ -58,37 +58,39 @@ class HoppingWindows:
 
     @property
     def pane_s(self) -> int:
-        """Length of the intervals, in seconds, whose moments all fall into the same windows."""
+        """The pane length in seconds. All timestamps in a pane fall into the same windows."""
         return gcd(int(self.size_s), int(self.step_s))
 
-    def ranges(self, timestamp_s: float) -> list[WindowRange]:
-        """All windows that a record at ``timestamp_s`` falls into, oldest first.
+    def find_windows(self, timestamp_s: float) -> list[WindowRange]:
+        """Return all windows that contain ``timestamp_s``, oldest first.
 
         If the step is longer than the windows, there may be none.
         """
         second, step_s = floor(timestamp_s), int(self.step_s)
         first_end = (second // step_s + 1) * step_s
-        return list(map(self._range, range(first_end - int(self.size_s), second + 1, step_s)))
+        return list(
+            map(self._build_window_range, range(first_end - int(self.size_s), second + 1, step_s))
+        )
 
-    def current(self, timestamp_s: float) -> WindowRange:
-        """The newest window that began at or before ``timestamp_s``."""
+    def find_latest_window(self, timestamp_s: float) -> WindowRange:
+        """Return the newest window that starts at or before ``timestamp_s``."""
         second = floor(timestamp_s)
-        return self._range(second - (second + int(self.size_s)) % int(self.step_s))
+        return self._build_window_range(second - (second + int(self.size_s)) % int(self.step_s))
 
-    def horizon(self, stream_time_s: float) -> int:
-        """Windows that start before this second have been over for ``expires_s`` or longer.
+    def expiry_horizon_s(self, stream_time_s: float) -> int:
+        """Return the expiry cutoff: windows that start before this second have expired.
 
-        By event time: ``stream_time_s`` is the highest timestamp that the task has processed, so
-        that a replay expires the same windows as the first run.
+        ``stream_time_s`` is the highest timestamp that the task has processed. Expiry uses event
+        time, so that reprocessing expires the same windows as the first run.
         """
         return floor(stream_time_s - self.expires_s) - int(self.size_s) + 1
 
-    def kept(self, stream_time_s: float) -> Iterator[WindowRange]:
-        """All windows that have begun and are not expired yet, newest first."""
-        newest = int(self.current(stream_time_s)[0])
-        stop = self.horizon(stream_time_s) - 1
-        return map(self._range, range(newest, stop, -int(self.step_s)))
+    def iter_retained_windows(self, stream_time_s: float) -> Iterator[WindowRange]:
+        """Iterate over the windows that have started and not yet expired, newest first."""
+        newest = int(self.find_latest_window(stream_time_s)[0])
+        stop = self.expiry_horizon_s(stream_time_s) - 1
+        return map(self._build_window_range, range(newest, stop, -int(self.step_s)))
 
-    def _range(self, start: int) -> WindowRange:
+    def _build_window_range(self, start: int) -> WindowRange:
         # Added in Faust's order: the sum of floats depends on it.
         return (float(start), start + self.size_s - _END_GAP_S)

@@ -1,16 +1,16 @@
-"""Windows with grace: which of them are closed, and for which of them a record is late.
+"""Windows with a grace period: decides which windows are closed and which records are late.
 
-A window is closed once its task's clock reaches its end plus ``grace``. Then its result is emitted
-once, and any further record for it is late. With hopping windows a record may be late for some of
-its windows and not for others: it counts in the open ones, and goes to the late topic with the
-names of those that it missed.
+A window is closed once its task's watermark reaches its end plus ``grace``. Then its result is
+emitted once, and any further record for it is late. With hopping windows a record may be late for
+some of its windows and not for others: it counts in the open ones, and goes to the late topic with
+a list of the windows that it missed.
 
-A record costs only one comparison: ``LateBounds`` has the event time up to which anything can be
-late. It is the same for a whole epoch and a whole column of timestamps.
+A record costs only one comparison: ``LatenessCutoffs`` holds the event time before which a record
+can be late. It is the same for a whole epoch and a whole column of timestamps.
 
-Rows: those of windowed tables (``state/keys.py``). Their keys begin with the window's start, and
-sort by time. So closed windows are one range, and the next window that is due is the first row. A
-record writes one row per open window, and reads no other.
+Rows have the layout of windowed tables (``state/keys.py``). Their keys begin with the window's
+start, and sort by time. So closed windows are one range, and the next window that is due is the
+first row. A record writes one row per open window, and reads no other.
 """
 
 from __future__ import annotations
@@ -25,22 +25,22 @@ if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import HoppingWindows, WindowRange
 
 
-class LateBounds(NamedTuple):
+class LatenessCutoffs(NamedTuple):
     """The event times up to which records are late, in seconds.
 
     Fields:
-        some_before_s: an earlier record is late for at least one window, if it is in any.
+        late_before_s: a record before this time is late for at least one of its windows.
         first_open_s: windows that start earlier are closed.
     """
 
-    some_before_s: float = float("-inf")
+    late_before_s: float = float("-inf")
     first_open_s: float = float("-inf")
 
 
-NOTHING_LATE = LateBounds()
+NOTHING_LATE = LatenessCutoffs()
 
 
-def check_grace(grace_ms: int) -> None:
+def check_grace_not_negative(grace_ms: int) -> None:
     """Raise `ConfigError` for a negative grace period."""
     if grace_ms < 0:
         raise ConfigError(
@@ -50,25 +50,25 @@ def check_grace(grace_ms: int) -> None:
         )
 
 
-class Closed(NamedTuple):
-    """The windows that are closed, by time in milliseconds.
+class ClosedWindowBounds(NamedTuple):
+    """The boundary between closed and open windows, in milliseconds.
 
     Fields:
-        until_ms: end of the last closed one; an earlier record missed at least that one.
-        first_open_ms: start of the first open one.
+        until_ms: end of the last closed window; an earlier record is late for at least one window.
+        first_open_ms: start of the first open window.
     """
 
     until_ms: int
     first_open_ms: int
 
 
-def closed_by(late_ms: int, size_ms: int, step_ms: int) -> Closed:
-    """Return which windows are closed if all are that end by ``late_ms``."""
+def compute_closed_window_bounds(late_ms: int, size_ms: int, step_ms: int) -> ClosedWindowBounds:
+    """Return the closed/open boundary when all windows ending by ``late_ms`` are closed."""
     until_ms = late_ms // step_ms * step_ms  # they end at multiples of the step
-    return Closed(until_ms, until_ms - size_ms + step_ms)
+    return ClosedWindowBounds(until_ms, until_ms - size_ms + step_ms)
 
 
-class Judged(NamedTuple):
+class WindowsByLateness(NamedTuple):
     """The open and the missed windows of one record, oldest first in both lists."""
 
     missed: list[WindowRange]
@@ -77,96 +77,105 @@ class Judged(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class GraceWindows:
-    """Windows that close for good."""
+    """Windows that close permanently when their grace period ends."""
 
     windows: HoppingWindows
     grace_ms: int = 0
 
     def __post_init__(self) -> None:
-        check_grace(self.grace_ms)
+        check_grace_not_negative(self.grace_ms)
 
     def due_ms(self, start_s: float) -> int:
-        """Return the clock at which the window with this start is closed.
+        """Return the watermark at which the window that starts at ``start_s`` closes.
 
-        A window of an earlier program, with another step, is closed with the windows before it.
+        An earlier application version may have stored windows with another step. The end of such a
+        window is rounded down to a multiple of the current step.
         """
         end_s, step_s = int(start_s) + int(self.windows.size_s), int(self.windows.step_s)
         return end_s // step_s * step_s * 1000 + self.grace_ms
 
-    def bounds(self, clock_ms: int | None) -> LateBounds:
-        """Return what is late at a clock; nothing is while the clock is unknown."""
-        if clock_ms is None:
+    def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
+        """Return the times before which records are late and windows are closed. No record is late
+        while the watermark is unknown.
+        """
+        if watermark_ms is None:
             return NOTHING_LATE
         size_ms, step_ms = int(self.windows.size_s) * 1000, int(self.windows.step_s) * 1000
-        until_ms, first_open_ms = closed_by(clock_ms - self.grace_ms, size_ms, step_ms)
-        return LateBounds(until_ms / 1000, first_open_ms / 1000)
+        until_ms, first_open_ms = compute_closed_window_bounds(
+            watermark_ms - self.grace_ms, size_ms, step_ms
+        )
+        return LatenessCutoffs(until_ms / 1000, first_open_ms / 1000)
 
 
 @dataclass(frozen=True, slots=True)
 class ExpiringWindows:
-    """Windows that are deleted some time after their end, and that a late record creates again."""
+    """Windows that are deleted some time after they end. A late record recreates its window."""
 
     windows: HoppingWindows
 
     @property
     def grace_ms(self) -> int:
-        """How long after its end, in event time, a window is kept."""
+        """The event-time duration for which a window is retained after its end."""
         return round(self.windows.expires_s * 1000)
 
     def due_ms(self, start_s: float) -> int:
-        """Return the clock at which the window with this start is deleted."""
+        """Return the watermark at which the window with this start is deleted."""
         return (int(start_s) + int(self.windows.size_s)) * 1000 + self.grace_ms
 
-    def bounds(self, clock_ms: int) -> LateBounds:
-        """Return which windows are to be deleted at a clock; no record is late for them."""
-        over_s = (clock_ms - self.grace_ms) // 1000
-        return LateBounds(first_open_s=over_s - int(self.windows.size_s) + 1)
+    def bounds(self, watermark_ms: int) -> LatenessCutoffs:
+        """Return the time before which windows have expired. No record counts as late."""
+        over_s = (watermark_ms - self.grace_ms) // 1000
+        return LatenessCutoffs(first_open_s=over_s - int(self.windows.size_s) + 1)
 
 
-def judged(ranges: list[WindowRange], bounds: LateBounds) -> Judged:
-    """Split the windows of a record, given oldest first, into open and missed ones."""
-    first = bisect_left(ranges, bounds.first_open_s, key=_start_s)
-    return Judged(ranges[:first], ranges[first:])
+def split_by_lateness(ranges: list[WindowRange], bounds: LatenessCutoffs) -> WindowsByLateness:
+    """Split a record's windows, ordered oldest first, into missed and open windows."""
+    first = bisect_left(ranges, bounds.first_open_s, key=_window_start_s)
+    return WindowsByLateness(ranges[:first], ranges[first:])
 
 
-def _start_s(window: WindowRange) -> float:
+def _window_start_s(window: WindowRange) -> float:
     return window[0]
 
 
-def judging_ms(closed_ms: int | None, grace_ms: int, clock_ms: int | None) -> int | None:
-    """Return the clock that decides which records are late.
+def lateness_watermark_ms(
+    closed_ms: int | None, grace_ms: int, watermark_ms: int | None
+) -> int | None:
+    """Return the watermark that decides which records are late.
 
     Args:
-        closed_ms: windows that ended by then are closed, whatever the task's clock: an earlier
-            program may have read other topics, or had a shorter grace. None if there are none.
-        grace_ms: of the program.
-        clock_ms: of the task; None if it is unknown.
+        closed_ms: windows that end by this time are closed regardless of the task's watermark,
+            because an earlier application version may have read other topics or had a shorter grace
+            period. None if no window is closed.
+        grace_ms: the current grace period.
+        watermark_ms: the task's watermark; None if it is unknown.
     """
-    if closed_ms is None or (clock_ms is not None and clock_ms >= closed_ms + grace_ms):
-        return clock_ms
+    if closed_ms is None or (watermark_ms is not None and watermark_ms >= closed_ms + grace_ms):
+        return watermark_ms
     return closed_ms + grace_ms
 
 
 LATE_TABLE_HEADER = "onceflow-late-table"
-"""Header of a late record: the table whose windows it missed."""
+"""The header that names the table whose windows a late record missed."""
 
 LATE_WINDOWS_HEADER = "onceflow-late-windows"
-"""Header of a late record: the windows that it missed, as JSON, spelled as in the table's keys."""
+"""The header that lists a late record's missed windows, as JSON in the table's key format."""
 
 LISTED_WINDOWS_MAX: Final = 100
-"""Windows that the header lists, some 3 kB. A record may be in a hundred thousand windows, and the
-list of all would exceed the size limit of a record."""
+"""Maximum number of windows listed in the header (about 3 kB). A record may be in 100,000 windows,
+and the full list would exceed the record size limit.
+"""
 
 
-def late_headers(table: str, missed: list[WindowRange]) -> list[tuple[str, bytes]]:
-    """Return the headers that a record in the late topic has besides its own."""
+def build_late_headers(table: str, missed: list[WindowRange]) -> list[tuple[str, bytes]]:
+    """Return the headers to add to a record that is sent to the late topic."""
     if len(missed) <= LISTED_WINDOWS_MAX:
-        windows = f"[{','.join(map(_spelled, missed))}]"
+        windows = f"[{','.join(map(_format_window, missed))}]"
     else:
-        first, last = map(_spelled, (missed[0], missed[-1]))
+        first, last = map(_format_window, (missed[0], missed[-1]))
         windows = f'{{"first":{first},"last":{last},"count":{len(missed)}}}'
     return [(LATE_TABLE_HEADER, table.encode()), (LATE_WINDOWS_HEADER, windows.encode())]
 
 
-def _spelled(window: WindowRange) -> str:
+def _format_window(window: WindowRange) -> str:
     return f"[{window[0]},{window[1]}]"

@@ -1,14 +1,15 @@
-"""Session windows: records of a key whose neighbours are at most ``gap`` apart.
+"""Session windows: groups of a key's records that follow each other within ``gap``.
 
 A distance of exactly ``gap`` is the same session. A record extends the open sessions that it
-touches, and merges them if there are two. A session is over when the task's clock is past its last
-record by more than ``gap`` and ``grace``; then its result is emitted once, and it does not change
-any more. A record is late if it touches no open session, and a session of its own would be over.
+touches, and merges them if there are two. A session is over when the task's watermark is past its
+last record by more than ``gap`` and ``grace``; then its result is emitted once, and it does not
+change any more. A record is late if it touches no open session, and a session of its own would be
+over.
 
 So records that are late by no more than ``grace`` give the same sessions in any order.
 
-A key has one row with its sessions, as earlier versions read it. Only if there are more than Kafka
-takes in a record, it has further rows, its *pages*.
+A key's sessions are stored in one row, a format that earlier versions can read. Only if they exceed
+the size of a Kafka record does the key get additional rows, called *pages*.
 """
 
 from __future__ import annotations
@@ -20,20 +21,20 @@ from itertools import chain
 from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.event_time.timer_index import size_bytes
+from onceflow.decisions.event_time.timer_index import total_value_bytes
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.timer_index import Span, TimedRow
+    from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
 
 
-NOTHING_OVER = -(1 << 63)
-"""Stands for an unknown clock in `SessionWindows.over_ms`: no session is over."""
+NOTHING_CLOSED = -(1 << 63)
+"""The result of `SessionWindows.closed_until_ms` while the watermark is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class SessionWindows:
-    """The sessions of a table."""
+    """The gap and grace period of a table's session windows."""
 
     gap_ms: int
     grace_ms: int = 0
@@ -47,28 +48,30 @@ class SessionWindows:
             )
 
     @property
-    def rest_ms(self) -> int:
-        """How far the clock is past the last record of a session when that is over."""
+    def close_delay_ms(self) -> int:
+        """The time from a session's last record until the session closes."""
         return self.gap_ms + self.grace_ms + 1
 
-    def over_ms(self, clock_ms: int | None) -> int:
-        """Return up to which time of their last record sessions are over at a clock.
+    def closed_until_ms(self, watermark_ms: int | None) -> int:
+        """Return the cutoff at a watermark: sessions that end at or before it are closed.
 
         A record up to that time is late, unless it touches an open session.
         """
-        return NOTHING_OVER if clock_ms is None else clock_ms - self.rest_ms
+        return NOTHING_CLOSED if watermark_ms is None else watermark_ms - self.close_delay_ms
 
-    def met(self, spans: Sequence[Span], at_ms: int, over_ms: int) -> tuple[int, int]:
-        """Return the range of open sessions that a record touches, as indexes.
+    def find_touched_sessions(
+        self, spans: Sequence[TimerOrSession], at_ms: int, closed_until_ms: int
+    ) -> tuple[int, int]:
+        """Return the index range of the open sessions that a record extends.
 
-        There are two if it connects them. Sessions up to ``over_ms`` are not open.
+        The range has two sessions if the record connects them.
 
         Args:
-            spans: sorted by their last times; at least the open ones always are.
-            at_ms: time of the record.
-            over_ms: see above.
+            spans: the sessions. At least the open ones must be sorted by their last timestamps.
+            at_ms: the record's timestamp.
+            closed_until_ms: sessions that end at or before this time are closed.
         """
-        begin = end = bisect_left(spans, max(at_ms - self.gap_ms, over_ms + 1), key=_LAST)
+        begin = end = bisect_left(spans, max(at_ms - self.gap_ms, closed_until_ms + 1), key=_LAST)
         while end < len(spans) and spans[end][0] <= at_ms + self.gap_ms:
             end += 1
         return begin, end
@@ -77,100 +80,114 @@ class SessionWindows:
 _LAST = itemgetter(1)
 
 ENTRIES_MAX: Final = 8_000
-"""Sessions in a row. Their times take up to 40 bytes each."""
+"""Maximum number of sessions per row. The timestamps of each take up to 40 bytes."""
 
 BYTES_MAX: Final = 320_000
-"""Size of the values in a row with several sessions; larger ones are soon alone in a row. Together
-with those that `_is_full` does not count, and with the times, that is less than the megabyte which
-librdkafka sends at most."""
+"""The maximum total size of the values in a row that holds several sessions.
+
+A larger value soon gets its own row. `_is_row_full` does not count timestamps and small values.
+Even with those, a row stays below librdkafka's limit of 1 MB.
+"""
 
 _SMALL_BYTES: Final = BYTES_MAX // ENTRIES_MAX
-"""Values of this size fill no row."""
+"""Values up to this size cannot fill a row before ``ENTRIES_MAX`` is reached."""
 
-FIRST: Final = 1 << 62
-"""Stands for the first row of a key among its pages: it has the sessions after all pages."""
+HEAD_PAGE: Final = 1 << 62
+"""The id of a key's main row of sessions. The main row holds the newest sessions."""
 
 
 @dataclass(frozen=True, slots=True)
-class Pages:
-    """The rows of one key, over which its sessions are distributed by their last times.
+class SessionPages:
+    """The rows that hold one key's sessions, partitioned by each session's last timestamp.
 
     Attributes:
-        windows: the kind of sessions.
-        ends_ms: per page the last time up to which it has sessions, ascending.
-        read: returns a page, or the ``FIRST`` row; None if there is no such row.
+        windows: the session gap and grace period.
+        ends_ms: the upper time limit of each page, ascending.
+        read: returns a page, or the ``HEAD_PAGE`` row; None if there is no such row.
     """
 
     windows: SessionWindows
     ends_ms: tuple[int, ...]
-    read: Callable[[int], TimedRow | None]
+    read: Callable[[int], TimerOrSessionRow | None]
 
-    def _spans(self, end_ms: int) -> tuple[Span, ...]:
+    def _read_page(self, end_ms: int) -> tuple[TimerOrSession, ...]:
         timed = self.read(end_ms)
         return () if timed is None else timed.spans
 
-    def spans(self) -> tuple[Span, ...]:
+    def read_all_sessions(self) -> tuple[TimerOrSession, ...]:
         """Return all sessions of the key."""
-        return tuple(chain.from_iterable(map(self._spans, (*self.ends_ms, FIRST))))
+        return tuple(chain.from_iterable(map(self._read_page, (*self.ends_ms, HEAD_PAGE))))
 
-    def met(self, at_ms: int, over_ms: int) -> list[tuple[int, Span]]:
-        """Return the open sessions that a record touches, in order, with their rows."""
-        found: list[tuple[int, Span]] = []
-        from_ms = max(at_ms - self.windows.gap_ms, over_ms + 1)
-        for end_ms in (*self.ends_ms[bisect_left(self.ends_ms, from_ms) :], FIRST):
-            spans = self._spans(end_ms)
-            begin, end = self.windows.met(spans, at_ms, over_ms)
+    def find_touched_sessions(
+        self, at_ms: int, closed_until_ms: int
+    ) -> list[tuple[int, TimerOrSession]]:
+        """Return the open sessions that a record extends, in order, each with its page id."""
+        found: list[tuple[int, TimerOrSession]] = []
+        from_ms = max(at_ms - self.windows.gap_ms, closed_until_ms + 1)
+        for end_ms in (*self.ends_ms[bisect_left(self.ends_ms, from_ms) :], HEAD_PAGE):
+            spans = self._read_page(end_ms)
+            begin, end = self.windows.find_touched_sessions(spans, at_ms, closed_until_ms)
             found += [(end_ms, span) for span in spans[begin:end]]
             if end < len(spans):
                 break
         return found
 
-    def changed(
-        self, gone: Sequence[tuple[int, Span]], added: Span | None, over_ms: int
-    ) -> tuple[tuple[int, ...], dict[int, list[Span]]]:
-        """Return the pages and the changed rows after a session replaces others.
+    def plan_session_replacement(
+        self,
+        removed: Sequence[tuple[int, TimerOrSession]],
+        added: TimerOrSession | None,
+        closed_until_ms: int,
+    ) -> tuple[tuple[int, ...], dict[int, list[TimerOrSession]]]:
+        """Return the new page ids and the changed rows after one session replaces others.
 
         Args:
-            gone: the sessions to remove, as `met` returned them.
-            added: the session; None to only remove.
-            over_ms: empty pages up to there are dropped: their sessions are over.
+            removed: the sessions to remove, as `find_touched_sessions` returned them.
+            added: the replacement session; None to only remove sessions.
+            closed_until_ms: empty pages up to this time are dropped, because their sessions are
+                closed.
         """
         ends_ms = list(self.ends_ms)
-        rows = {end_ms: list(self._spans(end_ms)) for end_ms, _ in gone}
-        for end_ms, span in gone:
+        rows = {end_ms: list(self._read_page(end_ms)) for end_ms, _ in removed}
+        for end_ms, span in removed:
             row = rows[end_ms]
             del row[row.index(span, bisect_left(row, span.last_ms, key=_LAST))]
         if added is not None:
             at = bisect_left(ends_ms, added.last_ms)
-            home = ends_ms[at] if at < len(ends_ms) else FIRST
-            if home not in rows:
-                rows[home] = list(self._spans(home))
-            insort(rows[home], added, key=_LAST)
-            while ends_ms and ends_ms[0] <= over_ms and not self._spans(ends_ms[0]):
+            page_id = ends_ms[at] if at < len(ends_ms) else HEAD_PAGE
+            if page_id not in rows:
+                rows[page_id] = list(self._read_page(page_id))
+            insort(rows[page_id], added, key=_LAST)
+            while ends_ms and ends_ms[0] <= closed_until_ms and not self._read_page(ends_ms[0]):
                 del ends_ms[0]
-            if _is_full(rows[home], added):
-                earlier, rows[home] = _split(rows[home], added)
+            if _is_row_full(rows[page_id], added):
+                earlier, rows[page_id] = _split_session_row(rows[page_id], added)
                 insort(ends_ms, earlier[-1].last_ms)
                 rows[earlier[-1].last_ms] = earlier
         for end_ms, row in rows.items():
-            if not row and end_ms != FIRST:
+            if not row and end_ms != HEAD_PAGE:
                 ends_ms.remove(end_ms)
-        while ends_ms and rows.get(FIRST) == []:
+        while ends_ms and rows.get(HEAD_PAGE) == []:
             last = ends_ms.pop()
-            rows[FIRST], rows[last] = rows.get(last) or list(self._spans(last)), []
+            rows[HEAD_PAGE], rows[last] = rows.get(last) or list(self._read_page(last)), []
         return tuple(ends_ms), rows
 
 
-def _is_full(row: list[Span], added: Span) -> bool:
+def _is_row_full(row: list[TimerOrSession], added: TimerOrSession) -> bool:
     if len(row) > ENTRIES_MAX:
         return True
-    # Many small values are counted in vain: a record would cost as much as there are sessions.
+    # Skip the size check for small values, or each record would take time linear in the sessions.
     if len(row) == 1 or len(added.row or b"") <= _SMALL_BYTES:
         return False
-    return size_bytes(row) > BYTES_MAX
+    return total_value_bytes(row) > BYTES_MAX
 
 
-def _split(row: list[Span], added: Span) -> tuple[list[Span], list[Span]]:
-    """Cut a row in two: before the last session if that is new, as the others change no more."""
+def _split_session_row(
+    row: list[TimerOrSession], added: TimerOrSession
+) -> tuple[list[TimerOrSession], list[TimerOrSession]]:
+    """Split a full row of sessions into an earlier and a later part.
+
+    The row is normally split in half. If the added session is the last one, the split is just
+    before that session, because the older sessions no longer change.
+    """
     cut = len(row) - 1 if row[-1] is added else len(row) // 2
     return row[:cut], row[cut:]

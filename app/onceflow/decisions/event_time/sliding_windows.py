@@ -1,15 +1,15 @@
-"""Sliding windows: for a record at ``t`` all records from ``t - size`` to ``t``, both included.
+"""Sliding windows: a record at ``t`` sees all records from ``t - size`` to ``t``, inclusive.
 
 One value is kept per key and time. A key's values are stored in *blocks* of time as long as the
 window. A block holds the values themselves while they are few. A block with many values is split
 into smaller blocks, and holds the first time, the last time and the merged values of each. So the
-window of a quiet key is read from two rows. With a busy key, a record changes one small block and
-those around it, and merges some dozens of values, however many there are.
+window of a low-traffic key is read from two rows. With a busy key, a record changes one small block
+and its enclosing blocks, and merges a few dozen values, however many there are.
 
-A record is late if its time is more than ``grace`` before its task's clock. Blocks are deleted when
-no record that is on time can reach them.
+A record is late if its time is more than ``grace`` before its task's watermark. Blocks are deleted
+when no record that is on time can reach them.
 
-Times are whole milliseconds since 1970, also negative ones.
+Times are integer milliseconds since 1970 and may be negative.
 """
 
 from __future__ import annotations
@@ -21,13 +21,19 @@ from functools import partial
 from itertools import groupby
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from onceflow.decisions.event_time.grace_period import NOTHING_LATE, LateBounds, check_grace
+from onceflow.decisions.event_time.grace_period import (
+    NOTHING_LATE,
+    LatenessCutoffs,
+    check_grace_not_negative,
+)
 
 VALUES_MAX: Final = 64
-"""Values in a block that is not split. More are slower to write, fewer make more rows."""
+"""The maximum number of values that a time block holds before it is split. A higher limit slows
+writes, and a lower limit needs more rows.
+"""
 
-PARTS: Final = 32
-"""Blocks that a block is split into, at most."""
+SUB_BLOCKS_MAX: Final = 32
+"""Maximum number of sub-blocks that a block is split into."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,9 +41,9 @@ class SlidingWindows:
     """Windows that end at each record.
 
     Attributes:
-        size_ms: from the first moment of a window to its last one.
+        size_ms: the time from a window's first timestamp to its last.
         merge: combines two values into one, the earlier one first.
-        grace_ms: how far a record may be behind its task's clock.
+        grace_ms: how far a record may be behind its task's watermark.
     """
 
     size_ms: int
@@ -45,45 +51,49 @@ class SlidingWindows:
     grace_ms: int = 0
 
     def __post_init__(self) -> None:
-        check_grace(self.grace_ms)
+        check_grace_not_negative(self.grace_ms)
 
     def due_ms(self, start_s: float) -> int:
-        """Return the clock at which a block can be deleted, with the one that it is a part of."""
+        """Return the watermark at which a stored time block can be deleted. A sub-block is deleted
+        together with its top-level block.
+        """
         start_ms = round(start_s * 1000)
         return start_ms - start_ms % self.size_ms + 2 * self.size_ms + self.grace_ms
 
-    def bounds(self, clock_ms: int | None) -> LateBounds:
-        """Return what is late at a clock, and which blocks can go; nothing while it is unknown."""
-        if clock_ms is None:
+    def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
+        """Return the times before which records are late and stored blocks have expired. Nothing is
+        late or expired while the watermark is unknown.
+        """
+        if watermark_ms is None:
             return NOTHING_LATE
-        late_ms = clock_ms - self.grace_ms
-        kept_ms = (late_ms - self.size_ms) // self.size_ms * self.size_ms
-        return LateBounds(late_ms / 1000, kept_ms / 1000)
+        late_ms = watermark_ms - self.grace_ms
+        retained_from_ms = (late_ms - self.size_ms) // self.size_ms * self.size_ms
+        return LatenessCutoffs(late_ms / 1000, retained_from_ms / 1000)
 
 
-Block: TypeAlias = tuple[int, int]
-"""A stretch of time: its start and its length, in milliseconds."""
+TimeBlock: TypeAlias = tuple[int, int]
+"""A time interval as (start, length), in milliseconds."""
 
 
-def bounds_s(block: Block) -> tuple[float, float]:
-    """Return the first moment of a block and the one after its last, in seconds."""
+def block_range_s(block: TimeBlock) -> tuple[float, float]:
+    """Return a block's start (inclusive) and end (exclusive) in seconds."""
     start_ms, length_ms = block
     return start_ms / 1000, (start_ms + length_ms) / 1000
 
 
-def part_at(block: Block, at_ms: int) -> Block:
-    """Return the smaller block that contains a moment of a block that is split."""
+def find_sub_block(block: TimeBlock, at_ms: int) -> TimeBlock:
+    """Return the sub-block of a split block that contains a timestamp."""
     start_ms, length_ms = block
-    part_ms = -(-length_ms // PARTS)
+    part_ms = -(-length_ms // SUB_BLOCKS_MAX)
     return at_ms - (at_ms - start_ms) % part_ms, part_ms
 
 
-class Content(NamedTuple):
-    """The entries of a block, in the order of time; never changed, only replaced.
+class TimeBlockContent(NamedTuple):
+    """The entries of a block in time order. Treated as immutable.
 
     Fields:
         firsts, lasts: first and last time of each entry. The same list if the block is not split.
-        values: of each entry.
+        values: the value of each entry.
     """
 
     firsts: list[int]
@@ -91,82 +101,90 @@ class Content(NamedTuple):
     values: list[Any]
 
 
-Read: TypeAlias = Callable[[Block], Content | None]
-"""Returns the content of a block of a key; None if it is empty."""
+BlockReader: TypeAlias = Callable[[TimeBlock], TimeBlockContent | None]
+"""Returns the content of one of a key's blocks, or None if the block is empty."""
 
 
-def values_between(read: Read, size_ms: int, first_ms: int, last_ms: int) -> list[Any]:
-    """Return the values of a range of time, both ends included, in the order of time.
+def read_values_between(read: BlockReader, size_ms: int, first_ms: int, last_ms: int) -> list[Any]:
+    """Return the values in a time range (both ends inclusive), in time order.
 
     A block that is wholly inside the range is represented by its merged value.
     """
     found: list[Any] = []
     for start_ms in range(first_ms - first_ms % size_ms, last_ms + 1, size_ms):
-        _collect(read, (start_ms, size_ms), (first_ms, last_ms), found)
+        _collect_block_values_in_range(read, (start_ms, size_ms), (first_ms, last_ms), found)
     return found
 
 
-def _collect(read: Read, block: Block, between_ms: tuple[int, int], found: list[Any]) -> None:
+def _collect_block_values_in_range(
+    read: BlockReader, block: TimeBlock, between_ms: tuple[int, int], found: list[Any]
+) -> None:
     content = read(block)
     if content is None:
         return
     firsts, lasts, values = content
     first_ms, last_ms = between_ms
     begin, end = bisect_left(lasts, first_ms), bisect_right(firsts, last_ms)
-    # Only a smaller block can extend over an end of the range, at most one over each.
+    # Only a sub-block can straddle an end of the range, and at most one does at each end.
     if begin < end and firsts[begin] < first_ms:
-        _collect(read, part_at(block, firsts[begin]), between_ms, found)
+        _collect_block_values_in_range(
+            read, find_sub_block(block, firsts[begin]), between_ms, found
+        )
         begin += 1
     if begin < end and lasts[end - 1] > last_ms:
         found += values[begin : end - 1]
-        _collect(read, part_at(block, firsts[end - 1]), between_ms, found)
+        _collect_block_values_in_range(
+            read, find_sub_block(block, firsts[end - 1]), between_ms, found
+        )
     else:
         found += values[begin:end]
 
 
 @dataclass(frozen=True, slots=True)
-class Blocks:
-    """The blocks of one key, for changing its values."""
+class SlidingBlockUpdater:
+    """Computes updates to the blocks of one key."""
 
-    read: Read
-    merged: Callable[[list[Any]], Any]
+    read: BlockReader
+    merge_values: Callable[[list[Any]], Any]
     size_ms: int
 
-    def changed(self, at_ms: int, change: Callable[[Any], Any]) -> dict[Block, Content]:
-        """Return the blocks that change if the value at a time becomes ``change(value)``.
+    def plan_update(
+        self, at_ms: int, change: Callable[[Any], Any]
+    ) -> dict[TimeBlock, TimeBlockContent]:
+        """Return the blocks that change when the value at ``at_ms`` becomes ``change(value)``.
 
         ``change`` gets None if there is no value. Nothing is changed in place, so an error leaves
         everything as it was.
         """
         block = (at_ms - at_ms % self.size_ms, self.size_ms)
         content = self.read(block)
-        around: list[tuple[Block, Content, slice]] = []
+        ancestors: list[tuple[TimeBlock, TimeBlockContent, slice]] = []
         while content is not None and content.firsts is not content.lasts:
-            part = start_ms, length_ms = part_at(block, at_ms)
+            part = start_ms, length_ms = find_sub_block(block, at_ms)
             firsts = content.firsts
             at = bisect_left(firsts, start_ms)
-            is_there = at < len(firsts) and firsts[at] < start_ms + length_ms
-            around.append((block, content, slice(at, at + is_there)))
-            # Stored rows of a part that is not listed here are leftovers of a deleted window.
-            block, content = part, self.read(part) if is_there else None
-        written: dict[Block, Content] = {}
-        inner = self._with_value(block, content, at_ms, change, written)
-        for block, outer, where in reversed(around):
+            is_listed = at < len(firsts) and firsts[at] < start_ms + length_ms
+            ancestors.append((block, content, slice(at, at + is_listed)))
+            # Stored rows of a sub-block that is not listed here are leftovers of a deleted window.
+            block, content = part, self.read(part) if is_listed else None
+        written: dict[TimeBlock, TimeBlockContent] = {}
+        inner = self._update_leaf_block(block, content, at_ms, change, written)
+        for block, outer, where in reversed(ancestors):
             firsts, lasts, values = map(list, outer)
             firsts[where] = [inner.firsts[0]]
             lasts[where] = [inner.lasts[-1]]
-            values[where] = [self.merged(inner.values)]
-            inner = written[block] = Content(firsts, lasts, values)
+            values[where] = [self.merge_values(inner.values)]
+            inner = written[block] = TimeBlockContent(firsts, lasts, values)
         return written
 
-    def _with_value(
+    def _update_leaf_block(
         self,
-        block: Block,
-        content: Content | None,
+        block: TimeBlock,
+        content: TimeBlockContent | None,
         at_ms: int,
         change: Callable[[Any], Any],
-        written: dict[Block, Content],
-    ) -> Content:
+        written: dict[TimeBlock, TimeBlockContent],
+    ) -> TimeBlockContent:
         """Change a value in a block that is not split."""
         if content is None:
             times, values = [at_ms], [change(None)]
@@ -178,23 +196,27 @@ class Blocks:
             else:
                 values.insert(at, change(None))
                 times = [*times[:at], at_ms, *times[at:]]
-        return self._placed(block, times, values, written)
+        return self._store_or_split_block(block, times, values, written)
 
-    def _placed(
-        self, block: Block, times: list[int], values: list[Any], written: dict[Block, Content]
-    ) -> Content:
-        """Write values into a block; if they are too many, into smaller ones."""
+    def _store_or_split_block(
+        self,
+        block: TimeBlock,
+        times: list[int],
+        values: list[Any],
+        written: dict[TimeBlock, TimeBlockContent],
+    ) -> TimeBlockContent:
+        """Store values in a block, splitting it into sub-blocks if there are too many."""
         if len(times) <= VALUES_MAX:
-            after = Content(times, times, values)
+            after = TimeBlockContent(times, times, values)
         else:
-            after = Content([], [], [])
+            after = TimeBlockContent([], [], [])
             end = 0
-            for part, group in groupby(times, partial(part_at, block)):
+            for part, group in groupby(times, partial(find_sub_block, block)):
                 inside = list(group)
                 start, end = end, end + len(inside)
-                inner = self._placed(part, inside, values[start:end], written)
+                inner = self._store_or_split_block(part, inside, values[start:end], written)
                 after.firsts.append(inside[0])
                 after.lasts.append(inside[-1])
-                after.values.append(self.merged(inner.values))
+                after.values.append(self.merge_values(inner.values))
         written[block] = after
         return after

@@ -1,9 +1,9 @@
-"""Times at which a key of a table is due: of its timer, or of the ends of its open sessions.
+"""The due times of a table's keys: a key's timer, or the ends of its open sessions.
 
-They are in one row per key, and each row has one *alarm*, which sorts it by time
-(`decisions.event_time.firing_order`). The alarm moves at once only to an earlier time. If the due
-time moves to a later one, the alarm stays, and moves when it rings. So a timer that is set again a
-thousand times, or a session that grows, costs one row.
+Each key has one row, and each row has one entry in the timer index, which is sorted
+by time (`decisions.event_time.firing_order`). The index entry is updated immediately only if the
+due time moves earlier. If it moves later, the entry is updated when it becomes due. So resetting a
+timer a thousand times, or extending a session, rewrites only one row.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 
-class Span(NamedTuple):
+class TimerOrSession(NamedTuple):
     """A timer, or an open session.
 
     Fields:
         first_ms: the time for which a timer was set; the first record of a session.
-        last_ms: the clock at which the timer fires; the last record of the session.
-        row: its encoded value; None without one.
+        last_ms: the watermark at which the timer fires; the last record of the session.
+        row: the encoded value; None if there is no value.
     """
 
     first_ms: int
@@ -26,36 +26,36 @@ class Span(NamedTuple):
     row: bytes | None
 
 
-class TimedRow(NamedTuple):
-    """The content of a row.
+class TimerOrSessionRow(NamedTuple):
+    """The stored timer or open sessions of one key.
 
     Fields:
-        alarm_ms: when its alarm rings.
-        spans: at least one, in the order of their last times.
-        pages: per further row of the key the last time up to which it has sessions, ascending; they
-            are earlier than the spans here. Only a key with many sessions has such rows.
+        index_time_ms: the time of the row's timer index entry.
+        spans: at least one, sorted by ``last_ms``.
+        pages: the upper time limits of the key's additional rows, ascending. Their sessions precede
+            ``spans``. Only a key with many sessions has such rows.
     """
 
-    alarm_ms: int
-    spans: tuple[Span, ...]
+    index_time_ms: int
+    spans: tuple[TimerOrSession, ...]
     pages: tuple[int, ...] = ()
 
 
-def size_bytes(spans: Iterable[Span]) -> int:
+def total_value_bytes(spans: Iterable[TimerOrSession]) -> int:
     return sum([len(row) for _, _, row in spans if row is not None])
 
 
-def timer_due_ms(wanted_ms: int, clock_ms: int | None, closing_ms: int | None) -> int:
-    """Return the clock at which a timer that is set for ``wanted_ms`` fires.
+def timer_due_ms(wanted_ms: int, watermark_ms: int | None, closing_ms: int | None) -> int:
+    """Return the watermark at which a timer set for ``wanted_ms`` fires.
 
-    A timer that is set for the past fires as soon as possible, but after everything that was
-    handled already. Otherwise its callback would find windows open that are closed.
+    A timer set in the past fires as soon as possible, but after all entries that were already
+    handled. Otherwise its callback would see closed windows as open.
 
     Args:
-        wanted_ms: its time with its grace.
-        clock_ms: the clock that decides at this moment which writes are late; None if unknown.
-        closing_ms: if a callback sets the timer, the clock up to which due entries are handled.
+        wanted_ms: the timer's time plus its grace period.
+        watermark_ms: the watermark that currently decides which writes are late; None if unknown.
+        closing_ms: if a callback sets the timer, the watermark up to which due entries are handled.
     """
-    if clock_ms is None or wanted_ms > clock_ms:
+    if watermark_ms is None or wanted_ms > watermark_ms:
         return wanted_ms
-    return clock_ms if closing_ms is None else max(closing_ms, clock_ms + 1)
+    return watermark_ms if closing_ms is None else max(closing_ms, watermark_ms + 1)

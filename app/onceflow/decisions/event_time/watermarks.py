@@ -1,29 +1,33 @@
-"""Event time: how far each input partition of a task is, and the tables that it feeds.
+"""Watermarks of a task's input partitions and of the tables that they feed.
 
-1. A window, join or timer waits for the topics that feed it, and for no others. So each table has
-   a clock of its own.
-2. Records move time. A partition is as far as its newest record, a table as its slowest partition.
-3. Silence moves time only once it lasts longer than the data is late anyway. So live data closes
-   its last window without another record, and a past day that pauses stands still.
-4. What the application sends to itself is as far as its sources
+1. A window, join or timer waits only for the topics that feed it, so each table has its own
+   watermark.
+2. Records advance time. A partition's watermark is its newest timestamp, and a table's is that of
+   its slowest partition.
+3. Idleness advances time only once it exceeds the usual delay of the data. So live data closes its
+   last window without another record, while a pause in historical data closes nothing.
+4. A topic that the application itself produces to takes the watermark of its sources
    (`decisions.event_time.watermark_propagation`).
 
-**How late data is** (`InputClock.delay_ms`) is the age of the records that end a silence: the
-median of the last ten. A silent partition first stands still for twice as long. Then its time goes
-on with the wall clock, as much later. For a past day that is days, so its time stands still. A
-partition holds the tables that it feeds back until then, but at most for `HOLD_MS_MAX`.
+**The delay of the data** (`InputWatermark.delay_ms`) is the median age of the last ten records that
+ended an idle period. An idle partition's watermark first stays put for twice the delay. It then
+advances with the wall clock, lagging by that amount. For historical data the delay is days, so the
+watermark does not move. Until it moves, the partition holds back the tables that it feeds, for at
+most `HOLD_MS_MAX`.
 
-*Silent* means that the partition has been read to its end, and that nothing comes. One that waits
-while others are read is not silent.
+*Idle* means that the partition is read to its end and no records arrive. A partition that waits
+while others are read is not idle.
 
-The engine keeps the `TaskClock` of the last committed epoch, and adopts the next one with the
-commit. So time moves between two epochs: no record pays for it, and an abort has nothing to undo.
-Only tasks with timers also follow it from record to record (`engine.event_time.punctuation`).
-The clocks of the inputs are in the markers. Those of the tables are not: after a restart they
-follow from the inputs, and each table knows itself which windows it has closed (`StoredGrace`).
+The engine holds the `WatermarkState` of the last committed epoch and adopts the next one on commit.
+So time advances between epochs: there is no cost per record, and an abort has nothing to undo. Only
+tasks with timers also advance it per record (`engine.event_time.punctuation`).
 
-Times are milliseconds since 1970; ``now_ms`` is a clock of the process that never goes back. Must
-never import anything that acts.
+Input watermarks are stored in the commit markers. Table watermarks are not: after a restart they
+are derived from the inputs, and each table records which windows it has closed
+(`ClosedWindowsRecord`).
+
+Times are milliseconds since 1970; ``now_ms`` is monotonic process time. This module must not import
+anything with side effects.
 """
 
 from __future__ import annotations
@@ -37,72 +41,80 @@ from onceflow.errors import invariant
 from onceflow.ids import Partition
 
 HOLD_MS_MAX: Final = 3_600_000
-"""How long a silent partition holds others back at most: files that come every half an hour are
-complete by then, and a topic that has ended delays nothing for ever."""
+"""The longest time for which an idle partition holds back the watermark.
+
+The time is long enough for data that arrives every half hour. The limit keeps an abandoned topic
+from delaying results forever.
+"""
 
 _AGES_MAX: Final = 10
-"""How many ages of records are kept, to find out how late the data of a partition is."""
+"""The number of record ages sampled to estimate a partition's delay."""
 
-_AGED_EACH_MS: Final = 60_000
-"""After so long without a silence the age of a record is noted as well. So a topic that had old
-records first, and has new ones now, is known to be live after some minutes."""
+_AGE_SAMPLE_INTERVAL_MS: Final = 60_000
+"""The interval at which record ages are sampled while a partition has no idle period.
 
-Feeds: TypeAlias = frozenset[str]
+A topic that moves from old to new records is thus recognized as live within minutes.
+"""
+
+FeedingTopics: TypeAlias = frozenset[str]
 """The topics that feed a table."""
 
 
-class Latest(NamedTuple):
+class TimestampSummary(NamedTuple):
     """The event times of consecutive records.
 
     Fields:
-        latest_ms: the largest one; None if there is none.
-        ahead: how many records were too far ahead to count.
-        first_ms: that of the first record; None if it has none, or counts not.
+        latest_ms: the largest event time; None if there is none.
+        future_count: the number of records ignored because they are too far in the future.
+        first_ms: the first record's event time; None if it is missing or ignored.
     """
 
     latest_ms: int | None
-    ahead: int
+    future_count: int
     first_ms: int | None = None
 
 
-def latest_of(timestamps_ms: Sequence[int], bound_ms: int) -> Latest:
-    """Return how far records move a clock.
+def summarize_timestamps(timestamps_ms: Sequence[int], limit_ms: int) -> TimestampSummary:
+    """Summarize the event times of consecutive records, to advance a watermark.
 
     Args:
-        timestamps_ms: of the records, at least one; negative for a record without a time.
-        bound_ms: a record with a later time is processed but moves no clock: its time is wrong.
+        timestamps_ms: the records' timestamps (at least one); negative if a record has none.
+        limit_ms: a record with a later time is processed but does not advance the watermark, since
+            its timestamp must be wrong.
     """
-    latest_ms, ahead, first_ms = max(timestamps_ms), 0, timestamps_ms[0]
-    if latest_ms > bound_ms:
-        near = [each for each in timestamps_ms if each <= bound_ms]
-        latest_ms, ahead = max(near, default=-1), len(timestamps_ms) - len(near)
-    return Latest(
+    latest_ms, future_count, first_ms = max(timestamps_ms), 0, timestamps_ms[0]
+    if latest_ms > limit_ms:
+        plausible = [each for each in timestamps_ms if each <= limit_ms]
+        latest_ms, future_count = max(plausible, default=-1), len(timestamps_ms) - len(plausible)
+    return TimestampSummary(
         latest_ms if latest_ms >= 0 else None,
-        ahead,
-        first_ms if 0 <= first_ms <= bound_ms else None,
+        future_count,
+        first_ms if 0 <= first_ms <= limit_ms else None,
     )
 
 
-class Patience(NamedTuple):
-    """How long the silence of a topic says nothing about its time.
+class IdleTimeout(NamedTuple):
+    """The time that a topic must be idle before its watermark advances without records.
 
     Fields:
-        idle_after_ms: at least so long.
-        is_exact: whether the application has set it for this topic. Then it is exactly so long,
-            however late the data is.
+        idle_after_ms: the minimum timeout.
+        is_exact: whether the application set the timeout for this topic. It then applies exactly,
+            regardless of the data's delay.
     """
 
     idle_after_ms: int
     is_exact: bool = False
 
-    def stands_ms(self, delay_ms: int) -> int:
-        """Return how long time stands still, for data that is so late."""
+    def advance_after_ms(self, delay_ms: int) -> int:
+        """Return the idle time after which the watermark advances, for data with this delay."""
         return self.idle_after_ms if self.is_exact else max(self.idle_after_ms, 2 * delay_ms)
 
-    def holds_ms(self, delay_ms: int) -> int:
-        """Return how long the partition holds others back."""
-        stands_ms = self.stands_ms(delay_ms)
-        return stands_ms if self.is_exact else min(stands_ms, max(HOLD_MS_MAX, self.idle_after_ms))
+    def hold_back_ms(self, delay_ms: int) -> int:
+        """Return how long an idle partition holds the other partitions back."""
+        timeout_ms = self.advance_after_ms(delay_ms)
+        return (
+            timeout_ms if self.is_exact else min(timeout_ms, max(HOLD_MS_MAX, self.idle_after_ms))
+        )
 
 
 class Progress(NamedTuple):
@@ -113,12 +125,12 @@ class Progress(NamedTuple):
         is_caught_up: whether the partition is read to its stable end, with nothing of it buffered,
             paused or held back.
         first_age_ms: how old the epoch's first record was; None if no record was processed.
-        latest_age_ms: the same for the record with the largest event time, or for how far the
-            sources are.
-        limit_ms: time goes no further than this, as the application itself sends records here: 0
-            as long as that is not known. None if nothing limits it.
-        followed: for a partition that only the application fills: how far its sources are. The
-            times of its own records do not count then.
+        latest_age_ms: the age of the record with the largest event time, or of the sources'
+            watermark.
+        limit_ms: the upper limit of the watermark if the application itself produces to this
+            partition. 0 while the limit is unknown; None if there is no limit.
+        upstream: the progress of the sources, if only the application produces to this partition.
+            The timestamps of its own records are then ignored.
     """
 
     latest_ms: int | None = None
@@ -126,287 +138,349 @@ class Progress(NamedTuple):
     first_age_ms: int | None = None
     latest_age_ms: int | None = None
     limit_ms: int | None = None
-    followed: Followed | None = None
+    upstream: UpstreamProgress | None = None
 
 
-class Followed(NamedTuple):
-    """How far the sources of a partition are, as far as it has processed what they sent.
+class UpstreamProgress(NamedTuple):
+    """The event-time progress of the source partitions that feed a partition. Progress counts only
+    once the fed partition has processed the records sent until then.
 
     Fields:
-        clock_ms: None if it is not known, or no source ever had a record.
-        quiet_since_ms: since when nothing has come from any of them; None if something may come.
+        watermark_ms: the sources' watermark; None if unknown, or if no source ever had a record.
+        idle_since_ms: the time when all sources became idle; None if more records may arrive.
     """
 
-    clock_ms: int | None = None
-    quiet_since_ms: int | None = None
+    watermark_ms: int | None = None
+    idle_since_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class InputClock:
-    """The event time of one partition.
+class InputWatermark:
+    """The watermark and idle state of one input partition.
 
     Attributes:
-        clock_ms: how far it is; None before the first record.
-        rested_ms: how far it would be without silence and limits.
-        quiet_since_ms: since when it is caught up without another record; None if it is not.
-        ages_ms: how old records were that ended a silence, the last one at the end.
-        guess_ms: how late its data is, as long as there are no such records.
-        silent_ms: how long it had been silent when this worker took it over.
-        follows: whether its sources decide how far it is.
+        watermark_ms: the watermark; None before the first record.
+        base_ms: the watermark without idle advancement and limits.
+        idle_since_ms: the time when the partition became idle; None if it is not idle.
+        ages_ms: the ages of the records that ended idle periods, most recent last.
+        estimated_delay_ms: the estimated delay of the data, used while ``ages_ms`` is empty.
+        prior_idle_ms: how long the partition had been idle when this worker took it over.
+        follows_upstream: whether the watermark is derived from upstream sources.
     """
 
-    clock_ms: int | None = None
-    rested_ms: int | None = None
-    quiet_since_ms: int | None = None
+    watermark_ms: int | None = None
+    base_ms: int | None = None
+    idle_since_ms: int | None = None
     ages_ms: tuple[int, ...] = ()
-    guess_ms: int = 0
-    silent_ms: int = 0
-    follows: bool = False
-    _aged_ms: int = 0
+    estimated_delay_ms: int = 0
+    prior_idle_ms: int = 0
+    follows_upstream: bool = False
+    _age_sampled_ms: int = 0
 
     @classmethod
-    def restored(cls, clock_ms: int | None, age_ms: int, delay_ms: int | None) -> InputClock:
-        """Return the clock of a partition that is taken over."""
+    def from_takeover(
+        cls, watermark_ms: int | None, age_ms: int, delay_ms: int | None
+    ) -> InputWatermark:
+        """Create the watermark of a partition that this worker takes over."""
         if delay_ms is None:
-            return cls(clock_ms, clock_ms, guess_ms=age_ms)
-        return cls(clock_ms, clock_ms, None, (delay_ms,), silent_ms=max(0, age_ms - delay_ms))
+            return cls(watermark_ms, watermark_ms, estimated_delay_ms=age_ms)
+        return cls(
+            watermark_ms, watermark_ms, None, (delay_ms,), prior_idle_ms=max(0, age_ms - delay_ms)
+        )
 
     @property
     def delay_ms(self) -> int:
-        """How late the data of the partition is."""
-        return median_high(self.ages_ms) if self.ages_ms else self.guess_ms
+        """The estimated delay between the partition's event times and the wall clock."""
+        return median_high(self.ages_ms) if self.ages_ms else self.estimated_delay_ms
 
     @property
-    def goes_on(self) -> bool:
-        """Whether silence has moved its time on."""
-        return (self.clock_ms or 0) > (self.rested_ms or 0)
+    def is_idle_advancing(self) -> bool:
+        """Whether the watermark has advanced because the partition is idle."""
+        return (self.watermark_ms or 0) > (self.base_ms or 0)
 
-    def holds(self, now_ms: int, patience: Patience, beside_ms: int) -> bool:
-        """Return whether the tables that it feeds wait for it.
+    def is_holding_back(self, now_ms: int, idle_timeout: IdleTimeout, peer_delay_ms: int) -> bool:
+        """Return whether this partition still holds back the watermark of the tables that it feeds.
 
         Args:
-            now_ms: the present time.
-            patience: of its topic.
-            beside_ms: how late the data beside it is. A partition without any record is taken for
-                one that is as late.
+            now_ms: the current monotonic time.
+            idle_timeout: the idle timeout of its topic.
+            peer_delay_ms: the other partitions' delay, used if this one has had no record.
         """
-        if self.quiet_since_ms is None:
+        if self.idle_since_ms is None:
             return True
-        silence_ms = self._silence_ms(now_ms, patience)
-        if self.follows and self.clock_ms is not None:
-            return silence_ms < HOLD_MS_MAX
-        return silence_ms < patience.holds_ms(beside_ms if self.clock_ms is None else self.delay_ms)
+        idle_ms = self._idle_duration_ms(now_ms, idle_timeout)
+        if self.follows_upstream and self.watermark_ms is not None:
+            return idle_ms < HOLD_MS_MAX
+        return idle_ms < idle_timeout.hold_back_ms(
+            peer_delay_ms if self.watermark_ms is None else self.delay_ms
+        )
 
-    def _silence_ms(self, now_ms: int, patience: Patience) -> int:
-        """Return how long nothing has come, once that is sure with the time before the takeover."""
-        silence_ms = now_ms - (now_ms if self.quiet_since_ms is None else self.quiet_since_ms)
-        return silence_ms + (self.silent_ms if silence_ms >= patience.idle_after_ms else 0)
+    def _idle_duration_ms(self, now_ms: int, idle_timeout: IdleTimeout) -> int:
+        """Return how long the partition has been idle. Idle time from before the takeover counts
+        only once the idle timeout has passed on this worker.
+        """
+        idle_ms = now_ms - (now_ms if self.idle_since_ms is None else self.idle_since_ms)
+        return idle_ms + (self.prior_idle_ms if idle_ms >= idle_timeout.idle_after_ms else 0)
 
-    def advanced(self, progress: Progress, now_ms: int, patience: Patience) -> InputClock:
-        """Return the clock after an epoch."""
-        if progress.followed is not None:
-            clock_ms = latest_known(self.clock_ms, progress.followed.clock_ms)
-            quiet_ms = progress.followed.quiet_since_ms
+    def after_epoch(
+        self, progress: Progress, now_ms: int, idle_timeout: IdleTimeout
+    ) -> InputWatermark:
+        """Return the watermark after an epoch with this progress."""
+        if progress.upstream is not None:
+            watermark_ms = max_ignoring_none(self.watermark_ms, progress.upstream.watermark_ms)
+            idle_since_ms = progress.upstream.idle_since_ms
             age_ms = progress.latest_age_ms or 0
-            return InputClock(clock_ms, clock_ms, quiet_ms, guess_ms=age_ms, follows=True)
-        if progress.latest_ms is None and progress.is_caught_up and self.quiet_since_ms is not None:
-            reached_ms = self._moved_by_silence_ms(now_ms, patience)
-            return replace(self, clock_ms=self._no_further(reached_ms, progress))
-        after = self if progress.latest_ms is None else self._aged(progress, now_ms, patience)
-        rested_ms = latest_known(self.clock_ms, self.rested_ms, progress.latest_ms)
+            return InputWatermark(
+                watermark_ms,
+                watermark_ms,
+                idle_since_ms,
+                estimated_delay_ms=age_ms,
+                follows_upstream=True,
+            )
+        if progress.latest_ms is None and progress.is_caught_up and self.idle_since_ms is not None:
+            reached_ms = self._idle_watermark_ms(now_ms, idle_timeout)
+            return replace(self, watermark_ms=self._cap_watermark_at_limit(reached_ms, progress))
+        after = (
+            self
+            if progress.latest_ms is None
+            else self._with_age_sample(progress, now_ms, idle_timeout)
+        )
+        base_ms = max_ignoring_none(self.watermark_ms, self.base_ms, progress.latest_ms)
         return replace(
             after,
-            clock_ms=self._no_further(rested_ms, progress),
-            rested_ms=rested_ms,
-            quiet_since_ms=now_ms if progress.is_caught_up else None,
+            watermark_ms=self._cap_watermark_at_limit(base_ms, progress),
+            base_ms=base_ms,
+            idle_since_ms=now_ms if progress.is_caught_up else None,
         )
 
-    def _no_further(self, reached_ms: int | None, progress: Progress) -> int | None:
+    def _cap_watermark_at_limit(self, reached_ms: int | None, progress: Progress) -> int | None:
         if reached_ms is not None and progress.limit_ms is not None:
             reached_ms = min(reached_ms, progress.limit_ms) or None
-        return latest_known(self.clock_ms, reached_ms)
+        return max_ignoring_none(self.watermark_ms, reached_ms)
 
-    def _moved_by_silence_ms(self, now_ms: int, patience: Patience) -> int | None:
-        silence_ms, delay_ms = self._silence_ms(now_ms, patience), self.delay_ms
-        if self.rested_ms is None or silence_ms < patience.stands_ms(delay_ms):
-            return self.rested_ms
-        return self.rested_ms + silence_ms - (0 if patience.is_exact else 2 * delay_ms)
+    def _idle_watermark_ms(self, now_ms: int, idle_timeout: IdleTimeout) -> int | None:
+        idle_ms, delay_ms = self._idle_duration_ms(now_ms, idle_timeout), self.delay_ms
+        if self.base_ms is None or idle_ms < idle_timeout.advance_after_ms(delay_ms):
+            return self.base_ms
+        return self.base_ms + idle_ms - (0 if idle_timeout.is_exact else 2 * delay_ms)
 
-    def _aged(self, progress: Progress, now_ms: int, patience: Patience) -> InputClock:
-        """Return the clock with the age of a record, if one is to be noted."""
-        quiet_ms, age_ms = self.quiet_since_ms, progress.first_age_ms
-        if quiet_ms is None:
-            # What was read belongs to a backlog. How late data is can be guessed by its last
-            # record, as its end is often noticed only after that.
-            return replace(self, guess_ms=progress.latest_age_ms or 0, silent_ms=0)
+    def _with_age_sample(
+        self, progress: Progress, now_ms: int, idle_timeout: IdleTimeout
+    ) -> InputWatermark:
+        """Return a copy with a new delay estimate, sampling a record's age if a sample is due."""
+        idle_since_ms, age_ms = self.idle_since_ms, progress.first_age_ms
+        if idle_since_ms is None:
+            # These records belong to a backlog. Estimate the delay from the last record, because
+            # the end of a backlog is often detected only afterwards.
+            return replace(self, estimated_delay_ms=progress.latest_age_ms or 0, prior_idle_ms=0)
         is_due = (
             not self.ages_ms
-            or now_ms - self._aged_ms >= _AGED_EACH_MS
-            or now_ms - quiet_ms >= patience.idle_after_ms
+            or now_ms - self._age_sampled_ms >= _AGE_SAMPLE_INTERVAL_MS
+            or now_ms - idle_since_ms >= idle_timeout.idle_after_ms
         )
         if age_ms is None or not is_due:
-            return replace(self, silent_ms=0)
+            return replace(self, prior_idle_ms=0)
         ages_ms = (*self.ages_ms, age_ms)[-_AGES_MAX:]
-        return replace(self, ages_ms=ages_ms, silent_ms=0, _aged_ms=now_ms)
+        return replace(self, ages_ms=ages_ms, prior_idle_ms=0, _age_sampled_ms=now_ms)
 
 
-class Holder(NamedTuple):
-    """The partition that a table waits for; it has no clock before its first record."""
+class BlockingPartition(NamedTuple):
+    """The partition holding back a watermark. Its own watermark is None before its first record."""
 
     partition: Partition
-    clock_ms: int | None
+    watermark_ms: int | None
 
 
 @dataclass(frozen=True, slots=True)
-class TaskClock:
-    """The clocks of a task as of one committed epoch.
+class WatermarkState:
+    """The watermarks of a task as of one committed epoch.
 
     Attributes:
-        inputs: the clocks of its partitions.
-        reached: how far tables are, by the topics that feed them: records for windows that are over
-            by then are late. Before a partition that may have records has processed one, there is
-            no such time, and nothing is late or due.
+        inputs: the watermarks of its partitions.
+        table_watermarks: the table watermarks, keyed by the topics that feed each table. An entry
+            is missing until every partition that may have records has processed one; until then
+            nothing is late or due.
     """
 
-    inputs: Mapping[Partition, InputClock] = field(default_factory=dict["Partition", "InputClock"])
-    reached: Mapping[Feeds, int] = field(default_factory=dict["Feeds", "int"])
+    inputs: Mapping[Partition, InputWatermark] = field(
+        default_factory=dict["Partition", "InputWatermark"]
+    )
+    table_watermarks: Mapping[FeedingTopics, int] = field(
+        default_factory=dict["FeedingTopics", "int"]
+    )
 
     @property
-    def clock_ms(self) -> int | None:
-        """How far the slowest table is; None if that is not known."""
-        return min(self.reached.values(), default=None)
+    def watermark_ms(self) -> int | None:
+        """The watermark of the slowest table; None if unknown."""
+        return min(self.table_watermarks.values(), default=None)
 
-    def advanced(
+    def after_epoch(
         self,
         progress: Mapping[Partition, Progress],
         now_ms: int,
-        patience: Callable[[str], Patience],
-        feeds: Collection[Feeds],
-    ) -> TaskClock:
-        """Return the clocks after an epoch; adopt them only once that epoch is committed."""
+        idle_timeout: Callable[[str], IdleTimeout],
+        feeds: Collection[FeedingTopics],
+    ) -> WatermarkState:
+        """Return the watermarks after an epoch. Adopt them only once that epoch is committed."""
         inputs = {
-            partition: clock.advanced(progress[partition], now_ms, patience(partition.topic))
-            for partition, clock in self.inputs.items()
+            partition: watermark.after_epoch(
+                progress[partition], now_ms, idle_timeout(partition.topic)
+            )
+            for partition, watermark in self.inputs.items()
         }
         reached = {
             each: reached_ms
             for each in feeds
-            if (reached_ms := self._reached_ms(inputs, each, now_ms, patience)) is not None
+            if (reached_ms := self._next_table_watermark_ms(inputs, each, now_ms, idle_timeout))
+            is not None
         }
-        after = TaskClock(inputs, reached)
-        after.check_follows(self)
+        after = WatermarkState(inputs, reached)
+        after.check_monotonic(self)
         return after
 
-    def reached_ms(self, feeds: Feeds) -> int | None:
-        """Return how far a table is; after a takeover at least as far as its slowest partition."""
-        known_ms = self.reached.get(feeds)
+    def table_watermark_ms(self, feeds: FeedingTopics) -> int | None:
+        """Return a table's watermark. After a takeover, fall back to its slowest partition's."""
+        known_ms = self.table_watermarks.get(feeds)
         if known_ms is not None:
             return known_ms
-        return slowest(clock.clock_ms for clock in _feeding(self.inputs, feeds).values())
+        return min_watermark(
+            watermark.watermark_ms
+            for watermark in _select_feeding_inputs(self.inputs, feeds).values()
+        )
 
-    def _reached_ms(
+    def _next_table_watermark_ms(
         self,
-        inputs: Mapping[Partition, InputClock],
-        feeds: Feeds,
+        inputs: Mapping[Partition, InputWatermark],
+        feeds: FeedingTopics,
         now_ms: int,
-        patience: Callable[[str], Patience],
+        idle_timeout: Callable[[str], IdleTimeout],
     ) -> int | None:
-        known_ms = self.reached_ms(feeds)
-        own = _feeding(inputs, feeds)
-        holding = _holding(own, now_ms, patience)
+        known_ms = self.table_watermark_ms(feeds)
+        own = _select_feeding_inputs(inputs, feeds)
+        holding = _select_blocking_inputs(own, now_ms, idle_timeout)
         if holding:
-            clocks_ms = [clock.clock_ms for clock in holding.values()]
+            watermarks_ms = [watermark.watermark_ms for watermark in holding.values()]
         else:
-            clocks_ms = [clock.clock_ms for clock in own.values() if clock.goes_on]
-        return latest_known(known_ms, slowest(clocks_ms))
+            watermarks_ms = [
+                watermark.watermark_ms for watermark in own.values() if watermark.is_idle_advancing
+            ]
+        return max_ignoring_none(known_ms, min_watermark(watermarks_ms))
 
-    def raised(self, clocks_ms: Mapping[Feeds, int]) -> TaskClock:
-        """Return the clocks with tables advanced to these times, when nothing is left to read."""
-        reached = {each: max(self.reached.get(each, at), at) for each, at in clocks_ms.items()}
-        return replace(self, reached=reached)
-
-    def with_inputs(self, raised: Mapping[Partition, InputClock]) -> TaskClock:
-        """Return the clocks with some partitions moved ahead, and their tables with them."""
-        after = TaskClock({**self.inputs, **raised})
+    def with_final_watermarks(self, watermarks_ms: Mapping[FeedingTopics, int]) -> WatermarkState:
+        """Return a copy with the table watermarks advanced for the end of the input. The copy has
+        only the tables in ``watermarks_ms``.
+        """
         reached = {
-            feeds: max(at_ms, after.reached_ms(feeds) or at_ms)
-            for feeds, at_ms in self.reached.items()
+            each: max(self.table_watermarks.get(each, at), at) for each, at in watermarks_ms.items()
         }
-        return replace(after, reached=reached)
+        return replace(self, table_watermarks=reached)
 
-    def at_least(self, reached: Mapping[Feeds, int]) -> TaskClock:
-        """Return the clocks with some tables moved on to the times that they reached meanwhile."""
+    def with_input_watermarks(self, advanced: Mapping[Partition, InputWatermark]) -> WatermarkState:
+        """Return a copy in which these partitions, and the tables that they feed, have advanced."""
+        after = WatermarkState({**self.inputs, **advanced})
+        reached = {
+            feeds: max(at_ms, after.table_watermark_ms(feeds) or at_ms)
+            for feeds, at_ms in self.table_watermarks.items()
+        }
+        return replace(after, table_watermarks=reached)
+
+    def with_tables_advanced(self, reached: Mapping[FeedingTopics, int]) -> WatermarkState:
+        """Return a copy in which these tables have at least the given watermarks."""
         raised = {
-            each: max(self.reached.get(each, at_ms), at_ms) for each, at_ms in reached.items()
+            each: max(self.table_watermarks.get(each, at_ms), at_ms)
+            for each, at_ms in reached.items()
         }
-        return replace(self, reached={**self.reached, **raised}) if raised else self
+        return (
+            replace(self, table_watermarks={**self.table_watermarks, **raised}) if raised else self
+        )
 
-    def holding(
-        self, feeds: Feeds, now_ms: int, patience: Callable[[str], Patience]
+    def find_blocking_partitions(
+        self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], IdleTimeout]
     ) -> set[Partition]:
         """Return the partitions that hold a table back, because they are not idle."""
-        return {*_holding(_feeding(self.inputs, feeds), now_ms, patience)}
+        return {
+            *_select_blocking_inputs(
+                _select_feeding_inputs(self.inputs, feeds), now_ms, idle_timeout
+            )
+        }
 
-    def lowered(self, clock_ms: int, read: TaskClock) -> TaskClock:
-        """Return the clocks with no table further than this, unless it has ``read`` more."""
-        bounds = {each: max(clock_ms, read.reached.get(each, clock_ms)) for each in self.reached}
-        reached = {each: min(at_ms, bounds[each]) for each, at_ms in self.reached.items()}
-        return replace(self, reached=reached)
+    def with_tables_capped(self, watermark_ms: int, read: WatermarkState) -> WatermarkState:
+        """Return a copy in which no table's watermark exceeds ``watermark_ms``.
 
-    def check_follows(self, before: TaskClock) -> None:
-        """Check that these clocks may be committed after ``before``."""
-        for partition, clock in self.inputs.items():
-            known_ms = before.inputs[partition].clock_ms
+        If a table has a later watermark in ``read``, that watermark is the table's limit instead.
+        """
+        bounds = {
+            each: max(watermark_ms, read.table_watermarks.get(each, watermark_ms))
+            for each in self.table_watermarks
+        }
+        reached = {each: min(at_ms, bounds[each]) for each, at_ms in self.table_watermarks.items()}
+        return replace(self, table_watermarks=reached)
+
+    def check_monotonic(self, before: WatermarkState) -> None:
+        """Check that no partition's watermark is lower than in ``before``."""
+        for partition, watermark in self.inputs.items():
+            known_ms = before.inputs[partition].watermark_ms
             invariant(
-                known_ms is None or (clock.clock_ms is not None and clock.clock_ms >= known_ms),
+                known_ms is None
+                or (watermark.watermark_ms is not None and watermark.watermark_ms >= known_ms),
                 "INV-CLOCK-1: the watermark must never decrease",
                 partition=partition,
                 before=known_ms,
-                after=clock.clock_ms,
+                after=watermark.watermark_ms,
             )
 
-    def holder(
-        self, feeds: Feeds, now_ms: int, patience: Callable[[str], Patience]
-    ) -> Holder | None:
-        """Return the partition that a table waits for; None if time goes on without a record."""
-        holding = _holding(_feeding(self.inputs, feeds), now_ms, patience)
-        waiting = [Holder(each, at.clock_ms) for each, at in sorted(holding.items())]
-        found = min(waiting, key=_how_far, default=None)
-        return None if found is None or holding[found.partition].goes_on else found
+    def find_slowest_partition(
+        self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], IdleTimeout]
+    ) -> BlockingPartition | None:
+        """Return the slowest partition that holds back a table's watermark. Return None if there is
+        no such partition, or if its watermark advances without records.
+        """
+        holding = _select_blocking_inputs(
+            _select_feeding_inputs(self.inputs, feeds), now_ms, idle_timeout
+        )
+        waiting = [BlockingPartition(each, at.watermark_ms) for each, at in sorted(holding.items())]
+        found = min(waiting, key=_watermark_sort_key, default=None)
+        return None if found is None or holding[found.partition].is_idle_advancing else found
 
 
-def _feeding(
-    inputs: Mapping[Partition, InputClock], feeds: Feeds
-) -> Mapping[Partition, InputClock]:
-    return {partition: clock for partition, clock in inputs.items() if partition.topic in feeds}
-
-
-def _holding(
-    inputs: Mapping[Partition, InputClock], now_ms: int, patience: Callable[[str], Patience]
-) -> dict[Partition, InputClock]:
-    """Return the partitions that hold a table back."""
-    used = [clock.delay_ms for clock in inputs.values() if clock.clock_ms is not None]
-    beside_ms = max(used, default=0)
+def _select_feeding_inputs(
+    inputs: Mapping[Partition, InputWatermark], feeds: FeedingTopics
+) -> Mapping[Partition, InputWatermark]:
     return {
-        partition: clock
-        for partition, clock in inputs.items()
-        if clock.holds(now_ms, patience(partition.topic), beside_ms)
+        partition: watermark for partition, watermark in inputs.items() if partition.topic in feeds
     }
 
 
-def latest_known(*times_ms: int | None) -> int | None:
+def _select_blocking_inputs(
+    inputs: Mapping[Partition, InputWatermark],
+    now_ms: int,
+    idle_timeout: Callable[[str], IdleTimeout],
+) -> dict[Partition, InputWatermark]:
+    """Return the partitions that hold a table back."""
+    delays_ms = [
+        watermark.delay_ms for watermark in inputs.values() if watermark.watermark_ms is not None
+    ]
+    peer_delay_ms = max(delays_ms, default=0)
+    return {
+        partition: watermark
+        for partition, watermark in inputs.items()
+        if watermark.is_holding_back(now_ms, idle_timeout(partition.topic), peer_delay_ms)
+    }
+
+
+def max_ignoring_none(*times_ms: int | None) -> int | None:
     return max((each for each in times_ms if each is not None), default=None)
 
 
-def slowest(clocks_ms: Iterable[int | None]) -> int | None:
-    """Return the smallest of some clocks; None if one of them is unknown, or there is none."""
+def min_watermark(watermarks_ms: Iterable[int | None]) -> int | None:
+    """Return the lowest watermark, or None if there are none or any is unknown."""
     smallest_ms: int | None = None
-    for each in clocks_ms:
+    for each in watermarks_ms:
         if each is None:
             return None
         smallest_ms = each if smallest_ms is None else min(smallest_ms, each)
     return smallest_ms
 
 
-def _how_far(holder: Holder) -> float:
-    return float("-inf") if holder.clock_ms is None else holder.clock_ms
+def _watermark_sort_key(holder: BlockingPartition) -> float:
+    return float("-inf") if holder.watermark_ms is None else holder.watermark_ms

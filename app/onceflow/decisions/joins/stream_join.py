@@ -1,15 +1,15 @@
 """Joins of two streams: records of equal keys whose times lie within an interval.
 
 A left record at ``l`` and a right one at ``r`` are a pair if ``l + first <= r <= l + last``. Each
-record looks for partners among those that came before it and still wait, and then waits itself. So
+record searches the buffered earlier records for matches, and is then buffered itself. So
 each pair is found once, by the later arrival, whatever the order is.
 
-A record is late if its time is more than ``grace`` before its task's clock. So no record needs to
-wait once all its partners would be late.
+A record is late if its time is more than ``grace`` before its task's watermark. So a record can be
+dropped once all its matches would be late.
 
-Waiting records are stored in blocks of time, which are deleted as a whole. There are only a few
-lengths of blocks, so that the length mostly stays the same when a program's interval changes.
-Blocks of another length are still found.
+Buffered records are stored in time blocks, which are deleted as a whole. Only a few block lengths
+exist, so that the length mostly stays the same when a program's interval changes. Blocks of another
+length are still found.
 
 Times are whole milliseconds since 1970.
 """
@@ -22,31 +22,35 @@ from enum import StrEnum
 from itertools import product
 from typing import NamedTuple
 
-from onceflow.decisions.event_time.grace_period import NOTHING_LATE, LateBounds, check_grace
+from onceflow.decisions.event_time.grace_period import (
+    NOTHING_LATE,
+    LatenessCutoffs,
+    check_grace_not_negative,
+)
 from onceflow.errors import ConfigError
 
 
-class Side(StrEnum):
-    """The side of a record in a join; if a topic is joined with itself, its records are on both."""
+class JoinSide(StrEnum):
+    """The side of a join that a record is on. In a self-join, each record is on both sides."""
 
     LEFT = "left"
     RIGHT = "right"
 
     @property
-    def other(self) -> Side:
-        return Side.RIGHT if self is Side.LEFT else Side.LEFT
+    def other(self) -> JoinSide:
+        return JoinSide.RIGHT if self is JoinSide.LEFT else JoinSide.LEFT
 
 
 class JoinKind(StrEnum):
-    """Which records are passed on without a partner if there is none, as in SQL."""
+    """The join type, which decides as in SQL whether unmatched records are emitted."""
 
     INNER = "inner"
     LEFT = "left"
     RIGHT = "right"
     OUTER = "outer"
 
-    def keeps(self, side: Side) -> bool:
-        """Return whether records of this side are passed on in any case."""
+    def emits_unmatched(self, side: JoinSide) -> bool:
+        """Return whether unmatched records of this side are emitted."""
         return self is JoinKind.OUTER or self.value == side.value
 
 
@@ -55,14 +59,18 @@ _LENGTHS_MS = tuple(4**power * 1000 for power in range(20))
 
 @dataclass(frozen=True, slots=True)
 class JoinInterval:
-    """The distance in time at which two records are a pair.
+    """The time interval within which two records of a stream-stream join match.
+
+    The join buffers its records in time blocks of a fixed length.
 
     Attributes:
-        first_ms, last_ms: bounds of the right record's time, relative to the left one's.
-        grace_ms: how far a record may be behind its task's clock.
-        longest_ms: length of the longest stored blocks, if they are longer than ``block_ms``.
-        block_ms: length of the blocks: at least that of the interval, so that all partners of a
-            record are in two of them.
+        first_ms: the earliest time of a matching right record, relative to the left record.
+        last_ms: the latest time of a matching right record, relative to the left record.
+        grace_ms: how far a record may be behind its task's watermark.
+        longest_ms: the length of the longest stored blocks. Matters only if it exceeds
+            ``block_ms``.
+        block_ms: the length of new blocks. A block is at least as long as the interval, so all
+            matches of a record are in at most two blocks.
 
     Raises:
         ConfigError: the interval is empty or too long, or the grace is negative.
@@ -80,7 +88,7 @@ class JoinInterval:
                 f"within=({self.first_ms / 1000}, {self.last_ms / 1000}) ends before it starts, so "
                 "no records would match. Put the smaller number first."
             )
-        check_grace(self.grace_ms)
+        check_grace_not_negative(self.grace_ms)
         width_ms = self.last_ms - self.first_ms
         block_ms = next((each for each in _LENGTHS_MS if each >= width_ms), None)
         if block_ms is None:
@@ -90,48 +98,56 @@ class JoinInterval:
             )
         object.__setattr__(self, "block_ms", block_ms)
 
-    def around(self, side: Side) -> tuple[int, int]:
-        """Return the distances from a record of this side to its first and last partners."""
-        if side is Side.LEFT:
+    def match_range_ms(self, side: JoinSide) -> tuple[int, int]:
+        """Return the offsets in ms from a record to its earliest and latest possible match."""
+        if side is JoinSide.LEFT:
             return self.first_ms, self.last_ms
         return -self.last_ms, -self.first_ms
 
     @property
-    def _kept_ms(self) -> int:
-        """How long after its start a block is needed by records that are not late."""
+    def _retention_ms(self) -> int:
+        """How long a block of buffered records must be kept, counted from the block's start. Until
+        then, an on-time record may still match a record in the block.
+        """
         return max(self.block_ms, self.longest_ms) + max(self.last_ms, -self.first_ms, 0)
 
     def due_ms(self, start_s: float) -> int:
-        """Return the clock at which the block with this start can be deleted."""
-        return round(start_s * 1000) + self._kept_ms + self.grace_ms
+        """Return the watermark at which a block of buffered records can be deleted."""
+        return round(start_s * 1000) + self._retention_ms + self.grace_ms
 
-    def bounds(self, clock_ms: int | None) -> LateBounds:
-        """Return what is late at a clock, and which blocks can go; nothing while it is unknown."""
-        if clock_ms is None:
+    def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
+        """Return the times before which records are late and buffered blocks have expired. Nothing
+        is late or expired while the watermark is unknown.
+        """
+        if watermark_ms is None:
             return NOTHING_LATE
-        late_ms = clock_ms - self.grace_ms
-        return LateBounds(late_ms / 1000, (late_ms - self._kept_ms + 1) / 1000)
+        late_ms = watermark_ms - self.grace_ms
+        return LatenessCutoffs(late_ms / 1000, (late_ms - self._retention_ms + 1) / 1000)
 
 
-def blocks_between(first_ms: int, last_ms: int, block_ms: int) -> range:
+def block_starts_between(first_ms: int, last_ms: int, block_ms: int) -> range:
     """Return the starts of the blocks of this length that overlap a range of times."""
     return range(first_ms - first_ms % block_ms, last_ms + 1, block_ms)
 
 
-class Stretch(NamedTuple):
-    """A range of times whose records wait in one block, and look for partners in the same ones."""
+class BlockAlignedRange(NamedTuple):
+    """A time range in which all records use the same time blocks of a join's buffer. The records
+    are stored in the same block, and search the same blocks for matches.
+    """
 
     since_ms: int
     until_ms: int
 
 
-def stretch_around(at_ms: int, distances_ms: Iterable[int], lengths_ms: Iterable[int]) -> Stretch:
-    """Return the stretch that contains a record.
+def find_aligned_range(
+    at_ms: int, distances_ms: Iterable[int], lengths_ms: Iterable[int]
+) -> BlockAlignedRange:
+    """Return the block-aligned range that contains a record.
 
     Args:
-        at_ms: its time.
-        distances_ms: from a record to its first and last possible partners.
-        lengths_ms: of all blocks that are stored.
+        at_ms: the record's timestamp.
+        distances_ms: the time offsets from a record to its first and last possible matches.
+        lengths_ms: the lengths of all stored blocks.
     """
     since_ms: list[int] = []
     until_ms: list[int] = []
@@ -139,4 +155,4 @@ def stretch_around(at_ms: int, distances_ms: Iterable[int], lengths_ms: Iterable
         first_ms = (at_ms + distance_ms) // length_ms * length_ms - distance_ms
         since_ms.append(first_ms)
         until_ms.append(first_ms + length_ms)
-    return Stretch(max(since_ms), min(until_ms))
+    return BlockAlignedRange(max(since_ms), min(until_ms))

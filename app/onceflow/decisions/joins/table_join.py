@@ -1,10 +1,11 @@
-"""Joins of two tables: the result of a row and its partner, and when it is sent again.
+"""Table-table joins: computes the result for an entry and its match, and decides when to emit it.
 
-With equal keys both rows are at hand. With a foreign key the partner may be on another worker. So
-the left row asks for it, and gets an answer at once and at each change, until it asks for another
-row. An answer names its question, so that answers to earlier questions are dropped.
+With equal keys, both entries are local. With a foreign key, the match may be on another worker. The
+left entry then subscribes to it, and gets a response immediately and on every change, until it
+subscribes to another key. A response identifies its subscription, so that responses to earlier
+subscriptions are dropped.
 
-Rows are bytes as they are stored, None for a missing row.
+Entries are the stored bytes, or None if missing.
 """
 
 from __future__ import annotations
@@ -12,149 +13,160 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import NamedTuple
 
-from onceflow.decisions.joins.stream_join import JoinKind, Side
+from onceflow.decisions.joins.stream_join import JoinKind, JoinSide
 
 
-class Pair(NamedTuple):
-    """Two rows that belong together; None stands for a missing partner."""
+class JoinedPair(NamedTuple):
+    """The left and right values of a join result; None if that side has no match."""
 
     left: bytes | None
     right: bytes | None
 
 
-def pair_of(kind: JoinKind, left: bytes | None, right: bytes | None) -> Pair | None:
-    """Return the result of two rows; None if they have none."""
+def join_values(kind: JoinKind, left: bytes | None, right: bytes | None) -> JoinedPair | None:
+    """Return the join result for two values, or None if the join type yields none."""
     if left is None:
-        is_shown = right is not None and kind.keeps(Side.RIGHT)
+        has_result = right is not None and kind.emits_unmatched(JoinSide.RIGHT)
     else:
-        is_shown = right is not None or kind.keeps(Side.LEFT)
-    return Pair(left, right) if is_shown else None
+        has_result = right is not None or kind.emits_unmatched(JoinSide.LEFT)
+    return JoinedPair(left, right) if has_result else None
 
 
-class Change(NamedTuple):
-    """A row at the last commit, and at the end of the epoch."""
+class ValueChange(NamedTuple):
+    """An entry's value at the last commit and at the end of the current epoch."""
 
     before: bytes | None
     now: bytes | None
 
 
-class Question(NamedTuple):
-    """The right row that a left row asks for.
+class Subscription(NamedTuple):
+    """A left entry's subscription to a key of the right table.
 
     Fields:
-        key: of the right row.
-        number: the partition that has it.
-        version: the offset of the record that made the left row ask for it.
+        key: the key in the right table.
+        partition_number: the partition that holds that key.
+        version: the offset of the record that caused the subscription.
     """
 
     key: bytes
-    number: int
+    partition_number: int
     version: int
 
 
-class Answer(StrEnum):
-    """The state of a question."""
+class SubscriptionResponseStatus(StrEnum):
+    """The response status of a subscription."""
 
     FIRST = "first"
-    """Not answered yet, and no result was sent for the left row."""
+    """No response yet, and no result has been emitted for the left entry."""
     NEXT = "next"
-    """Not answered yet; the result of an earlier question stands until then."""
+    """No response yet; the result of the previous subscription remains valid until then."""
     MISSING = "missing"
-    """The right row does not exist."""
+    """The response says that the right table has no entry for the key."""
     FOUND = "found"
-    """The right row exists."""
+    """The response contains the right table's entry for the key."""
 
     @property
-    def is_awaited(self) -> bool:
-        """Whether the answer is still to come."""
-        return self in {Answer.FIRST, Answer.NEXT}
+    def is_pending(self) -> bool:
+        """Whether the response has yet to arrive."""
+        return self in {SubscriptionResponseStatus.FIRST, SubscriptionResponseStatus.NEXT}
 
 
-class Asked(NamedTuple):
-    """The question of a left row, and its answer."""
+class SubscriptionState(NamedTuple):
+    """A left entry's subscription, with its response status and the right value."""
 
-    question: Question
-    answer: Answer
+    subscription: Subscription
+    status: SubscriptionResponseStatus
     right: bytes | None = None
 
 
-class Step(NamedTuple):
-    """The effects of an epoch on a left row.
+class ForeignKeyEffects(NamedTuple):
+    """The actions that a foreign-key join takes for one left entry in an epoch.
 
     Fields:
-        asked: the question to store; None if the row asks for nothing.
-        left: the question that the row no longer asks.
-        is_new: whether the question is new.
-        is_sent: whether the result is sent.
-        pair: the result; None withdraws the last one.
+        state: the subscription state to store; None if the entry has no subscription.
+        cancelled: the subscription to cancel, if any.
+        is_new: whether the subscription is new.
+        is_sent: whether the result must be emitted.
+        pair: the result; None retracts the previous result.
     """
 
-    asked: Asked | None
-    left: Question | None = None
+    state: SubscriptionState | None
+    cancelled: Subscription | None = None
     is_new: bool = False
     is_sent: bool = False
-    pair: Pair | None = None
+    pair: JoinedPair | None = None
 
 
-def step(
+def plan_foreign_key_effects(
     kind: JoinKind,
     row: bytes | None,
-    question: Question | None,
-    before: Asked | None,
-    now: Asked | None,
-    stood: Pair | None,
-) -> Step:
-    """Return the effects on a left row that has changed, or got an answer.
+    subscription: Subscription | None,
+    before: SubscriptionState | None,
+    now: SubscriptionState | None,
+    last_result: JoinedPair | None,
+) -> ForeignKeyEffects:
+    """Return the effects for a left entry that changed or received a response.
 
     Args:
         kind: inner or left.
-        row: the left row.
-        question: the one that it has to ask; None without a row or a foreign key.
-        before: its question at the last commit.
-        now: the same, with the answers of this epoch.
-        stood: the last result, see `last_sent`; None if there is none.
+        row: the left entry.
+        subscription: the subscription that it needs; None without an entry or a foreign key.
+        before: its subscription state at the last commit.
+        now: that state after this epoch's responses.
+        last_result: see `last_emitted_result`; None if there is none.
     """
-    if question is None:
-        asked = None
-    elif now is not None and now.question.key == question.key:
-        asked = now
+    if subscription is None:
+        state = None
+    elif now is not None and now.subscription.key == subscription.key:
+        state = now
     else:
-        asked = Asked(question, Answer.FIRST if stood is None else Answer.NEXT)
-        return Step(asked, None if before is None else before.question, is_new=True)
-    left = before.question if before is not None and asked is None else None
-    if asked is not None and asked.answer.is_awaited:
-        return Step(asked, left)
-    pair = pair_of(kind, row, None if asked is None else asked.right)
-    return Step(asked, left, is_sent=pair != stood, pair=pair)
+        state = SubscriptionState(
+            subscription,
+            SubscriptionResponseStatus.FIRST
+            if last_result is None
+            else SubscriptionResponseStatus.NEXT,
+        )
+        return ForeignKeyEffects(
+            state, None if before is None else before.subscription, is_new=True
+        )
+    cancelled = before.subscription if before is not None and state is None else None
+    if state is not None and state.status.is_pending:
+        return ForeignKeyEffects(state, cancelled)
+    pair = join_values(kind, row, None if state is None else state.right)
+    return ForeignKeyEffects(state, cancelled, is_sent=pair != last_result, pair=pair)
 
 
-STALE = Pair(None, None)
-"""Stands for a result that exists, but is not known."""
+STALE = JoinedPair(None, None)
+"""A placeholder for a previously emitted result whose value is unknown."""
 
 
-def last_sent(kind: JoinKind, row: bytes | None, asked: Asked | None) -> Pair | None:
-    """Return the result of a left row at the last commit, by its question at that time."""
-    if asked is None:
-        return pair_of(kind, row, None)
-    if asked.answer is Answer.FIRST:
+def last_emitted_result(
+    kind: JoinKind, row: bytes | None, state: SubscriptionState | None
+) -> JoinedPair | None:
+    """Return a left entry's result at the last commit, given its subscription state back then."""
+    if state is None:
+        return join_values(kind, row, None)
+    if state.status is SubscriptionResponseStatus.FIRST:
         return None
-    if asked.answer is Answer.NEXT:
+    if state.status is SubscriptionResponseStatus.NEXT:
         return STALE
-    return pair_of(kind, row, asked.right)
+    return join_values(kind, row, state.right)
 
 
-Stretch = tuple[bytes, bytes]
-"""A range of keys: the first one, and the first one behind the range."""
+KeyRange = tuple[bytes, bytes]
+"""A key range as (inclusive start, exclusive end)."""
 
 
-def told_again(left: tuple[Stretch, ...], everyone: Stretch) -> tuple[Stretch, ...]:
-    """Return the left rows that still have to get a change, if some have not got the last one yet.
+def restart_notification_ranges(
+    pending: tuple[KeyRange, ...], all_subscribers: KeyRange
+) -> tuple[KeyRange, ...]:
+    """Return the key ranges of the subscribers to notify after a right entry changed.
 
-    The order goes on from there, and comes round. Otherwise, if a row changes all the time, the
-    rows at the end would never get an answer.
+    Notification resumes at the first pending key and wraps around. Otherwise the last subscribers
+    of a constantly changing entry would never get a response.
     """
-    if not left:
-        return (everyone,)
-    place = left[0][0]
-    stretches = (place, everyone[1]), (everyone[0], place)
-    return tuple([each for each in stretches if each[0] < each[1]])
+    if not pending:
+        return (all_subscribers,)
+    resume_key = pending[0][0]
+    key_ranges = (resume_key, all_subscribers[1]), (all_subscribers[0], resume_key)
+    return tuple([each for each in key_ranges if each[0] < each[1]])

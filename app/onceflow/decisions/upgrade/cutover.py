@@ -1,26 +1,25 @@
 """Decides how a new version of an application takes over from the old one, at an exact record.
 
-Both versions have an id, tables and offsets of their own. The new one *follows*: it builds its
-state from the input, and what it sends to others or writes into sinks is dropped. It reads the
-input only as far as the old one has committed, and closes no window that the old one has not
-closed. So it is never ahead, and there is a point at which all results of the old one end and none
-of the new one is missing.
+Each version has its own id, tables and offsets. The new version runs in *shadow mode*: it builds
+its state from the input, but its external output and sink rows are dropped. It reads the input only
+up to the old version's committed offsets, and closes no window that the old version has not closed.
+So it is never ahead, and there is a cutover point at which the old version's results end and the
+new version's begin without a gap.
 
-The switch goes in these steps, each a change of both roles in one transaction:
+The cutover has these steps. Each changes both roles in one transaction:
 
-| old version | new version | the next step follows when |
-|---|---|---|
-| speaks | follows | somebody asks for it |
-| finishes: reads no more input, and its own topics to their end | follows | it has nothing left \
-to do: its offsets are the points. And the new one has read up to them, and its own topics |
-| finishes | is ready: closes what the old one has closed, and reads what comes of that in its own \
-topics | that is done |
-| rests: reads nothing | speaks | |
+1. Old ACTIVE, new SHADOW, until a cutover is requested.
+2. Old DRAINING, new SHADOW. The old version stops reading input and reads its internal topics to
+   the end. Its final offsets are the cutover offsets. The step ends when the new version has
+   reached them and has read its own internal topics.
+3. Old DRAINING, new READY. The new version closes the windows that the old one has closed, and
+   processes the resulting records in its internal topics.
+4. Old INACTIVE (reads nothing), new ACTIVE.
 
-Silence is a state of the whole application. It changes between two epochs of a worker, and none
-reads beyond a point before it speaks.
+Shadow mode applies to the whole application. A worker switches between two epochs, and none reads
+beyond a cutover offset before it is active.
 
-Must never import anything that acts.
+This module must not import anything with side effects.
 """
 
 from __future__ import annotations
@@ -30,106 +29,110 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 
-class Stage(StrEnum):
-    """What the workers of an application do."""
+class UpgradeStage(StrEnum):
+    """The stage of one application version in a blue/green upgrade."""
 
-    SPEAKS = "speaks"
-    """All that workers do if there is no other version."""
-    FINISHES = "finishes"
-    FOLLOWS = "follows"
+    ACTIVE = "speaks"
+    """Processes input and emits output, as an application without another version does."""
+    DRAINING = "finishes"
+    SHADOW = "follows"
     READY = "ready"
-    RESTS = "rests"
+    INACTIVE = "rests"
 
 
-SILENT: Final = frozenset({Stage.FOLLOWS, Stage.READY, Stage.RESTS})
-"""Stages in which what an application sends to others is dropped."""
+SHADOW_STAGES: Final = frozenset({UpgradeStage.SHADOW, UpgradeStage.READY, UpgradeStage.INACTIVE})
+"""Stages in which the application's external output is dropped."""
 
-STANDING: Final = frozenset({Stage.FINISHES, Stage.READY, Stage.RESTS})
-"""Stages in which event time stands still."""
+FROZEN_TIME_STAGES: Final = frozenset(
+    {UpgradeStage.DRAINING, UpgradeStage.READY, UpgradeStage.INACTIVE}
+)
+"""Stages in which watermarks do not advance."""
 
 
-class Role(NamedTuple):
-    """The part of an application beside another version of it.
+class UpgradeRole(NamedTuple):
+    """The role of an application version relative to the other version.
 
     Fields:
         other: id of the other version; "" if there never was one.
-        number: grows with each change of a role of either version.
+        number: increases whenever either version changes its role.
     """
 
-    stage: Stage = Stage.SPEAKS
+    stage: UpgradeStage = UpgradeStage.ACTIVE
     other: str = ""
     number: int = 0
 
 
-ALONE: Final = Role()
+STANDALONE_ROLE: Final = UpgradeRole()
 
 
 class Windows(NamedTuple):
-    """When a table's rows are over, as far as that tells which ones were closed.
+    """The window parameters of a table that determine which entries a watermark has closed.
 
     Fields:
         lag_ms: how long after its end, in event time, a row is closed.
-        step_ms: rows end at multiples of it; 0 if they end at any time.
+        step_ms: windows end at multiples of this step; 0 if they can end at any time.
     """
 
     lag_ms: int
     step_ms: int = 0
 
 
-class Closed(NamedTuple):
-    """Up to when an application has closed the rows of a table.
+class WindowClosingProgress(NamedTuple):
+    """The watermarks up to which an application has closed the windows of a table.
 
     Fields:
-        windows: of the table.
-        partitions: how many the table has.
-        clocks_ms: by partition, the clock by which all that was due is closed.
+        windows: the table's window parameters.
+        partitions: the table's partition count.
+        clocks_ms: by partition, the watermark up to which all due windows are closed.
     """
 
     windows: Windows
     partitions: int
     clocks_ms: Mapping[int, int]
 
-    def with_others(self, other: Closed) -> Closed:
-        """Return the same with what another worker has closed."""
-        clocks_ms = dict(self.clocks_ms)
-        for number, clock_ms in other.clocks_ms.items():
-            clocks_ms[number] = max(clock_ms, clocks_ms.get(number, clock_ms))
-        return self._replace(clocks_ms=clocks_ms)
+    def merge(self, other: WindowClosingProgress) -> WindowClosingProgress:
+        """Return a copy that includes the progress of another worker."""
+        watermarks_ms = dict(self.clocks_ms)
+        for number, watermark_ms in other.clocks_ms.items():
+            watermarks_ms[number] = max(watermark_ms, watermarks_ms.get(number, watermark_ms))
+        return self._replace(clocks_ms=watermarks_ms)
 
     @property
     def end_ms(self) -> int | None:
-        """The end of the last rows that all partitions have closed; None if one has not begun."""
+        """The end of the last window that is closed in all partitions. None until every partition
+        has a watermark.
+        """
         if len(self.clocks_ms) < self.partitions:
             return None
-        return self._ended(min(self.clocks_ms.values()))
+        return self._closed_end_ms(min(self.clocks_ms.values()))
 
-    def _ended(self, clock_ms: int) -> int:
-        end_ms, step_ms = clock_ms - self.windows.lag_ms, self.windows.step_ms
+    def _closed_end_ms(self, watermark_ms: int) -> int:
+        end_ms, step_ms = watermark_ms - self.windows.lag_ms, self.windows.step_ms
         return end_ms // step_ms * step_ms if step_ms else end_ms
 
-    def bound_ms(self, number: int, partitions: int, windows: Windows) -> int | None:
-        """Return the clock by which another version closes no row that this one has not closed.
+    def watermark_limit_ms(self, number: int, partitions: int, windows: Windows) -> int | None:
+        """Return the watermark limit for the other version, so that it closes only windows that
+        this version has closed.
 
-        So a row that has anything later than what was closed here is closed later, as a whole.
+        A window that extends beyond the range closed here is therefore closed later, as a whole.
 
         Args:
             number: partition of the other version's table.
-            partitions: how many that has.
-            windows: of that table.
+            partitions: that table's partition count.
+            windows: that table's window parameters.
         """
         end_ms = self.end_ms
         if partitions == self.partitions:
-            clock_ms = self.clocks_ms.get(number)
-            end_ms = None if clock_ms is None else self._ended(clock_ms)
+            watermark_ms = self.clocks_ms.get(number)
+            end_ms = None if watermark_ms is None else self._closed_end_ms(watermark_ms)
         return None if end_ms is None else end_ms + windows.lag_ms
 
 
-def counted_twice_ms(speaker: Closed, windows: Windows) -> int:
-    """Return how much time a row has that the old version has closed already.
+def window_overlap_ms(active: WindowClosingProgress, windows: Windows) -> int:
+    """Return how far the new version's first window overlaps already closed windows.
 
-    It is that of the first row which the new version closes. 0 if the new rows begin where the old
-    ones end.
+    The result is 0 if the new windows begin where the old ones end.
     """
-    if speaker.end_ms is None or not windows.step_ms:
+    if active.end_ms is None or not windows.step_ms:
         return 0
-    return speaker.end_ms % windows.step_ms
+    return active.end_ms % windows.step_ms

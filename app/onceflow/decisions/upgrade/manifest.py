@@ -1,4 +1,4 @@
-"""Decides where each table of a version that is not active gets its state from.
+"""Describes where each table of an inactive version gets its state from.
 
 `decisions.upgrade.cutover` defines the roles of two versions and the steps of a cutover. This
 module plans the state of the *standby*: the new version before the cutover, or the old one after
@@ -34,8 +34,8 @@ class TableDefinition(Struct, frozen=True):
     Attributes:
         changelog: the name of its changelog topic.
         partitions: the partition count of that topic.
-        traits: what its stored form depends on, such as ``{"kind": "timers"}``. A trait that is
-            missing is unknown, and compatible with any value.
+        traits: the properties that determine its storage format, such as ``{"kind": "timers"}``. A
+            trait that is missing is unknown, and compatible with any value.
         owner: the join or table for which onceflow keeps this table; "" if the user declared it.
     """
 
@@ -44,7 +44,7 @@ class TableDefinition(Struct, frozen=True):
     traits: dict[str, str] = field(default_factory=dict[str, str])
     owner: str = ""
 
-    def difference(self, other: TableDefinition) -> str:
+    def describe_difference(self, other: TableDefinition) -> str:
         """Describe why the entries of ``other`` do not fit this table; "" if they do."""
         own = {**self.traits, "partition count": str(self.partitions)}
         theirs = {**other.traits, "partition count": str(other.partitions)}
@@ -53,7 +53,7 @@ class TableDefinition(Struct, frozen=True):
 
 
 class Manifest(Struct, frozen=True):
-    """What a version publishes about itself with every claim.
+    """A description of a version's tables and topics, published with every claim.
 
     Attributes:
         tables: its tables and aggregates, by name.
@@ -65,7 +65,7 @@ class Manifest(Struct, frozen=True):
         allows_calls: whether its agents may call external services in shadow mode.
         agents: the names of its agents.
         repartition_topics: the topics that onceflow keeps between its agents.
-        outbox_topics: those of its outbox sinks.
+        outbox_topics: the topics of its outbox sinks.
     """
 
     tables: dict[str, TableDefinition] = field(default_factory=dict[str, TableDefinition])
@@ -79,21 +79,23 @@ class Manifest(Struct, frozen=True):
     outbox_topics: tuple[str, ...] = ()
 
 
-class Treatment(StrEnum):
-    """Where a table of the standby gets its state from."""
+class TableTreatment(StrEnum):
+    """How a table of the inactive version gets its state during a blue/green upgrade."""
 
     CARRIED = "carried"
     REBUILT = "rebuilt"
     NEW = "new"
     DORMANT = "dormant"
-    """A new part of a join over carried state. It stays empty until the version is active."""
+    """The table stays empty until its version is active. This applies to a new internal table of a
+    join whose other state is copied from the active version.
+    """
 
 
 class TablePlan(Struct, frozen=True):
-    """How the standby fills one table.
+    """The plan for filling one table of the inactive version in a blue/green upgrade.
 
     Attributes:
-        definition: of the standby's table.
+        definition: the definition of the standby's table.
         source: the name of the corresponding table of the active version; "" if there is none.
         source_changelog: the changelog of that table.
         difference: why the entries of the two tables have different forms; "" if they do not, or
@@ -101,7 +103,7 @@ class TablePlan(Struct, frozen=True):
         inputs: for a computed table, the topics that both versions read and that it depends on.
     """
 
-    treatment: Treatment
+    treatment: TableTreatment
     definition: TableDefinition
     source: str = ""
     source_changelog: str = ""
@@ -110,11 +112,11 @@ class TablePlan(Struct, frozen=True):
 
     @property
     def is_computed(self) -> bool:
-        return self.treatment in {Treatment.REBUILT, Treatment.NEW}
+        return self.treatment in {TableTreatment.REBUILT, TableTreatment.NEW}
 
 
 class StandbyPlan(Struct, frozen=True):
-    """What a version does while another one is active.
+    """The plan for a version's tables, agents and topics while another version is active.
 
     Attributes:
         period: `Deactivation.period` of the standby; 0 if it was never active.
@@ -124,8 +126,8 @@ class StandbyPlan(Struct, frozen=True):
         shared_reads: the carried tables that running agents or callbacks use.
         skipped: the input topics whose offsets follow those of the active version.
         deferred: the topics that only the standby reads, and only once it is active.
-        consumed: the topics that only the standby reads, and whose records it processes in shadow
-            mode although they have output, because an event-time table needs them.
+        consumed: the topics that only the standby reads and that an event-time table needs. Their
+            records are processed in shadow mode, although this discards their output.
         unfed: the topics between running agents that count as input, because the code sends to them
             only indirectly. Shadow mode discards those records.
     """
@@ -141,24 +143,24 @@ class StandbyPlan(Struct, frozen=True):
     unfed: frozenset[str] = frozenset()
 
     @property
-    def passed_over(self) -> frozenset[str]:
+    def expendable_topics(self) -> frozenset[str]:
         """The topics whose records Kafka may delete unread, without any loss to the standby.
 
-        A version has no claim to the records of a deferred topic before it is first active.
+        Deferred topics are included only until the version first becomes active.
         """
         return self.skipped if self.period else self.skipped | self.deferred
 
     @property
     def carried(self) -> dict[str, TablePlan]:
-        return {n: t for n, t in self.tables.items() if t.treatment is Treatment.CARRIED}
+        return {n: t for n, t in self.tables.items() if t.treatment is TableTreatment.CARRIED}
 
     @property
     def computed(self) -> dict[str, TablePlan]:
         return {name: table for name, table in self.tables.items() if table.is_computed}
 
 
-class ActivePosition(NamedTuple):
-    """How far the active version has processed an input partition.
+class ActiveVersionPosition(NamedTuple):
+    """The active version's position in an input partition.
 
     Attributes:
         offset: its committed offset.
@@ -171,17 +173,17 @@ class ActivePosition(NamedTuple):
     delay_ms: int | None = None
 
 
-class CopyPosition(Struct, frozen=True):
-    """How far one partition of the active version's changelog has been copied.
+class ChangelogCopyPosition(Struct, frozen=True):
+    """The progress of copying one partition of the active version's changelog.
 
     The standby's table contains at least the records below ``offset``. Copying later records again
-    is harmless, so the position is recorded only now and then, and at every commit of a cutover.
+    is harmless, so the position is recorded only periodically, and at every commit of a cutover.
 
     Attributes:
         period: as in `StandbyPlan`. A position of another period is obsolete.
-        topic_id: of the changelog that is copied.
+        topic_id: the topic id of the source changelog.
         offset: the next offset to copy.
-        complete_ms: the Unix time at which the copy began, or last had all records. Kafka may have
+        complete_ms: the Unix time at which the copy began, or last caught up. Kafka may have
             removed tombstones that the copy needs once this is too long ago.
     """
 
@@ -195,7 +197,7 @@ class Deactivation(Struct, frozen=True):
     """The cutover at which a version last became inactive; the command records it.
 
     Attributes:
-        period: the `Role.number` of that cutover.
+        period: the `UpgradeRole.number` of that cutover.
         allows_calls: whether a rollback was requested with ``--with-calls``.
     """
 
@@ -203,10 +205,10 @@ class Deactivation(Struct, frozen=True):
     allows_calls: bool = False
 
 
-def source_of(name: str, table: TableDefinition, names: Mapping[str, str]) -> str:
-    """Return the name that a table has in the other version; ``names`` maps own names to those.
+def resolve_source_table_name(name: str, table: TableDefinition, names: Mapping[str, str]) -> str:
+    """Return a table's name in the other version, applying the renames in ``names``.
 
-    The parts of a join and the key index of a table are renamed with their owner.
+    The internal tables of a join and the key index of a table are renamed with their owner.
     """
     if name in names:
         return names[name]
@@ -215,6 +217,6 @@ def source_of(name: str, table: TableDefinition, names: Mapping[str, str]) -> st
     return name
 
 
-def is_listed(name: str, table: TableDefinition, rebuild: Collection[str]) -> bool:
+def is_listed_for_rebuild(name: str, table: TableDefinition, rebuild: Collection[str]) -> bool:
     """Return whether ``rebuild=`` names a table, or the join or table that owns it."""
     return name in rebuild or table.owner in rebuild

@@ -2,7 +2,8 @@
 
 `decisions.upgrade.manifest` explains the plan. It is made in three steps:
 
-1. `match_tables` pairs each table with its counterpart, and decides whether it can be carried.
+1. `match_tables_across_versions` pairs each table with its counterpart, and decides whether it can
+   be carried.
 2. Every processor that a computed table depends on has to run. A callback or a join runs only if
    its own state is computed too, because a carried table never fires or emits.
 3. The topics that running agents need are read. All other input is skipped or deferred.
@@ -21,21 +22,22 @@ from onceflow.decisions.upgrade.manifest import (
     StandbyPlan,
     TableDefinition,
     TablePlan,
-    Treatment,
-    is_listed,
-    source_of,
+    TableTreatment,
+    is_listed_for_rebuild,
+    resolve_source_table_name,
 )
 from onceflow.errors import ConfigError
 
 
-class Processor(NamedTuple):
-    """An agent, a table's callback or a join, as far as its code shows.
+class DataflowProcessor(NamedTuple):
+    """An agent, table callback or join, as determined by inspecting its code.
 
     Attributes:
         agent: the name of the agent; "" for other processors.
-        reads: the topics that it gets records from. An agent without any reads a channel in memory.
+        reads: the topics that it gets records from. Empty for an agent that reads an in-memory
+            channel.
         sends: the topics that it sends to.
-        through: those of ``sends`` that it may read back, as ``through()`` does.
+        through: the topics in ``sends`` that it may read back, as ``through()`` does.
         uses: the tables that it may read or write.
         driven_by: the tables whose state makes it emit, such as a callback's own table.
         has_output: whether it may send records or write to sinks.
@@ -50,7 +52,7 @@ class Processor(NamedTuple):
     has_output: bool = True
 
 
-class Dataflow(NamedTuple):
+class StandbyDataflow(NamedTuple):
     """The processors and topics of the standby.
 
     Attributes:
@@ -58,10 +60,10 @@ class Dataflow(NamedTuple):
         internal: the topics that only the standby writes and reads.
         added: the other topics that only the standby reads.
         timed: the tables whose entries become due by event time.
-        external: those of ``added`` that neither version's code names as an output.
+        external: the topics in ``added`` that neither version's code names as an output.
     """
 
-    processors: Sequence[Processor]
+    processors: Sequence[DataflowProcessor]
     shared: frozenset[str]
     internal: frozenset[str]
     added: frozenset[str]
@@ -69,13 +71,13 @@ class Dataflow(NamedTuple):
     external: frozenset[str] = frozenset()
 
 
-class Pairing(NamedTuple):
+class UpgradeVersionPair(NamedTuple):
     """The standby and the active version.
 
     Attributes:
         standby: the standby's manifest.
         active: the active version's manifest.
-        names: the standby's tables that have another name in the active version.
+        names: maps the standby's renamed tables to their names in the active version.
         is_rollback: whether the standby is the older of the two.
     """
 
@@ -86,39 +88,44 @@ class Pairing(NamedTuple):
 
     @property
     def newer(self) -> Manifest:
-        """The manifest that says how the upgrade treats state, in both directions."""
+        """The manifest of the newer version. It decides how state is transferred, both in an
+        upgrade and in a rollback.
+        """
         return self.active if self.is_rollback else self.standby
 
 
-def match_tables(pairing: Pairing) -> dict[str, TablePlan]:
-    """Pair each table of the standby with that of the active version.
+def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, TablePlan]:
+    """Pair each standby table with its counterpart in the active version.
 
     Raises:
         ConfigError: a table of a new version cannot be carried, and ``rebuild=`` does not list it,
             or ``renamed=`` gives two tables the same source.
     """
-    sources = _sources_of(pairing)
-    tables = {name: _match(name, source, pairing) for name, source in sources.items()}
+    sources = _resolve_source_table_names(pairing)
+    tables = {name: _plan_standby_table(name, source, pairing) for name, source in sources.items()}
     newer = pairing.newer
     if not newer.carries_state or pairing.is_rollback:
         return tables
     unlisted = {
         name: table
         for name, table in tables.items()
-        if table.difference and not is_listed(name, table.definition, newer.rebuild)
+        if table.difference and not is_listed_for_rebuild(name, table.definition, newer.rebuild)
     }
     if unlisted:
         causes = "; ".join(f"{name} has {table.difference}" for name, table in unlisted.items())
-        raise _must_rebuild(
+        raise _build_rebuild_error(
             f"Some tables cannot take the state of the old version: {causes}.", unlisted, newer
         )
     return tables
 
 
-def _sources_of(pairing: Pairing) -> dict[str, str]:
+def _resolve_source_table_names(pairing: UpgradeVersionPair) -> dict[str, str]:
     """Return each table's name in the active version; "" if a renamed table has taken that name."""
     tables = pairing.standby.tables
-    sources = {name: source_of(name, table, pairing.names) for name, table in tables.items()}
+    sources = {
+        name: resolve_source_table_name(name, table, pairing.names)
+        for name, table in tables.items()
+    }
     renamed = Counter(source for name, source in sources.items() if source != name)
     if repeated := sorted(source for source, count in renamed.items() if count > 1):
         raise ConfigError(
@@ -131,19 +138,23 @@ def _sources_of(pairing: Pairing) -> dict[str, str]:
     }
 
 
-def _match(name: str, source: str, pairing: Pairing) -> TablePlan:
+def _plan_standby_table(name: str, source: str, pairing: UpgradeVersionPair) -> TablePlan:
     own, newer = pairing.standby.tables[name], pairing.newer
     theirs = pairing.active.tables.get(source)
     if theirs is None:
-        return TablePlan(Treatment.NEW, own)
-    difference = own.difference(theirs)
+        return TablePlan(TableTreatment.NEW, own)
+    difference = own.describe_difference(theirs)
     listed: tuple[str, TableDefinition] = (source, theirs) if pairing.is_rollback else (name, own)
-    is_carried = newer.carries_state and not difference and not is_listed(*listed, newer.rebuild)
-    treatment = Treatment.CARRIED if is_carried else Treatment.REBUILT
+    is_carried = (
+        newer.carries_state and not difference and not is_listed_for_rebuild(*listed, newer.rebuild)
+    )
+    treatment = TableTreatment.CARRIED if is_carried else TableTreatment.REBUILT
     return TablePlan(treatment, own, source, theirs.changelog, difference)
 
 
-def _must_rebuild(cause: str, tables: Mapping[str, TablePlan], newer: Manifest) -> ConfigError:
+def _build_rebuild_error(
+    cause: str, tables: Mapping[str, TablePlan], newer: Manifest
+) -> ConfigError:
     names = {table.definition.owner or name for name, table in tables.items()}
     return ConfigError(
         f"{cause} No records were processed. To compute them from the input, start this version "
@@ -151,52 +162,61 @@ def _must_rebuild(cause: str, tables: Mapping[str, TablePlan], newer: Manifest) 
     )
 
 
-def plan_standby(pairing: Pairing, flow: Dataflow, period: int) -> StandbyPlan:
-    """Return what the standby does.
+def plan_standby(pairing: UpgradeVersionPair, flow: StandbyDataflow, period: int) -> StandbyPlan:
+    """Return the standby's plan for its tables, agents and topics.
 
     Raises:
         ConfigError: ``rebuild=`` of a new version lacks a table that has to be computed.
     """
-    tables = match_tables(pairing)
+    tables = match_tables_across_versions(pairing)
     running = list(flow.processors)
     if pairing.newer.carries_state:
-        tables, running = _compute_dependencies(pairing, flow, _with_dormant(tables, flow))
+        tables, running = _mark_required_tables_computed(
+            pairing, flow, _mark_dormant_tables(tables, flow)
+        )
     computed = {name for name, table in tables.items() if table.is_computed}
     for name in computed:
-        tables[name] = replace(tables[name], inputs=_inputs_of(name, computed, running, flow))
+        tables[name] = replace(
+            tables[name], inputs=_find_input_topics(name, computed, running, flow)
+        )
     idle = [each for each in flow.processors if each not in running]
     skipped = flow.shared
     if running:
-        skipped &= _union(each.reads for each in idle)
-        skipped -= _union(each.reads | each.through for each in running)
-    added = flow.added | (flow.internal - _union(each.sends for each in running))
-    read = frozenset(t for t in added if _is_read_early(t, running, flow, computed, tables))
+        skipped &= _union_names(each.reads for each in idle)
+        skipped -= _union_names(each.reads | each.through for each in running)
+    added = flow.added | (flow.internal - _union_names(each.sends for each in running))
+    read = frozenset(
+        t for t in added if _is_read_before_cutover(t, running, flow, computed, tables)
+    )
     sources = {table.source for table in tables.values()}
     return StandbyPlan(
         period=period,
         tables=tables,
         dropped=tuple(sorted(pairing.active.tables.keys() - sources)),
         idle_agents=frozenset(each.agent for each in idle if each.agent),
-        shared_reads=_union(each.uses for each in running) - computed,
+        shared_reads=_union_names(each.uses for each in running) - computed,
         skipped=skipped,
         deferred=added - read,
-        consumed=read & _union(each.reads for each in running if each.has_output),
+        consumed=read & _union_names(each.reads for each in running if each.has_output),
         unfed=flow.external
-        & _union(each.reads for each in running if each.uses & computed)
-        & _union(each.sends for each in running if each.sends.isdisjoint(each.reads)),
+        & _union_names(each.reads for each in running if each.uses & computed)
+        & _union_names(each.sends for each in running if each.sends.isdisjoint(each.reads)),
     )
 
 
-def _with_dormant(tables: Mapping[str, TablePlan], flow: Dataflow) -> dict[str, TablePlan]:
-    """Leave the new parts of joins and tables empty where they belong to carried state.
+def _mark_dormant_tables(
+    tables: Mapping[str, TablePlan], flow: StandbyDataflow
+) -> dict[str, TablePlan]:
+    """Mark the new internal tables that stay empty until their version is active. These tables
+    belong to a join or table whose state is copied from the active version.
 
     They are filled once the version is active, as after a rolling restart that adds them.
     """
-    carried = {name for name, table in tables.items() if table.treatment is Treatment.CARRIED}
-    joined = _union(each.driven_by for each in flow.processors if each.driven_by & carried)
+    carried = {name for name, table in tables.items() if table.treatment is TableTreatment.CARRIED}
+    joined = _union_names(each.driven_by for each in flow.processors if each.driven_by & carried)
     return {
-        name: replace(table, treatment=Treatment.DORMANT)
-        if table.treatment is Treatment.NEW
+        name: replace(table, treatment=TableTreatment.DORMANT)
+        if table.treatment is TableTreatment.NEW
         and table.definition.owner
         and (name in joined or table.definition.owner in carried)
         else table
@@ -204,29 +224,39 @@ def _with_dormant(tables: Mapping[str, TablePlan], flow: Dataflow) -> dict[str, 
     }
 
 
-def _compute_dependencies(
-    pairing: Pairing, flow: Dataflow, tables: dict[str, TablePlan]
-) -> tuple[dict[str, TablePlan], list[Processor]]:
-    """Compute every table that drives a running processor; return the tables and processors.
+def _mark_required_tables_computed(
+    pairing: UpgradeVersionPair, flow: StandbyDataflow, tables: dict[str, TablePlan]
+) -> tuple[dict[str, TablePlan], list[DataflowProcessor]]:
+    """Find the processors that must run, and mark the tables that they need as computed.
 
-    An old version can always do so, because it has its own state as of the cutover. A new version
-    would replace carried state, so the user has to ask for that.
+    A table that is copied from the active version emits nothing. So a table that triggers a running
+    processor must be computed from the input instead.
+
+    An old version may always do this, because it has its own state as of the cutover. A new version
+    would lose copied state, so the user has to request it with ``rebuild=``.
+
+    Returns:
+        The table plans and the running processors.
     """
     replaced: dict[str, TablePlan] = {}
     while True:
         computed = {name for name, table in tables.items() if table.is_computed}
-        dormant = {name for name, table in tables.items() if table.treatment is Treatment.DORMANT}
-        running = _running(computed, dormant, flow)
-        driving = _union(each.driven_by for each in running) - computed
+        dormant = {
+            name for name, table in tables.items() if table.treatment is TableTreatment.DORMANT
+        }
+        running = _find_running_processors(computed, dormant, flow)
+        driving = _union_names(each.driven_by for each in running) - computed
         if not driving:
             break
         for name in driving:
             if name in dormant:
-                tables[name] = replace(tables[name], treatment=Treatment.NEW)
+                tables[name] = replace(tables[name], treatment=TableTreatment.NEW)
             else:
-                tables[name] = replaced[name] = replace(tables[name], treatment=Treatment.REBUILT)
+                tables[name] = replaced[name] = replace(
+                    tables[name], treatment=TableTreatment.REBUILT
+                )
     if replaced and not pairing.is_rollback:
-        raise _must_rebuild(
+        raise _build_rebuild_error(
             f"Tables that are new or rebuilt depend on the results of {', '.join(sorted(replaced))}"
             ", but carried windows, timers and joins emit nothing before the cutover.",
             replaced,
@@ -235,24 +265,31 @@ def _compute_dependencies(
     return tables, running
 
 
-def _running(computed: set[str], dormant: set[str], flow: Dataflow) -> list[Processor]:
-    """Return the processors that use a computed table, and all that send records to those."""
+def _find_running_processors(
+    computed: set[str], dormant: set[str], flow: StandbyDataflow
+) -> list[DataflowProcessor]:
+    """Return the processors that use a computed table, and all processors upstream of them."""
     found = [
         each
         for each in flow.processors
         if each.uses & computed and (each.agent or not each.driven_by & dormant)
     ]
-    if computed - _union(each.uses for each in found):
+    if computed - _union_names(each.uses for each in found):
         found = [each for each in flow.processors if each.agent or each in found]  # used by a task
-    return _with_upstream(found, flow.processors, flow)
+    return _add_upstream_processors(found, flow.processors, flow)
 
 
-def _with_upstream(
-    found: Sequence[Processor], candidates: Sequence[Processor], flow: Dataflow
-) -> list[Processor]:
-    """Add the candidates whose records reach these processors without passing a shared topic."""
+def _add_upstream_processors(
+    found: Sequence[DataflowProcessor],
+    candidates: Sequence[DataflowProcessor],
+    flow: StandbyDataflow,
+) -> list[DataflowProcessor]:
+    """Return ``found`` plus all candidates that are upstream of these processors.
+
+    The search does not continue through topics that both versions read.
+    """
     while True:
-        topics = _union(each.reads for each in found) - flow.shared
+        topics = _union_names(each.reads for each in found) - flow.shared
         reads_memory = any(each.agent and not each.reads for each in found)
         more = [
             each
@@ -264,33 +301,38 @@ def _with_upstream(
         found = [*found, *more]
 
 
-def _inputs_of(
-    table: str, computed: set[str], running: Sequence[Processor], flow: Dataflow
+def _find_input_topics(
+    table: str, computed: set[str], running: Sequence[DataflowProcessor], flow: StandbyDataflow
 ) -> tuple[str, ...]:
-    """Return the shared topics whose records can change a computed table, also through others."""
+    """Return the shared topics that can affect a computed table, directly or indirectly."""
     tables = {table}
     while True:
-        found = _with_upstream([each for each in running if each.uses & tables], running, flow)
-        used = _union(each.uses for each in found) & computed
+        found = _add_upstream_processors(
+            [each for each in running if each.uses & tables], running, flow
+        )
+        used = _union_names(each.uses for each in found) & computed
         if used <= tables:
-            return tuple(sorted(_union(each.reads | each.through for each in found) & flow.shared))
+            return tuple(
+                sorted(_union_names(each.reads | each.through for each in found) & flow.shared)
+            )
         tables |= used
 
 
-def _is_read_early(
+def _is_read_before_cutover(
     topic: str,
-    running: Sequence[Processor],
-    flow: Dataflow,
+    running: Sequence[DataflowProcessor],
+    flow: StandbyDataflow,
     computed: set[str],
     tables: Collection[str],
 ) -> bool:
     """Return whether a topic that only the standby reads is processed before the cutover.
 
-    Its records would have no output then, and no effect on carried tables. So it is read only if
-    they have neither, or if they would be late for windows that close before the cutover.
+    Before the cutover, output is discarded and carried tables cannot be written. So the topic is
+    read only if its readers use no carried table, and either have no output or feed an event-time
+    table, whose windows could otherwise close before the records are read.
     """
     readers = [each for each in flow.processors if topic in each.reads]
-    used = _union(each.uses for each in readers)
+    used = _union_names(each.uses for each in readers)
     if not used or not used.isdisjoint({*tables} - computed):
         return False
     if any(each not in running for each in readers):
@@ -298,11 +340,11 @@ def _is_read_early(
     return bool(used & flow.timed) or not any(each.has_output for each in readers)
 
 
-def changed_tables(published: StandbyPlan, plan: StandbyPlan) -> list[str]:
-    """Return the tables whose state would be wrong if the standby continued with another plan.
+def find_invalidated_tables(published: StandbyPlan, plan: StandbyPlan) -> list[str]:
+    """Return the tables whose state would be wrong if the standby switched to a new plan.
 
-    A computed table needs the input that the standby has skipped, and a carried one must not have
-    entries of its own.
+    A table that is computed from the input must not miss input that the standby has skipped. A
+    table that is copied from the active version must not have entries of its own.
     """
     has_skipped = bool(published.skipped or published.idle_agents)
 
@@ -316,5 +358,5 @@ def changed_tables(published: StandbyPlan, plan: StandbyPlan) -> list[str]:
     return sorted(name for name, table in plan.tables.items() if is_changed(name, table))
 
 
-def _union(sets: Iterable[frozenset[str]]) -> frozenset[str]:
+def _union_names(sets: Iterable[frozenset[str]]) -> frozenset[str]:
     return frozenset(name for names in sets for name in names)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
-# Beside a service called "web" Kubernetes sets WEB_PORT=tcp://10.0.0.1:80 in every container, and
-# Faust takes it for a number. Deleted here, before any module of this package imports Faust.
+# If a service is named "web", Kubernetes sets WEB_PORT=tcp://10.0.0.1:80 in every container, and
+# Faust parses it as a number. Deleted here, before any module of this package imports Faust.
 for _name in ("WEB_PORT", "FAUST_WEB_PORT", "F_WEB_PORT"):
     if "://" in os.environ.get(_name, ""):
         del os.environ[_name]

@@ -25,23 +25,23 @@ from mode.utils.logging import CompositeLogger
 from mode.utils.times import want_seconds
 from mode.utils.types.trees import NodeT
 
-from onceflow.engine.adapter.replies import replies_of
+from onceflow.engine.adapter.replies import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.execution.event import (
     DELIVERY_HEADER,
-    AgentRef,
-    agent_begins,
+    AgentContextMarker,
     current_event_ref,
     current_record,
-    passed_on,
+    get_inherited_send_args,
+    mark_agent_task,
 )
 from onceflow.engine.execution.savepoint_scope import with_savepoints
 from onceflow.engine.execution.user_errors import reraise_interruption
-from onceflow.engine.intake.async_io import Ahead, Calls
+from onceflow.engine.intake.async_io import AsyncCallManager, AsyncCallSpec
 from onceflow.engine.output.sender import Sender
-from onceflow.engine.runtime.background_tasks import hold_request
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.topology.agent_inspection import Mentioned, mentioned_by
+from onceflow.engine.runtime.background_tasks import wait_until_active
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_objects_used_by
 from onceflow.environment import random_uuid
 from onceflow.errors import ConfigError, OutsideRecord, ProcessingError, SerializationError
 from onceflow.observe.log_events import LogEvent
@@ -61,48 +61,48 @@ log = EventLogger(__name__)
 
 __all__ = ["Agent"]
 
-_OURS = (Participant, OutboxSink)
-"""Exactly-once sinks, which Faust does not know."""
+_EXACTLY_ONCE_SINKS = (Participant, OutboxSink)
+"""The sink types that the engine handles itself instead of passing them to Faust."""
 
 _CANCELS = 5
 _CANCEL_S = 0.5
-"""How often, and at what interval, old actors are cancelled; a revocation must end within 5 s."""
+"""The interval between attempts to cancel old actors. A revocation must end within 5 s."""
 _current_agent = cast("Any", faust_agent)._current_agent  # noqa: SLF001 - faust.current_agent()
 _current_actor: ContextVar[ActorRef] = ContextVar("current_actor")
 """The actor that runs in the current task."""
 
 
-class EmptyStore:
-    """An empty store for table partitions."""
+class EmptyStateStoreStub:
+    """A state store without entries, which backs in-memory tables in unit tests."""
 
     def get(self, table: str, key: bytes) -> None:
-        """Find nothing."""
+        """Return None, because the store is empty."""
 
     def first_key(self, table: str) -> None:
-        """Find nothing."""
+        """Return None, because the store is empty."""
 
     def last_key(self, table: str, limit: bytes | None = None) -> None:
-        """Find nothing."""
+        """Return None, because the store is empty."""
 
     def scan(self, *_: object) -> Iterator[tuple[bytes, bytes]]:
-        """Yield nothing."""
+        """Return an empty iterator."""
         return iter(())
 
     def scan_keys(self, *_: object) -> Iterator[bytes]:
-        """Yield nothing."""
+        """Return an empty iterator."""
         return iter(())
 
 
-def open_tables(app: AppT) -> None:
+def open_in_memory_tables(app: AppT) -> None:
     """Open the app's tables in memory, unless a worker runs in this process."""
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     if not runtime.inbox.is_running:
-        for table in runtime.state_registry.tables():
-            table.tested = table.tested or table.open_part(0, EmptyStore())
+        for table in runtime.state_registry.list_tables():
+            table.test_partition = table.test_partition or table.open_part(0, EmptyStateStoreStub())
 
 
-class _Log(CompositeLogger):
-    """Faust logs each yielded value at DEBUG. This logger formats a line only if it is written."""
+class _LazyDebugLogger(CompositeLogger):
+    """A logger that formats DEBUG lines only if enabled, since Faust logs every yielded value."""
 
     def debug(self, message: str, *args: Any, **options: Any) -> None:
         if self.logger.isEnabledFor(logging.DEBUG):
@@ -122,8 +122,8 @@ class Agent(faust.Agent):
             Must be awaited.
 
     Internal:
-        policy: the agent's ``on_error`` policy; None means that of the settings.
-        retries_max, retry_backoff_ms: likewise.
+        policy: the agent's ``on_error`` policy; None uses the setting.
+        retries_max, retry_backoff_ms: the agent's retry options; None uses the settings.
         participants: the agent's two-phase sinks.
         outbox_sinks: the agent's outbox sinks.
         after: the tables that its records wait for, at most for ``wait_s``.
@@ -141,10 +141,10 @@ class Agent(faust.Agent):
         retry_backoff_ms: int | None = None,
         after: Any = (),
         wait: Any = 0,
-        ahead: Ahead | None = None,
+        ahead: AsyncCallSpec | None = None,
         **options: Any,
     ) -> None:
-        """Create it; ``error_policy`` is the argument ``on_error`` of `onceflow.App.agent`."""
+        """Create the agent. ``error_policy`` is the ``on_error`` argument of `App.agent`."""
         self.ahead = ahead
         self.after: tuple[Any, ...] = tuple(after) if isinstance(after, list | tuple) else (after,)
         self.wait_s = want_seconds(wait)
@@ -170,10 +170,12 @@ class Agent(faust.Agent):
         self.participants: list[Participant] = []
         self.outbox_sinks: list[OutboxSink] = []
         sinks: list[Any] = list(options.pop("sink", None) or ())
-        super().__init__(fun, sink=[s for s in sinks if not isinstance(s, _OURS)], **options)
-        self.log = _Log(self.logger, formatter=self._format_log)
+        super().__init__(
+            fun, sink=[s for s in sinks if not isinstance(s, _EXACTLY_ONCE_SINKS)], **options
+        )
+        self.log = _LazyDebugLogger(self.logger, formatter=self._format_log)
         for sink in sinks:
-            if isinstance(sink, _OURS):
+            if isinstance(sink, _EXACTLY_ONCE_SINKS):
                 self.add_sink(sink)
         self._subscriptions: dict[str, Any] = {}
         # Aborts and rebalances replace actors in different tasks.
@@ -197,50 +199,53 @@ class Agent(faust.Agent):
             super().add_sink(sink)
 
     @cached_property
-    def mentioned(self) -> Mentioned:
+    def referenced_objects(self) -> ObjectsUsedByCode:
         """Objects that the agent's code uses; read it only after the whole app is imported."""
-        found = mentioned_by(self.fun)
-        found.objects += self.joining
+        found = find_objects_used_by(self.fun)
+        found.objects += self.join_tables
         return found
 
     @property
-    def joining(self) -> tuple[Any, ...]:
-        """The table in which the records that the agent reads find each other, if it reads so."""
-        return self.channel.joining if isinstance(self.channel, Topic) else ()
+    def join_tables(self) -> tuple[Any, ...]:
+        """The join's state table if this agent reads a join directly; otherwise empty."""
+        return self.channel.join_tables if isinstance(self.channel, Topic) else ()
 
     async def _delegate_to_sinks(self, value: Any) -> None:
         record = current_record()
         if record is not None and record.live is None:
-            return  # a sink refused another result of this record, which is given up
-        if (self.participants or self.outbox_sinks) and not self._add_rows(value):
-            await runtime_of(self.app).failures.here.make_way()
+            return  # a sink rejected another result of this record, so it has already failed
+        if (self.participants or self.outbox_sinks) and not self._add_rows_to_sinks(value):
+            await get_runtime(self.app).failures.skipper.yield_periodically()
             return
         if record is None or not self._sinks:
             await super()._delegate_to_sinks(value)
             return
         stream = cast("Stream", _current_actor.get().stream.get_active_stream())
-        kept = passed_on(record)
-        if stream.reader.handed_out is not None:
+        send_args = get_inherited_send_args(record)
+        if stream.reader.delivered_range is not None:
             # A result of several records gets the timestamp of one of them, and no key.
-            kept = {"timestamp": kept["timestamp"]}
+            send_args = {"timestamp": send_args["timestamp"]}
         for sink in self._sinks:
             if isinstance(sink, (faust.Agent, faust.Channel)):
-                await sink.send(value=value, **kept)
+                await sink.send(value=value, **send_args)
             else:
                 await maybe_async(cast("Callable[[Any], Any]", sink)(value))
 
-    def _add_rows(self, value: Any) -> bool:
-        """Give a yielded value to the exactly-once sinks; return False if its record ends here."""
+    def _add_rows_to_sinks(self, value: Any) -> bool:
+        """Pass a yielded value to the exactly-once sinks.
+
+        Return False if a sink rejected the value. The record is then skipped or dead-lettered.
+        """
         reader = cast("Stream", _current_actor.get().stream.get_active_stream()).reader
-        runtime = runtime_of(self.app)
+        runtime = get_runtime(self.app)
         rows = runtime.participants.rows
         try:
             for participant in self.participants:
                 rows.add(participant, value, reader)
             for sink in self.outbox_sinks:
-                runtime.outbox_sinks.add(sink, value, reader)
+                runtime.outbox_sinks.send_rows(sink, value, reader)
         except SerializationError as error:
-            if runtime.failures.refused(reader, error) is None:
+            if runtime.failures.try_skip_current_record(reader, error) is None:
                 raise
             return False
         return True
@@ -274,11 +279,11 @@ class Agent(faust.Agent):
         stream.subscriptions = self._subscriptions
         if self.ahead is not None:
             stream.is_paired = True
-            stream.add_processor(self._paired)
+            stream.add_processor(self._attach_async_result)
         return stream
 
-    def call_ahead(self, calls: Calls) -> None:
-        """Let the function ``ahead`` be called for the records of this worker."""
+    def register_async_calls(self, calls: AsyncCallManager) -> None:
+        """Register the agent's ``ahead`` function with the worker's async I/O."""
         if not isinstance(self.channel, Topic):
             raise ConfigError(
                 f"Agent {self.name}: ahead= (async I/O) needs a Kafka topic, but {self.channel} is "
@@ -286,16 +291,16 @@ class Agent(faust.Agent):
                 "processed. Remove ahead= and await the function inside the agent."
             )
         calls.unwrap = self._maybe_unwrap_reply_request
-        calls.add(self.name, cast("Ahead", self.ahead), self.channel)
+        calls.register_agent(self.name, cast("AsyncCallSpec", self.ahead), self.channel)
 
-    async def _paired(self, value: Any) -> Any:
-        """Return a value together with what ``ahead`` has returned for it."""
+    async def _attach_async_result(self, value: Any) -> Any:
+        """Return the pair of a value and the result of its ``ahead`` call."""
         plain, record = self._maybe_unwrap_reply_request(value), current_record()
         if record is None:  # in a unit test without a worker
-            ahead = cast("Ahead", self.ahead)
+            ahead = cast("AsyncCallSpec", self.ahead)
             returned = await ahead.function([plain] if ahead.batch else plain)
             return plain, returned[0] if ahead.batch else returned
-        pair = plain, runtime_of(self.app).inflow.calls.result(self.name, record)
+        pair = plain, get_runtime(self.app).intake.calls.get_result(self.name, record)
         if plain is value:
             record.value = pair  # else Faust needs the request, for its reply
         return pair
@@ -307,12 +312,12 @@ class Agent(faust.Agent):
     async def _execute_actor(self, coro: Awaitable[Any], aref: ActorRef) -> None:
         if not isinstance(self.channel, Topic):
             # Values in memory have no offsets and cannot be replayed; Faust restarts the actor.
-            await super()._execute_actor(self._unless_refused(coro), aref)
+            await super()._execute_actor(self._run_in_memory_actor(coro), aref)
             return
         _current_agent.set(self)
         _current_actor.set(aref)
-        agent_begins()
-        runtime = runtime_of(self.app)
+        mark_agent_task()
+        runtime = get_runtime(self.app)
         undo_until_s = runtime.failures.undo_until_s.get(self.name, 0.0)
         aborts = runtime.failures.aborts
         try:
@@ -328,22 +333,22 @@ class Agent(faust.Agent):
                     "CancelledError around that await."
                 )
                 failure.__cause__ = error
-                await self._report(aref, failure, aborts)
+                await self._report_failure(aref, failure, aborts)
         except BaseException as error:  # noqa: BLE001 - loop root: the agent's own code
             reraise_interruption(error)
-            await self._report(aref, error, aborts)
+            await self._report_failure(aref, error, aborts)
         else:
-            # Perhaps it never read, because it is switched off: then it regroups nothing.
-            runtime.context.regrouping.discard(self.name)
-            if type(current_event_ref.get(None)) is not AgentRef and not self.should_stop:
-                self.add_future(self._read_on([aref]))
+            # Perhaps it never read, because it is switched off: then it repartitions nothing.
+            runtime.context.pending_repartitions.discard(self.name)
+            if type(current_event_ref.get(None)) is not AgentContextMarker and not self.should_stop:
+                self.add_future(self._replace_ended_actors([aref]))
 
-    async def _unless_refused(self, coro: Awaitable[Any]) -> None:
+    async def _run_in_memory_actor(self, coro: Awaitable[Any]) -> None:
         """Run an actor; a `ConfigError` ends the worker, because a restart would not help."""
         try:
             await coro
         except ConfigError as error:
-            runtime = runtime_of(self.app)
+            runtime = get_runtime(self.app)
             if runtime.inbox.is_running:
                 runtime.context.fail(error)
             raise
@@ -353,16 +358,19 @@ class Agent(faust.Agent):
         if self.supervisor and not isinstance(self.channel, Topic):
             await self.supervisor.stop()
             self.cancel()
-            actors = [cast("asyncio.Task[Any]", aref.actor_task) for aref in self.live_actors()]
+            actors = [cast("asyncio.Task[Any]", aref.actor_task) for aref in self.get_live_actors()]
             await asyncio.gather(*actors, return_exceptions=True)
         await super().on_stop()
 
-    async def _report(self, aref: ActorRef, error: BaseException, aborts: int) -> None:
-        """Pass the failure to the policy and the user's callback; errors there end the worker."""
-        runtime, stream = runtime_of(self.app), cast("Stream", aref.stream.get_active_stream())
+    async def _report_failure(self, aref: ActorRef, error: BaseException, aborts: int) -> None:
+        """Pass an agent's failure to the error policy and to the user's callback.
+
+        An exception in either of them ends the worker.
+        """
+        runtime, stream = get_runtime(self.app), cast("Stream", aref.stream.get_active_stream())
         _keep_subscriptions(stream)
         try:
-            runtime.failures.failed(stream.reader, error, aborts)
+            runtime.failures.on_agent_error(stream.reader, error, aborts)
             if self._on_error is not None:
                 await self._on_error(self, error)
         except Exception as fault:  # noqa: BLE001 - loop root: else the epoch would never drain
@@ -377,10 +385,10 @@ class Agent(faust.Agent):
             *args: Positional arguments of `faust.Agent.test_context`.
             **options: Keyword arguments of `faust.Agent.test_context`.
         """
-        open_tables(self.app)
+        open_in_memory_tables(self.app)
         tested: Any = super().test_context(*args, **options)
         if self.ahead is not None:
-            tested.stream().add_processor(self._paired)
+            tested.stream().add_processor(self._attach_async_result)
         return tested
 
     def cancel(self) -> None:
@@ -388,7 +396,7 @@ class Agent(faust.Agent):
         self._cancelled = frozenset(self._actors)
         super().cancel()
 
-    def live_actors(self) -> list[ActorRef]:
+    def get_live_actors(self) -> list[ActorRef]:
         """Return the actors that have a task."""
         return [aref for aref in self._actors if aref.actor_task is not None]
 
@@ -397,19 +405,20 @@ class Agent(faust.Agent):
         if isinstance(self.channel, Topic):
             async with self._changing_actors:
                 if not self.should_stop:  # The stop would wait for the new actors forever.
-                    await self._replace_actors(self.live_actors())
+                    await self._replace_actors(self.get_live_actors())
 
     def replace_actor_of(self, record: object) -> Coroutine[Any, Any, None]:
-        """Replace the actor that got a record last; the others may have the next records by then.
+        """Replace the actor that last received ``record``, leaving the other actors running.
 
-        If its stream does not show the record, because several tasks read it, all are replaced.
+        If that actor cannot be identified, because several tasks read its stream, all actors are
+        replaced.
         """
-        live = self.live_actors()
+        live = self.get_live_actors()
         own = [aref for aref in live if aref.stream.get_active_stream().current_event is record]
-        return self._read_on(own or live)
+        return self._replace_ended_actors(own or live)
 
-    async def _read_on(self, ended: list[ActorRef]) -> None:
-        """Replace actors that have failed or returned, unless an abort has replaced them meanwhile.
+    async def _replace_ended_actors(self, ended: list[ActorRef]) -> None:
+        """Replace actors that failed or returned, unless an abort has already replaced them.
 
         The new ones get the next records. Without them every epoch would wait for a reader.
         """
@@ -422,9 +431,9 @@ class Agent(faust.Agent):
         channels = [aref.stream.get_root_stream().channel for aref in old]
         for aref in old:
             _keep_subscriptions(cast("Stream", aref.stream))
-        await self._end_actors([aref.actor_task for aref in old])
+        await self._cancel_actors([aref.actor_task for aref in old])
         for aref in old:
-            self._forget(aref)
+            self._discard_actor(aref)
             await cast("Stream", aref.stream.get_root_stream()).stop()
         for aref, channel in zip(old, channels, strict=True):
             replacement = await self._start_one(
@@ -435,7 +444,7 @@ class Agent(faust.Agent):
             for tp in aref.active_partitions or ():
                 self._actor_by_partition[tp] = replacement
 
-    def _forget(self, aref: ActorRef) -> None:
+    def _discard_actor(self, aref: ActorRef) -> None:
         """Drop all references to an actor, because each abort replaces all of them."""
         self._actors.discard(aref)
         self.supervisor.discard(aref)
@@ -453,9 +462,9 @@ class Agent(faust.Agent):
             await super().on_isolated_partitions_revoked(revoked)
             for aref in actors:
                 # An actor that has just failed cannot remove its subscription itself.
-                self._forget(aref)
+                self._discard_actor(aref)
                 channel = cast("Stream", aref.stream).get_root_stream().channel
-                cast("Conductor", self.app.topics).leave(cast("Topic", channel))
+                cast("Conductor", self.app.topics).remove_subscription(cast("Topic", channel))
 
     async def on_isolated_partitions_assigned(self, assigned: set[TP]) -> None:
         """Start an actor for each new partition."""
@@ -464,17 +473,17 @@ class Agent(faust.Agent):
 
     async def restart(self) -> None:
         """Restart the agent and return when it runs. Uncommitted records are reprocessed."""
-        runtime = runtime_of(self.app)
+        runtime = get_runtime(self.app)
         if isinstance(self.channel, Topic) and runtime.inbox.is_running:
-            await runtime.epochs.replay()
+            await runtime.epochs.abort_and_reprocess()
         else:
             await super().restart()
 
-    async def _end_actors(self, actors: list[asyncio.Task[Any]]) -> None:
+    async def _cancel_actors(self, actors: list[asyncio.Task[Any]]) -> None:
         """Cancel actors repeatedly: user code or ``asyncio.wait_for`` may swallow a cancellation.
 
         Actors that still run are left alone. They do no harm: writes and sends of an aborted
-        attempt are refused.
+        attempt are rejected.
         """
         left = {actor for actor in actors if not actor.done()}
         for _ in range(_CANCELS):
@@ -523,10 +532,10 @@ class Agent(faust.Agent):
             SerializationError: The request cannot be encoded or is too large.
             OutcomeUnknown: It is unknown whether the request was committed.
         """
-        self._refuse_wait("ask", delivery)
-        _refuse_in_callback()
-        runtime = runtime_of(self.app)
-        if runtime.gate.loop.is_elsewhere:
+        self._check_may_await_reply("ask", delivery)
+        _check_ask_not_in_callback()
+        runtime = get_runtime(self.app)
+        if runtime.gate.loop.is_other_thread:
             return await runtime.gate.loop.run(
                 self.ask,
                 value,
@@ -538,26 +547,26 @@ class Agent(faust.Agent):
                 correlation_id=correlation_id,
                 delivery=delivery,
             )
-        replies = replies_of(self.app).consumer
+        replies = get_reply_reader(self.app).consumer
         if delivery != "exactly_once":
-            self._refuse_hidden(runtime.sender)
+            self._check_request_readable(runtime.sender)
             # A separate topic: replies behind one of an open transaction could not be read.
             reply_to = reply_to or f"{self.app.conf.reply_to}-outside"
         reply_to = self._get_strtopic(reply_to or self.app.conf.reply_to)
         promise = ReplyPromise(reply_to, correlation_id or str(random_uuid()))
         await replies.add(promise.correlation_id, promise)
         if delivery != "exactly_once":
-            headers = [*_pairs(headers), (DELIVERY_HEADER, delivery)]
-        with runtime.sender.outside(delivery):
-            await self._request(promise, key, value, partition, timestamp, headers)
+            headers = [*_to_header_pairs(headers), (DELIVERY_HEADER, delivery)]
+        with runtime.sender.override_delivery(delivery):
+            await self._send_request(promise, key, value, partition, timestamp, headers)
         try:
             await self.app.maybe_start_client()
             if current_record() is None:
                 return await promise
-            with runtime.gate.answering(self._get_strtopic(self.channel)):
+            with runtime.gate.awaiting_reply(self._get_strtopic(self.channel)):
                 return await promise
         finally:
-            replies.forget(promise.correlation_id)
+            replies.discard_promise(promise.correlation_id)
 
     async def ask_nowait(
         self,
@@ -588,10 +597,10 @@ class Agent(faust.Agent):
             message = "Missing reply_to argument"
             raise TypeError(message)
         promise = ReplyPromise(self._get_strtopic(reply_to), correlation_id or str(random_uuid()))
-        await self._request(promise, key, value, partition, timestamp, headers)
+        await self._send_request(promise, key, value, partition, timestamp, headers)
         return promise
 
-    async def _request(
+    async def _send_request(
         self,
         promise: ReplyPromise,
         key: Any,
@@ -602,38 +611,38 @@ class Agent(faust.Agent):
     ) -> None:
         """Send a request; if that fails, the promise of its reply fails as well."""
         if current_record() is None:
-            await hold_request()
+            await wait_until_active()
         value, headers = self._create_req(
             key, value, promise.reply_to, promise.correlation_id, headers
         )
         sent = await self.channel.send(
             key=key, value=value, partition=partition, timestamp=timestamp, headers=headers
         )
-        replies = replies_of(self.app).consumer
+        replies = get_reply_reader(self.app).consumer
 
-        def failed(done: asyncio.Future[Any]) -> None:
+        def on_send_done(done: asyncio.Future[Any]) -> None:
             error = None if done.cancelled() else done.exception()
             if error is not None:
-                replies.fail(promise.correlation_id, error)
+                replies.fail_promise(promise.correlation_id, error)
 
         if isinstance(sent, asyncio.Future):
-            sent.add_done_callback(failed)
+            sent.add_done_callback(on_send_done)
 
     async def _reply(self, key: Any, value: Any, reply_to: str, correlation_id: str) -> None:
         response = self._response_class(value)(key=key, value=value, correlation_id=correlation_id)
         event = current_record()
-        asked_outside = event is not None and DELIVERY_HEADER in event.headers
-        answers = replies_of(self.app).consumer.answer_topic(reply_to)
+        is_at_least_once = event is not None and DELIVERY_HEADER in event.headers
+        reply_topic = get_reply_reader(self.app).consumer.get_reply_topic(reply_to)
         try:
-            await answers.send(
-                value=response, delivery="at_least_once" if asked_outside else "exactly_once"
+            await reply_topic.send(
+                value=response, delivery="at_least_once" if is_at_least_once else "exactly_once"
             )
         except ConfigError as error:  # the program has not chosen this topic
-            refused = SerializationError(
+            rejection = SerializationError(
                 f"The record requests a reply, but the reply cannot be sent: {error}"
             )
-            refused.is_lasting = True
-            raise refused from error
+            rejection.is_lasting = True
+            raise rejection from error
 
     def map(self, values: Any, key: Any = None, reply_to: Any = None) -> Any:
         """Send one request per value, and iterate over the replies in order of arrival.
@@ -646,7 +655,7 @@ class Agent(faust.Agent):
         Raises:
             OutsideRecord: The method was called inside an agent.
         """
-        self._refuse_wait("map", "exactly_once")
+        self._check_may_await_reply("map", "exactly_once")
         return super().map(values, key=key, reply_to=reply_to)
 
     def kvmap(self, items: Any, reply_to: Any = None) -> Any:
@@ -659,10 +668,10 @@ class Agent(faust.Agent):
         Raises:
             OutsideRecord: The method was called inside an agent.
         """
-        self._refuse_wait("kvmap", "exactly_once")
+        self._check_may_await_reply("kvmap", "exactly_once")
         replies: Any = super().kvmap(items, reply_to=reply_to)
-        loop = runtime_of(self.app).gate.loop
-        return loop.iterate(replies) if loop.is_elsewhere else replies
+        loop = get_runtime(self.app).gate.loop
+        return loop.iterate(replies) if loop.is_other_thread else replies
 
     async def join(self, values: Any, key: Any = None, reply_to: Any = None) -> list[Any]:
         """Send one request per value, and return the replies in the order of the requests.
@@ -675,7 +684,7 @@ class Agent(faust.Agent):
         Raises:
             OutsideRecord: The method was called inside an agent.
         """
-        self._refuse_wait("join", "exactly_once")
+        self._check_may_await_reply("join", "exactly_once")
         return await super().join(values, key=key, reply_to=reply_to)
 
     async def kvjoin(self, items: Any, reply_to: Any = None) -> list[Any]:
@@ -688,14 +697,14 @@ class Agent(faust.Agent):
         Raises:
             OutsideRecord: The method was called inside an agent.
         """
-        self._refuse_wait("kvjoin", "exactly_once")
-        join, loop = super().kvjoin, runtime_of(self.app).gate.loop
+        self._check_may_await_reply("kvjoin", "exactly_once")
+        join, loop = super().kvjoin, get_runtime(self.app).gate.loop
         return await (
-            loop.run(join, items, reply_to) if loop.is_elsewhere else join(items, reply_to)
+            loop.run(join, items, reply_to) if loop.is_other_thread else join(items, reply_to)
         )
 
-    def _refuse_hidden(self, sender: Sender) -> None:
-        """Refuse a request that is unreadable because this epoch has sent to the same topic."""
+    def _check_request_readable(self, sender: Sender) -> None:
+        """Raise `OutsideRecord` if this transaction's earlier sends would block the request."""
         if current_record() is None or not sender.produced.get(self._get_strtopic(self.channel)):
             return
         raise OutsideRecord(
@@ -707,7 +716,7 @@ class Agent(faust.Agent):
             "the request."
         )
 
-    def _refuse_wait(self, operation: str, delivery: str) -> None:
+    def _check_may_await_reply(self, operation: str, delivery: str) -> None:
         if delivery == "exactly_once" and current_record() is not None:
             raise OutsideRecord(
                 f"{operation}() inside an agent would wait for its own transaction: the request "
@@ -718,7 +727,7 @@ class Agent(faust.Agent):
             )
 
 
-def _refuse_in_callback() -> None:
+def _check_ask_not_in_callback() -> None:
     """Reject ``ask`` in a callback, during which no agent may process the request."""
     record = current_record()
     if record is not None and not record.channel.is_read:
@@ -730,7 +739,7 @@ def _refuse_in_callback() -> None:
 
 
 def _keep_subscriptions(stream: Stream) -> None:
-    """Let the streams of an actor end without their subscriptions; the next actor reads those."""
+    """Keep an actor's topic subscriptions for the actor that replaces it."""
     for each in cast("Stream", stream.get_root_stream()).chain():
         each.is_replaced = True
 
@@ -740,6 +749,6 @@ def _is_cancelled() -> bool:
     return task is not None and task.cancelling() > 0
 
 
-def _pairs(headers: Any) -> list[tuple[str, Any]]:
-    """Return headers, given as a mapping or pairs, as pairs."""
+def _to_header_pairs(headers: Any) -> list[tuple[str, Any]]:
+    """Convert headers from a dict or an iterable of pairs to a list of pairs."""
     return list(headers.items() if isinstance(headers, Mapping) else headers or ())

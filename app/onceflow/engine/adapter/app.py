@@ -11,30 +11,30 @@ from faust.types import StreamT
 from mode.utils.aiter import aiter as each_of
 
 from onceflow.engine.adapter import joins
-from onceflow.engine.adapter.faust_settings import refuse_misspelt
-from onceflow.engine.adapter.repartition import regrouped
+from onceflow.engine.adapter.faust_settings import check_argument_spelling
+from onceflow.engine.adapter.repartition import declare_group_by
 from onceflow.engine.adapter.topic import Topic
-from onceflow.engine.clients.context import context_of
+from onceflow.engine.clients.context import get_context
 from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG, ROWS_SUFFIX
-from onceflow.engine.event_time.idle_timeout import note_patience
-from onceflow.engine.execution.timestamp_extraction import TimeSource, note_time
-from onceflow.engine.intake.async_io import Ahead
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.serde.sink_row_codec import RowCodec, rows_in
+from onceflow.engine.event_time.idle_timeout import set_idle_timeout
+from onceflow.engine.execution.timestamp_extraction import TimeSource, register_time_source
+from onceflow.engine.intake.async_io import AsyncCallSpec
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.serde.sink_row_codec import SinkRowCodec, split_yielded_rows
 from onceflow.engine.tables import table, timers
 from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.table import Table
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.errors import ConfigError
-from onceflow.name_suffix import is_elsewhere, named
+from onceflow.name_suffix import add_name_suffix, has_name_suffix
 from onceflow.observe.redaction import redact_text
 from onceflow.settings import KAFKA_PREFIX, SETTING_NAMES, Source, resolve_aliases
 
 _SCHEMES = ("kafka", "aiokafka", "confluent")
 
 
-def write_rows(table: Table, sinks: Any) -> None:
+def attach_table_sinks(table: Table, sinks: Any) -> None:
     """Send the rows that a table's callback yields to one sink, or to several."""
     callback, app, name = table.callback_function, table.app, f"{table.name}-rows"
     if callback is None or inspect.iscoroutinefunction(callback):
@@ -46,26 +46,26 @@ def write_rows(table: Table, sinks: Any) -> None:
         f"{app.conf.id}-{table.name}{ROWS_SUFFIX}",
         key_type=table.key_type,
         key_serializer=table.key_serializer,
-        value_serializer=RowCodec(),
+        value_serializer=SinkRowCodec(),
         partitions=table.partitions,
         internal=True,
         config=REPARTITION_CONFIG,
     )
-    runtime_of(app).context.repartition_topics.update(rows.topics)
+    get_runtime(app).context.repartition_topics.update(rows.topics)
     has_window = not isinstance(table, Timers)
 
     async def send(key: Any, value: Any) -> None:
         async for found in each_of(callback(key, value)):
-            for row in rows_in(found):
+            for row in split_yielded_rows(found):
                 await rows.send(key=key[0] if has_window else key, value=row)
 
     async def write(stream: StreamT[Any]) -> AsyncIterator[Any]:
         async for row in stream:
             yield row
 
-    table.hand_rows_to(rows, send)
-    several = list(sinks) if isinstance(sinks, list | tuple) else [sinks]
-    app.agent(rows, name=name, sink=several)(write)
+    table.route_callback_rows(rows, send)
+    sink_list = list(sinks) if isinstance(sinks, list | tuple) else [sinks]
+    app.agent(rows, name=name, sink=sink_list)(write)
 
 
 def _resolve_call_timeout(call_timeout_s: float | None, call_bound_s: float | None) -> float:
@@ -192,15 +192,17 @@ class App(faust.App):
     else:
 
         def __init__(self, id: str, **options: Any) -> None:  # noqa: A002 - Faust's argument
-            refuse_misspelt(options)
+            check_argument_spelling(options)
             arguments = {
                 name: options.pop(name)
                 for name in list(options)
                 if name in SETTING_NAMES or name.startswith(KAFKA_PREFIX)
             }
             self.onceflow_arguments = resolve_aliases(arguments, Source.ARGUMENT)
-            options["broker"] = broker_of(options.get("broker", "onceflow://localhost:9092"))
-            super().__init__(named(id), **options)
+            options["broker"] = normalize_broker_url(
+                options.get("broker", "onceflow://localhost:9092")
+            )
+            super().__init__(add_name_suffix(id), **options)
 
     def agent(  # noqa: PLR0913 - what decorators of agents take
         self,
@@ -272,8 +274,8 @@ class App(faust.App):
         """
         if ahead is not None:
             timeout_s = _resolve_call_timeout(call_timeout_s, call_bound_s)
-            ahead = Ahead(ahead, at_once, batch, in_order, timeout_s)
-            ahead.check()
+            ahead = AsyncCallSpec(ahead, at_once, batch, in_order, timeout_s)
+            ahead.validate()
         retrying = {"retries_max": retries_max, "retry_backoff_ms": retry_backoff_ms}
         return super().agent(
             *(channel,),
@@ -325,13 +327,13 @@ class App(faust.App):
         if history is None:
             plain = cast("table.Table", super().Table(name, **options))
             if sink is not None:
-                write_rows(plain, sink)
+                attach_table_sinks(plain, sink)
             return plain
-        made = VersionedTable(
+        versioned = VersionedTable(
             self, name=name, history=history, beacon=self.tables.beacon, **options
         )
-        self.tables.add(made)
-        return made
+        self.tables.add(versioned)
+        return versioned
 
     def topic(
         self,
@@ -377,10 +379,10 @@ class App(faust.App):
         """
         made = cast("Topic", super().topic(*topics, **options))
         if time is not None or time_unit is not None or time_zone != "UTC":
-            times = runtime_of(self).topic_registry.times
-            note_time(times, made, TimeSource.given(time, time_unit, time_zone))
+            times = get_runtime(self).topic_registry.time_extractors
+            register_time_source(times, made, TimeSource.from_arguments(time, time_unit, time_zone))
         if idle_after is not None:
-            note_patience(context_of(self), made.topics, idle_after)
+            set_idle_timeout(get_context(self), made.topics, idle_after)
         return made
 
     def Timers(  # noqa: N802 - as Faust's Table
@@ -451,7 +453,7 @@ class App(faust.App):
         )
         self.tables.add(made)
         if sink is not None:
-            write_rows(made, sink)
+            attach_table_sinks(made, sink)
         return made
 
     def join(
@@ -508,7 +510,7 @@ class App(faust.App):
             ```
         """
         arguments = joins.JoinArguments(within, grace, how, late, name, partitions)
-        return joins.joined(self, left, right, arguments)
+        return joins.declare_join(self, left, right, arguments)
 
     def group_by(self, topic: Any, key: Any, *, name: str, partitions: int | None = None) -> Any:
         """Repartition a topic by a new key, through an internal repartition topic.
@@ -544,7 +546,7 @@ class App(faust.App):
                     revenue[order["country"]] += order["cents"]
             ```
         """
-        return regrouped(self, topic, key, name, partitions)
+        return declare_group_by(self, topic, key, name, partitions)
 
     @property
     def is_silent(self) -> bool:
@@ -559,9 +561,9 @@ class App(faust.App):
         started with `--into`, and in `onceflow replay` and `onceflow audit`. Check it before
         external calls that must not be repeated.
         """
-        runtime = runtime_of(self)
+        runtime = get_runtime(self)
         return (
-            is_elsewhere() or runtime.context.succession.is_silent or runtime.call_guard.is_replay
+            has_name_suffix() or runtime.context.upgrade.is_shadow or runtime.call_guard.is_replay
         )
 
     def windowed_aggregate(self, name: str, windows: Any, **options: Any) -> WindowedAggregate:
@@ -579,10 +581,10 @@ class App(faust.App):
         return WindowedAggregate(self, name, windows, **options)
 
 
-def broker_of(broker: Any) -> Any:
+def normalize_broker_url(broker: Any) -> Any:
     """Return the URL of a broker, or a list of URLs, with the scheme ``onceflow``."""
     if isinstance(broker, (list, tuple)):
-        return [broker_of(one) for one in broker]
+        return [normalize_broker_url(one) for one in broker]
     text = str(broker)
     scheme, separator, rest = text.partition("://")
     if not separator:

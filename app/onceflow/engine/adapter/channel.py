@@ -18,10 +18,10 @@ class Channel(faust.Channel):
         """Send a value to the channel's readers."""
         loop = gate_of(self.app).loop
         send = super().send
-        return await (loop.run(send, **record) if loop.is_elsewhere else send(**record))
+        return await (loop.run(send, **record) if loop.is_other_thread else send(**record))
 
     async def put(self, value: EventT[Any]) -> None:
         """Put an event, or a value, into the queues of the channel's readers."""
         loop = gate_of(self.app).loop
         put = super().put
-        await (loop.run(put, value) if loop.is_elsewhere else put(value))
+        await (loop.run(put, value) if loop.is_other_thread else put(value))

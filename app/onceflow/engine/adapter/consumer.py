@@ -23,21 +23,21 @@ from mode import Service
 from mode.utils.futures import notify
 
 from onceflow.decisions.commit import events as ev
-from onceflow.engine.adapter.faust_settings import log_without_effect
-from onceflow.engine.adapter.replies import replies_of
-from onceflow.engine.delivery.branch_resolution import scan_for_ever
+from onceflow.engine.adapter.faust_settings import log_ignored_settings
+from onceflow.engine.adapter.replies import get_reply_reader
+from onceflow.engine.delivery.branch_resolution import scan_branches_periodically
 from onceflow.engine.execution.gate import Cursor
-from onceflow.engine.runtime.fatal_error import Crashed
-from onceflow.engine.runtime.runtime import Runtime, runtime_of
-from onceflow.engine.tables.global_table import GlobalReads
+from onceflow.engine.runtime.fatal_error import RaisingCrashEvent
+from onceflow.engine.runtime.runtime import Runtime, get_runtime
+from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.tables.join_table import JoinTable
 from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin
-from onceflow.kafka.membership import Assignment
-from onceflow.limits import SILENT_AT_STOP_S, STOP_IN_OUTAGE_S
-from onceflow.observe.health import Heartbeat
+from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.membership import PartitionAssignment
+from onceflow.limits import OUTAGE_AT_STOP_S, STOP_IN_OUTAGE_S
+from onceflow.observe.health import HeartbeatSource
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
@@ -55,7 +55,7 @@ _NO_SEEK = (
 
 
 class Consumer(FaustConsumer):
-    """The consumer service of the app."""
+    """Faust's consumer service, implemented by the engine."""
 
     def __init__(self, transport: Any, *args: Any, **options: Any) -> None:
         self.runtime: Runtime = transport.runtime
@@ -63,7 +63,7 @@ class Consumer(FaustConsumer):
         super().__init__(transport, *args, **options)
 
     def on_init_dependencies(self) -> Iterable[Any]:
-        """Return nothing: the app itself starts the producer, which is the transaction manager."""
+        """Return no dependencies: the app itself starts the producer (transaction manager)."""
         return []
 
     async def on_start(self) -> None:
@@ -74,11 +74,11 @@ class Consumer(FaustConsumer):
         app.flow_control.resume()
         if app.client_only or app.producer_only:
             return
-        if self.runtime.context.is_guest:
-            cast("Any", app)._crashed = Crashed(app)  # noqa: SLF001 - its creation has no hook
-        with _leaving_by_its_code(self.runtime):
+        if self.runtime.context.is_embedded:
+            cast("Any", app)._crashed = RaisingCrashEvent(app)  # noqa: SLF001 - its creation has no hook
+        with _exit_on_fatal_error(self.runtime):
             await self.runtime.start_worker()
-        log_without_effect(self.app)
+        log_ignored_settings(self.app)
         self.runtime.epochs.start()
 
     async def subscribe(self, topics: Iterable[str]) -> None:
@@ -86,18 +86,22 @@ class Consumer(FaustConsumer):
         if not self.runtime.inbox.is_running:
             return
         changelogs = self.app.tables.changelog_topics
-        names = [t for t in topics if t not in changelogs and t not in replies_of(self.app).names()]
-        with _leaving_by_its_code(self.runtime):
+        names = [
+            t
+            for t in topics
+            if t not in changelogs and t not in get_reply_reader(self.app).get_topic_names()
+        ]
+        with _exit_on_fatal_error(self.runtime):
             clients, describe = self.runtime.clients, partial(self.runtime.describe_topics, names)
-            names = await clients.answered(describe, clients.patience_s)
-            clients.patience_s = math.inf  # The worker has started.
+            names = await clients.retry_transient(describe, clients.retry_until_s)
+            clients.retry_until_s = math.inf  # The worker has started.
             if not names:
                 log.info(LogEvent.NOTHING_SUBSCRIBED)
                 return
             await self.runtime.membership.subscribe(names)
 
-    def assigned_by_group(self, assignment: Assignment) -> None:
-        """Pass a new assignment to Faust; `assignments_applied` waits until it has effect."""
+    def on_group_assigned(self, assignment: PartitionAssignment) -> None:
+        """Pass a new assignment to Faust. `wait_for_assignment` waits until it is applied."""
         tps = {TP(p.topic, p.number) for p in assignment.partitions}
         if not self.app.rebalancing:
             self.app.on_rebalance_start()
@@ -117,7 +121,7 @@ class Consumer(FaustConsumer):
         if not self.runtime.membership.assigned:
             self.end_rebalance()
 
-    async def assignments_applied(self) -> None:
+    async def wait_for_assignment(self) -> None:
         """Wait until all agents and subscriptions have the current assignment.
 
         Records that arrive before that would have no reader.
@@ -125,7 +129,7 @@ class Consumer(FaustConsumer):
         async with self._applying:
             return
 
-    async def revoked_by_group(self, partitions: frozenset[Partition]) -> None:
+    async def on_group_revoked(self, partitions: frozenset[Partition]) -> None:
         """Inform Faust about partitions that were committed and released, or lost."""
         tps = {TP(p.topic, p.number) for p in partitions}
         self.app.on_rebalance_start()
@@ -151,32 +155,33 @@ class Consumer(FaustConsumer):
     async def wait_empty(self) -> None:
         """Commit and release all partitions when the app stops."""
         if self.runtime.inbox.is_running:
-            self.runtime.name_lines()  # the apps of a process stop one after another, in one task
+            # The apps of a process stop one after another, in one task.
+            self.runtime.bind_log_context()
             if not (self.runtime.context.is_stopping or self.runtime.context.health.is_fatal):
-                with _leaving_by_its_code(self.runtime):
-                    await self.runtime.topic_watch.look_last()
-            self.runtime.stopping()
-            # The next owner repeats records that are not finished within the bound of one record.
-            bound_s = self.runtime.context.settings.record_bound_s
-            if self.runtime.clients.admin.silent_s > SILENT_AT_STOP_S:
-                bound_s = min(bound_s, STOP_IN_OUTAGE_S)
-            await self.runtime.epochs.stop(bound_s)
+                with _exit_on_fatal_error(self.runtime):
+                    await self.runtime.topic_watcher.run_final_check()
+            self.runtime.mark_stopping()
+            # The next owner repeats records that are not finished within the processing timeout.
+            timeout_s = self.runtime.context.settings.record_bound_s
+            if self.runtime.clients.admin.unresponsive_s > OUTAGE_AT_STOP_S:
+                timeout_s = min(timeout_s, STOP_IN_OUTAGE_S)
+            await self.runtime.epochs.stop(timeout_s)
 
     async def commit(self, topics: Any = None, start_new_transaction: bool = True) -> bool:  # noqa: ARG002, FBT001, FBT002 - Faust's signature
-        """Request a commit of the open epoch, for ``app.commit()``; return whether one is open."""
+        """Request a commit (``app.commit()``), and return whether an epoch is open."""
         if self.runtime.inbox.is_running and self.runtime.inbox.is_open:
             self.runtime.inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
             return True
         return False
 
     async def on_task_error(self, exc: BaseException) -> None:
-        """Do nothing: Faust would commit, and other agents would wait for each failure of one."""
+        """Do nothing. Faust would commit here, so one failed agent would make all agents wait."""
 
     async def on_stop(self) -> None:
         """Leave the group, then stop threads and clients."""
         await self.wait_empty()
         await self.runtime.membership.stop()
-        await replies_of(self.app).stop()
+        await get_reply_reader(self.app).stop()
         await self.runtime.stop()
 
     async def _drain_messages(self, fetcher: Any) -> None:
@@ -193,40 +198,40 @@ class Consumer(FaustConsumer):
         while not self.should_stop and self.runtime.inbox.is_running:
             await asyncio.sleep(1.0)
             # The commit handler sends no heartbeat during a takeover.
-            self.runtime.context.health.beat(Heartbeat.LOOP)
-            self.runtime.failures.watch()
-            self.runtime.watch()
+            self.runtime.context.health.record_heartbeat(HeartbeatSource.LOOP)
+            self.runtime.failures.check_timeouts()
+            self.runtime.run_housekeeping()
 
     @Service.task
-    async def _follow_sources(self) -> None:
-        """Check once a second how far the sources of repartition topics are read."""
-        with _leaving_by_its_code(self.runtime):
+    async def _poll_upstream_progress(self) -> None:
+        """Check once a second how far the input topics that feed repartition topics are read."""
+        with _exit_on_fatal_error(self.runtime):
             while not self.should_stop and self.runtime.inbox.is_running:
                 await asyncio.sleep(1.0)
-                await self.runtime.tasks.clocks.look()
+                await self.runtime.tasks.watermarks.poll_upstream()
 
     @Service.task
-    async def _watch_versions(self) -> None:
-        """Notice when another version of the application takes over."""
+    async def _watch_upgrade_role(self) -> None:
+        """Watch for a blue/green upgrade that changes this version's role."""
         if self.runtime.inbox.is_running:
-            with _leaving_by_its_code(self.runtime):
-                await self.runtime.succession_watch.run()
+            with _exit_on_fatal_error(self.runtime):
+                await self.runtime.upgrade_watcher.run()
 
     @Service.task
-    async def _end_run(self) -> None:
-        """Stop a bounded run as a signal would, once all its input is read."""
-        ending = self.runtime.ending
-        if self.runtime.inbox.is_running and ending.is_cut_short:
-            with _leaving_by_its_code(self.runtime):
-                await ending.reached()
+    async def _stop_bounded_run(self) -> None:
+        """Send SIGTERM to this process once a bounded run has read all its input."""
+        bounded_run = self.runtime.bounded_run
+        if self.runtime.inbox.is_running and bounded_run.is_unfinished:
+            with _exit_on_fatal_error(self.runtime):
+                await bounded_run.run_to_end()
             env.signal_self(signal.SIGTERM)
 
     @Service.task
-    async def _branch_scan(self) -> None:
-        """Resolve branches that were left in two-phase sinks, if there are such sinks."""
-        if self.runtime.inbox.is_running and self.runtime.participants.seats:
-            with _leaving_by_its_code(self.runtime):
-                await scan_for_ever(self.runtime.branches)
+    async def _scan_orphaned_branches(self) -> None:
+        """Periodically resolve orphaned prepared transactions in two-phase sinks, if any."""
+        if self.runtime.inbox.is_running and self.runtime.participants.handles:
+            with _exit_on_fatal_error(self.runtime):
+                await scan_branches_periodically(self.runtime.branches)
 
     # -- parts of Faust's interface that the engine replaces --
 
@@ -252,7 +257,7 @@ class Consumer(FaustConsumer):
         raise NotImplementedError(_NO_SEEK)
 
     async def seek_wait(self, partitions: Mapping[TP, int]) -> None:
-        """Refuse to seek; the error says why."""
+        """Raise `NotImplementedError`: seeking would break exactly-once processing."""
         raise NotImplementedError(_NO_SEEK)
 
     async def position(self, tp: TP) -> int | None:
@@ -261,24 +266,24 @@ class Consumer(FaustConsumer):
 
     def highwater(self, tp: TP) -> int:
         """Return the end offset from the client's last statistics, or 0."""
-        at = self.runtime.inflow.inputs.get(Partition(tp.topic, tp.partition))
+        at = self.runtime.intake.inputs.get(Partition(tp.topic, tp.partition))
         return 0 if at is None else at.end_offset or 0
 
     async def highwaters(self, *partitions: TP) -> Mapping[TP, int]:
         """Return current end offsets from the brokers."""
-        marks = await self.runtime.clients.admin.watermarks(
+        marks = await self.runtime.clients.admin.fetch_watermarks(
             cast("tuple[Partition, ...]", partitions)
         )
         return {TP(p.topic, p.number): mark.high for p, mark in marks.items()}
 
     async def earliest_offsets(self, *partitions: TP) -> Mapping[TP, int]:
-        marks = await self.runtime.clients.admin.watermarks(
+        marks = await self.runtime.clients.admin.fetch_watermarks(
             cast("tuple[Partition, ...]", partitions)
         )
         return {TP(p.topic, p.number): mark.low for p, mark in marks.items()}
 
     def key_partition(self, topic: str, key: bytes | None, partition: int | None = None) -> int:
-        """Return ``partition`` if it is given, else that of the key."""
+        """Return ``partition`` if it is given, otherwise the key's partition."""
         if partition is not None:
             return partition
         return self.app.producer.key_partition(topic, cast("bytes", key)).partition
@@ -291,7 +296,7 @@ class Consumer(FaustConsumer):
 
 
 @contextmanager
-def _leaving_by_its_code(runtime: Runtime) -> Generator[None]:
+def _exit_on_fatal_error(runtime: Runtime) -> Generator[None]:
     """End the worker with the exit code of an `OnceflowError`; Faust would always use 1."""
     try:
         yield
@@ -301,19 +306,19 @@ def _leaving_by_its_code(runtime: Runtime) -> Generator[None]:
 
 
 class TableManager(FaustTableManager):
-    """Faust's registry of tables; takeovers restore them."""
+    """Faust's registry of tables. It does not restore them: partition takeovers do that."""
 
     async def on_start(self) -> None:
         """Create the changelog topics and start the tables, then allow the subscription."""
-        runtime = runtime_of(self.app)
-        with _leaving_by_its_code(runtime):
-            await self.add_former_timers(runtime.clients.admin)
+        runtime = get_runtime(self.app)
+        with _exit_on_fatal_error(runtime):
+            await self.add_former_outer_join_timers(runtime.clients.admin)
             self._tables_finalized.set()
-            sources = runtime.graph.sources_of_tables()
-            await runtime.declarations.check_table_topics(
-                runtime.state_registry.sources(),
+            sources = runtime.graph.map_table_sources()
+            await runtime.topic_creator.check_table_topics(
+                runtime.state_registry.list_state_sources(),
                 sources,
-                {each.name for each in self.values() if isinstance(each, GlobalReads)},
+                {each.name for each in self.values() if isinstance(each, ReplicatedTable)},
                 {each.name for each in self.values() if isinstance(each, JoinTable)},
             )
             if runtime.inbox.is_running:
@@ -323,22 +328,25 @@ class TableManager(FaustTableManager):
             for aggregate in runtime.state_registry.aggregates:
                 await aggregate.changelog_topic.maybe_declare()
             for join in runtime.state_registry.table_joins:
-                await join.declare(sources)
+                await join.create_topics(sources)
         if runtime.inbox.is_running:
             await runtime.replicas.start(
-                [each.replica_spec for each in self.values() if isinstance(each, GlobalReads)]
+                [each.replica_spec for each in self.values() if isinstance(each, ReplicatedTable)]
             )
         self._tables_registered.set()
 
-    async def add_former_timers(self, admin: Admin) -> None:
-        """Add the timers of joins that were no inner ones before; ``admin`` finds their topics."""
+    async def add_former_outer_join_timers(self, admin: KafkaAdmin) -> None:
+        """Register the leftover timers of joins that were changed from outer to inner.
+
+        Timers are registered only if their changelog topic still exists.
+        """
         joins = {
             f"{self.app.conf.id}-{each.name}-alone-changelog": each
             for each in self.values()
-            if isinstance(each, JoinTable) and each.alone is None
+            if isinstance(each, JoinTable) and each.unmatched_timers is None
         }
-        for topic in await admin.topics(joins) if joins else ():
-            timers = joins[topic].alone = joins[topic].former_timers()
+        for topic in await admin.describe_topics(joins) if joins else ():
+            timers = joins[topic].unmatched_timers = joins[topic].former_timers()
             self.add(timers)
 
     async def on_stop(self) -> None:
@@ -354,8 +362,8 @@ class TableManager(FaustTableManager):
         """Do nothing: the takeover opens and restores tasks."""
 
     async def wait_until_recovery_completed(self) -> bool:
-        """Wait until the gate opens; return True if the app stopped instead."""
-        runtime = runtime_of(self.app)
+        """Wait until record processing starts. Return True if the app stopped instead."""
+        runtime = get_runtime(self.app)
         if not runtime.inbox.is_running:
             return False
         waiter = asyncio.ensure_future(runtime.epochs.ready.wait())
@@ -367,7 +375,7 @@ class TableManager(FaustTableManager):
 
 
 class Conductor(FaustConductor):
-    """Faust's registry of subscriptions, for batches instead of messages."""
+    """Faust's registry of subscriptions, adapted to deliver batches instead of messages."""
 
     # Every change of the subscription is a rebalance, so changes within this time are combined.
     _resubscribe_sleep_lock_seconds = 0.5
@@ -395,14 +403,14 @@ class Conductor(FaustConductor):
     def add(self, topic: TopicT) -> None:
         """Register a subscription. Reply topics are read without the consumer group."""
         if topic.value_type is ReqRepResponse:
-            replies_of(self.app).follow(cast("Topic", topic))
+            get_reply_reader(self.app).subscribe(cast("Topic", topic))
             return
         is_late = topic not in self._topics
         super().add(topic)
         if is_late and topic.active_partitions is None:
-            self._join(cast("Topic", topic))
+            self._add_late_reader(cast("Topic", topic))
 
-    def _join(self, topic: Topic) -> None:
+    def _add_late_reader(self, topic: Topic) -> None:
         """Add a new reader to partitions that are already assigned.
 
         It gets new records only, and no epoch waits for it before its first one. Records that
@@ -411,22 +419,22 @@ class Conductor(FaustConductor):
         unread: set[Partition] = set()
         for tp in cast("Any", self.app)._assignment or ():  # noqa: SLF001 - Faust's record of it
             if tp.topic in topic.topics:
-                if not self.cursors(tp):
+                if not self.get_cursors(tp):
                     unread.add(Partition(tp.topic, tp.partition))
                 self._tp_index[tp].add(topic)
         if unread:
-            runtime_of(self.app).epochs.read_unread(unread)
+            get_runtime(self.app).epochs.refetch_unread_records(unread)
 
-    def leave(self, topic: Topic) -> None:
+    def remove_subscription(self, topic: Topic) -> None:
         """Remove a subscription without readers, so that no epoch waits for it."""
         self._topics.discard(topic)
         for channels in self._tp_index.values():
             channels.discard(topic)
-        runtime_of(self.app).gate.discard(topic.cursor)
+        get_runtime(self.app).gate.discard(topic.cursor)
         topic.cursor.reset()
         topic.forget_cursor()
 
-    def cursors(self, partition: Partition) -> list[Cursor]:
+    def get_cursors(self, partition: Partition) -> list[Cursor]:
         """Return the cursors of all subscriptions of ``partition``."""
         channels = self._tp_index.get(cast("TP", partition), ())
         return [c.cursor for c in cast("list[Topic]", list(channels)) if c.is_iterator]

@@ -21,7 +21,7 @@ from yarl import URL
 
 from onceflow.decisions.commit.takeover import ResetPolicy
 from onceflow.errors import ConfigError
-from onceflow.kafka.oauth_tokens import expiry_of
+from onceflow.kafka.oauth_tokens import parse_token_expiry
 from onceflow.limits import RECORD_BOUND_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -30,44 +30,44 @@ from onceflow.settings import PREFERRED_NAMES, SETTING_NAMES, SIMILAR
 log = EventLogger(__name__)
 
 
-class Becomes(NamedTuple):
+class SettingTranslation(NamedTuple):
     """The onceflow setting, or ``kafka.<option>`` of librdkafka, that replaces a Faust setting."""
 
     name: str
     convert: Callable[[Any], object]
 
 
-def _ms(seconds: float) -> int:
+def _to_ms(seconds: float) -> int:
     return round(seconds * 1000)
 
 
-def _lower(flag: object) -> str:
+def _format_bool_option(flag: object) -> str:
     return str(flag).lower()
 
 
-HONOURED: Mapping[str, Becomes] = {
-    "broker_commit_interval": Becomes("commit_interval_ms", _ms),
-    "broker_commit_every": Becomes("commit_records", int),
-    "broker_session_timeout": Becomes("session_timeout_ms", _ms),
-    "broker_max_poll_records": Becomes("run_records", int),
-    "stream_processing_timeout": Becomes(
+TRANSLATIONS: Mapping[str, SettingTranslation] = {
+    "broker_commit_interval": SettingTranslation("commit_interval_ms", _to_ms),
+    "broker_commit_every": SettingTranslation("commit_records", int),
+    "broker_session_timeout": SettingTranslation("session_timeout_ms", _to_ms),
+    "broker_max_poll_records": SettingTranslation("run_records", int),
+    "stream_processing_timeout": SettingTranslation(
         "record_bound_s", lambda seconds: min(seconds, RECORD_BOUND_S_MAX)
     ),
-    "consumer_group_instance_id": Becomes("worker_id", str),
-    "broker_heartbeat_interval": Becomes("kafka.heartbeat.interval.ms", _ms),
-    "broker_max_poll_interval": Becomes("kafka.max.poll.interval.ms", _ms),
-    "broker_check_crcs": Becomes("kafka.check.crcs", _lower),
-    "consumer_max_fetch_size": Becomes("kafka.max.partition.fetch.bytes", int),
-    "consumer_metadata_max_age_ms": Becomes("kafka.metadata.max.age.ms", int),
-    "consumer_connections_max_idle_ms": Becomes("kafka.connections.max.idle.ms", int),
-    "producer_metadata_max_age_ms": Becomes("kafka.metadata.max.age.ms", int),
-    "producer_connections_max_idle_ms": Becomes("kafka.connections.max.idle.ms", int),
-    "producer_compression_type": Becomes("kafka.compression.type", str),
-    "producer_linger": Becomes("kafka.linger.ms", _ms),
-    "producer_max_batch_size": Becomes("kafka.batch.size", int),
-    "producer_max_request_size": Becomes("kafka.message.max.bytes", int),
+    "consumer_group_instance_id": SettingTranslation("worker_id", str),
+    "broker_heartbeat_interval": SettingTranslation("kafka.heartbeat.interval.ms", _to_ms),
+    "broker_max_poll_interval": SettingTranslation("kafka.max.poll.interval.ms", _to_ms),
+    "broker_check_crcs": SettingTranslation("kafka.check.crcs", _format_bool_option),
+    "consumer_max_fetch_size": SettingTranslation("kafka.max.partition.fetch.bytes", int),
+    "consumer_metadata_max_age_ms": SettingTranslation("kafka.metadata.max.age.ms", int),
+    "consumer_connections_max_idle_ms": SettingTranslation("kafka.connections.max.idle.ms", int),
+    "producer_metadata_max_age_ms": SettingTranslation("kafka.metadata.max.age.ms", int),
+    "producer_connections_max_idle_ms": SettingTranslation("kafka.connections.max.idle.ms", int),
+    "producer_compression_type": SettingTranslation("kafka.compression.type", str),
+    "producer_linger": SettingTranslation("kafka.linger.ms", _to_ms),
+    "producer_max_batch_size": SettingTranslation("kafka.batch.size", int),
+    "producer_max_request_size": SettingTranslation("kafka.message.max.bytes", int),
 }
-"""Faust settings that are replaced by one of onceflow or librdkafka."""
+"""The Faust settings that translate to an onceflow setting or a librdkafka option."""
 
 USED_BY_FAUST = frozenset(
     {
@@ -86,7 +86,7 @@ USED_BY_FAUST = frozenset(
 )
 """Settings that mean the same as in Faust and are read from ``app.conf``."""
 
-WITHOUT_EFFECT: Mapping[str, str] = {
+IGNORED_SETTINGS: Mapping[str, str] = {
     "broker_api_version": "librdkafka negotiates API versions with the brokers",
     "consumer_api_version": "librdkafka negotiates API versions with the brokers",
     "producer_api_version": "librdkafka negotiates API versions with the brokers",
@@ -118,7 +118,7 @@ WITHOUT_EFFECT: Mapping[str, str] = {
 STORE = "rocksdb://"
 """The store that Faust's banner shows."""
 
-PARTS = (
+CLASS_SETTINGS = (
     "Agent",
     "Stream",
     "Table",
@@ -128,7 +128,7 @@ PARTS = (
     "TableManager",
     "Topic",
 )
-"""Settings for classes that the engine replaces."""
+"""The Faust settings that name classes which the engine replaces with its own."""
 _OLD_NAMES = {
     "broker_client_id": "client_id",
     "producer_linger": "producer_linger_ms",
@@ -141,8 +141,8 @@ _OLD_NAMES = {
 """Deprecated names that Faust still accepts."""
 
 
-def refuse_misspelt(names: Iterable[str]) -> None:
-    """Refuse arguments of an app that are almost a setting of ours. Faust ignores unknown ones."""
+def check_argument_spelling(names: Iterable[str]) -> None:
+    """Raise `ConfigError` for a misspelt onceflow setting, which Faust would ignore."""
     for name in names:
         if name in SETTING_NAMES or name in faust.Settings.SETTINGS:
             continue
@@ -154,7 +154,7 @@ def refuse_misspelt(names: Iterable[str]) -> None:
             )
 
 
-def is_explicit(app: AppT, name: str, conf: Any = None) -> bool:
+def is_setting_explicit(app: AppT, name: str, conf: Any = None) -> bool:
     """Return whether Faust's setting ``name`` was set explicitly.
 
     While the app is being configured, ``conf`` has to be its settings object.
@@ -162,8 +162,8 @@ def is_explicit(app: AppT, name: str, conf: Any = None) -> bool:
     faust_app = app
     settings = faust_app.conf if conf is None else conf
     param = settings.SETTINGS[name]
-    for given in (_arguments(faust_app), _source(faust_app)):
-        if given.get(name) is not None or given.get(_OLD_NAMES.get(name, name)) is not None:
+    for source in (_get_app_arguments(faust_app), _load_config_source(faust_app)):
+        if source.get(name) is not None or source.get(_OLD_NAMES.get(name, name)) is not None:
             return True
     if param.env_name is not None and settings.getenv(param.env_name) is not None:
         return True
@@ -175,34 +175,34 @@ def is_explicit(app: AppT, name: str, conf: Any = None) -> bool:
     )
 
 
-def replication_factor(app: AppT, wanted: int | None = None) -> int:
+def resolve_replication_factor(app: AppT, wanted: int | None = None) -> int:
     """Return the replication factor of a new topic; -1 means the brokers' default.
 
     Faust's default of 1 is ignored unless it was set: the state would be lost with one broker.
     """
-    if is_explicit(app, "topic_replication_factor"):
+    if is_setting_explicit(app, "topic_replication_factor"):
         return wanted or int(app.conf.topic_replication_factor)
     if wanted is None or wanted == app.conf.topic_replication_factor:
         return -1
     return wanted
 
 
-def _arguments(app: Any) -> Mapping[str, Any]:
+def _get_app_arguments(app: Any) -> Mapping[str, Any]:
     return app._default_options[1]  # noqa: SLF001 - Faust's own record of the arguments
 
 
-def _source(app: Any) -> Mapping[str, Any]:
+def _load_config_source(app: Any) -> Mapping[str, Any]:
     source = app._config_source  # noqa: SLF001
     return app._load_settings_from_source(source, silent=True) if source else {}  # noqa: SLF001
 
 
-def translated(app: AppT) -> dict[str, object]:
+def translate_faust_settings(app: AppT) -> dict[str, object]:
     """Return the app's explicit Faust settings as arguments of `Settings.load`."""
     conf = app.conf
-    arguments: dict[str, object] = dict(credentials(conf))
-    for name, becomes in HONOURED.items():
-        if is_explicit(app, name):
-            arguments[becomes.name] = becomes.convert(getattr(conf, name))
+    arguments: dict[str, object] = dict(translate_credentials(conf))
+    for name, translation in TRANSLATIONS.items():
+        if is_setting_explicit(app, name):
+            arguments[translation.name] = translation.convert(getattr(conf, name))
     policies = [policy.value for policy in ResetPolicy]
     if conf.consumer_auto_offset_reset not in (None, *policies):
         raise ConfigError(
@@ -211,7 +211,7 @@ def translated(app: AppT) -> dict[str, object]:
             "partitions without a committed offset; if Kafka has lost a committed offset, the "
             "worker always stops."
         )
-    if is_explicit(app, "producer_partitioner"):
+    if is_setting_explicit(app, "producer_partitioner"):
         raise ConfigError(
             "producer_partitioner is not supported: a key could be sent to a different partition "
             "than the one that holds its state, and tables would then have two separate entries "
@@ -221,19 +221,22 @@ def translated(app: AppT) -> dict[str, object]:
     return arguments
 
 
-def named_by_the_app(app: AppT, message: str) -> str:
-    """Return a hint which Faust settings caused the settings in an error message, or ""."""
+def format_setting_origins(app: AppT, message: str) -> str:
+    """Return a hint for an error message that mentions translated settings, or "".
+
+    The hint names the Faust setting from which each mentioned setting was translated.
+    """
     found = [
         f"{becomes.name} comes from the app's Faust setting {name}."
-        for name, becomes in HONOURED.items()
-        if becomes.name in message and is_explicit(app, name)
+        for name, becomes in TRANSLATIONS.items()
+        if becomes.name in message and is_setting_explicit(app, name)
     ]
     return "\n" + " ".join(found) if found else ""
 
 
-def without_effect(app: AppT) -> dict[str, str]:
+def find_ignored_settings(app: AppT) -> dict[str, str]:
     """Return the settings and features of the app that have no effect, each with the reason."""
-    found = {name: why for name, why in WITHOUT_EFFECT.items() if is_explicit(app, name)}
+    found = {name: why for name, why in IGNORED_SETTINGS.items() if is_setting_explicit(app, name)}
     sensors = {app.monitor, *app.sensors}
     for name in sorted({type(each).__name__ for each in sensors if type(each) is not Monitor}):
         found[name] = (
@@ -244,16 +247,18 @@ def without_effect(app: AppT) -> dict[str, str]:
     return found
 
 
-def log_without_effect(app: AppT) -> None:
+def log_ignored_settings(app: AppT) -> None:
     """Log the settings and features of the app that have no effect."""
-    for name, why in without_effect(app).items():
+    for name, why in find_ignored_settings(app).items():
         log.info(LogEvent.SETTING_WITHOUT_EFFECT, setting=name, reason=why)
 
 
-def check_classes(app: AppT) -> None:
-    """Check that the app sets no own classes for parts that the engine replaces."""
-    given = {**_arguments(app), **_source(app)}
-    named = [f"{name}={given[name]}" for name in PARTS if given.get(name) is not None]
+def check_no_class_overrides(app: AppT) -> None:
+    """Raise `ConfigError` if the app overrides a Faust class that the engine replaces."""
+    explicit = {**_get_app_arguments(app), **_load_config_source(app)}
+    named = [
+        f"{name}={explicit[name]}" for name in CLASS_SETTINGS if explicit.get(name) is not None
+    ]
     if named:
         raise ConfigError(
             f"The app sets {', '.join(named)}, but exactly-once processing depends on onceflow's "
@@ -264,30 +269,34 @@ def check_classes(app: AppT) -> None:
         )
 
 
-def has_worker_class(app: AppT) -> bool:
-    return {**_arguments(app), **_source(app)}.get("Worker") is not None
+def has_custom_worker_class(app: AppT) -> bool:
+    return {**_get_app_arguments(app), **_load_config_source(app)}.get("Worker") is not None
 
 
-def credentials(conf: Any) -> dict[str, object]:
+def translate_credentials(conf: Any) -> dict[str, object]:
     """Return librdkafka's options for the app's ``broker_credentials`` or ``ssl_context``."""
-    given, context = conf.broker_credentials, conf.ssl_context
-    if given is None:
-        return {} if context is None else {"kafka.security.protocol": "SSL", **_trust(context)}
-    options: dict[str, object] = {"kafka.security.protocol": given.protocol.value}
-    if isinstance(given, SSLCredentials):
-        return {**options, **_trust(given.context)}
-    options["kafka.sasl.mechanism"] = given.mechanism.value
-    if isinstance(given, OAuthCredentials):
-        options["kafka.oauth_cb"] = partial(_token_of, given.oauth_cb)
-    elif isinstance(given, GSSAPICredentials):
-        options["kafka.sasl.kerberos.service.name"] = given.kerberos_service_name
-    elif isinstance(given, SASLCredentials):
-        options["kafka.sasl.username"] = given.username
-        options["kafka.sasl.password"] = given.password
-    return {**options, **_trust(given.ssl_context)}
+    credentials, context = conf.broker_credentials, conf.ssl_context
+    if credentials is None:
+        return (
+            {}
+            if context is None
+            else {"kafka.security.protocol": "SSL", **_translate_ssl_context(context)}
+        )
+    options: dict[str, object] = {"kafka.security.protocol": credentials.protocol.value}
+    if isinstance(credentials, SSLCredentials):
+        return {**options, **_translate_ssl_context(credentials.context)}
+    options["kafka.sasl.mechanism"] = credentials.mechanism.value
+    if isinstance(credentials, OAuthCredentials):
+        options["kafka.oauth_cb"] = partial(_fetch_oauth_token, credentials.oauth_cb)
+    elif isinstance(credentials, GSSAPICredentials):
+        options["kafka.sasl.kerberos.service.name"] = credentials.kerberos_service_name
+    elif isinstance(credentials, SASLCredentials):
+        options["kafka.sasl.username"] = credentials.username
+        options["kafka.sasl.password"] = credentials.password
+    return {**options, **_translate_ssl_context(credentials.ssl_context)}
 
 
-def _trust(context: ssl.SSLContext | None) -> dict[str, object]:
+def _translate_ssl_context(context: ssl.SSLContext | None) -> dict[str, object]:
     """Return librdkafka's options for the CA certificates and checks of an SSL context.
 
     The client certificate cannot be read from a context. It has to be set with
@@ -306,14 +315,16 @@ def _trust(context: ssl.SSLContext | None) -> dict[str, object]:
     return options
 
 
-async def _token_of(provider: Any, _config: str | None) -> tuple[str, float, str, dict[str, str]]:
-    """Return a token of aiokafka's token provider in the form of ``oauth_cb``."""
+async def _fetch_oauth_token(
+    provider: Any, _config: str | None
+) -> tuple[str, float, str, dict[str, str]]:
+    """Fetch a token from an aiokafka token provider, in the format of ``oauth_cb``."""
     token = await provider.token()
     extensions = provider.extensions() if isinstance(provider, AbstractTokenProvider) else None
-    return token, expiry_of(token), "", dict(extensions or {})
+    return token, parse_token_expiry(token), "", dict(extensions or {})
 
 
-def change_quietly(conf: Any, name: str, value: object) -> None:
-    """Change a setting that was read before; Faust would warn of that."""
+def set_without_warning(conf: Any, name: str, value: object) -> None:
+    """Change a Faust setting that was already read, bypassing Faust's warning."""
     setting = conf.SETTINGS[name]
     setting.on_set(conf, setting.to_python(conf, value))

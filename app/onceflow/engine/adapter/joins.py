@@ -1,10 +1,10 @@
 """``app.join``: two topics as one stream of pairs.
 
-An agent of the app reads both topics, and lets each record look for its partners (`join_table`).
+An agent of the app reads both topics, and looks up the matches of each record (`join_table`).
 The pairs go through a topic of the application to the readers of the join, in the same transaction,
 as with ``group_by``. So a pair is a record like any other: it is processed exactly once, and if an
 agent fails on it, that agent's ``on_error`` applies. With ``at_once`` the user's agent reads both
-topics itself (`Joining`).
+topics itself (`DirectJoinInput`).
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from faust.types.agents import AgentFun
 from mode.utils.times import want_seconds
 
 from onceflow.columns.batch import RecordBatch
-from onceflow.columns.json_decoding import decoded
+from onceflow.columns.json_decoding import decode_column
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, Side
-from onceflow.engine.adapter.record_fields import columns_of
+from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, JoinSide
+from onceflow.engine.adapter.record_fields import build_record_batch
 from onceflow.engine.adapter.topic import Topic
-from onceflow.engine.clients.context import DeclaredJoin, context_of
+from onceflow.engine.clients.context import DeclaredJoin, get_context
 from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_CONFIG
 from onceflow.engine.execution.event import RecordEvent, current_record
-from onceflow.engine.output.sender import takes_batches
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.serde.schema_codec import NamingCodec, naming_codec
-from onceflow.engine.serde.topic_codecs import Codecs
-from onceflow.engine.tables.join_table import JoinTable, Met
-from onceflow.engine.tables.timers import RestingTimers, Timers
-from onceflow.engine.topology.agent_inspection import topic_names
+from onceflow.engine.output.sender import can_send_batch
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.serde.schema_codec import SchemaAwareCodec, get_schema_aware_codec
+from onceflow.engine.serde.topic_codecs import TopicCodecs
+from onceflow.engine.tables.join_table import JoinTable, StreamJoinResults
+from onceflow.engine.tables.timers import DormantTimers, Timers
+from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.errors import ConfigError
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.observe import catalogue
 from onceflow.state.join_buffer_rows import pack_pair, unpack_pair
 
@@ -45,11 +45,11 @@ if TYPE_CHECKING:
     from onceflow.engine.adapter.stream import Stream
 
 _PAIRS_PER_TURN: Final = 256
-"""Pairs of one record that are sent before other tasks of the event loop run: some 2 ms."""
+"""The number of pairs to send before yielding to the event loop: about 2 ms of work."""
 
 
 class JoinArguments(NamedTuple):
-    """The arguments of ``app.join`` besides the topics, as the user gave them."""
+    """The unvalidated arguments of ``app.join``, other than the topics."""
 
     within: Any
     grace: Any
@@ -59,8 +59,8 @@ class JoinArguments(NamedTuple):
     partitions: int | None
 
 
-class Inputs(Topic):
-    """The topics of a join, read without decoding anything."""
+class JoinInputTopics(Topic):
+    """The input topics of a join, read as raw bytes."""
 
     def __init__(self, app: AppT, *, given: Mapping[str, Topic], **options: Any) -> None:
         super().__init__(app, **options)
@@ -70,46 +70,49 @@ class Inputs(Topic):
         return {**super()._clone_args(), "given": self.given}
 
     @property
-    def codecs(self) -> Codecs:
+    def codecs(self) -> TopicCodecs:
         """Functions that leave keys and values as they are."""
-        return _AS_THEY_ARE
+        return _IDENTITY_CODECS
 
 
-def topic_as_read(app: AppT, name: str) -> Topic:
-    """Return a topic as its readers describe it, else as the app does where it sends to it.
+def find_declared_topic(app: AppT, name: str) -> Topic:
+    """Return the `Topic` with which the app reads, or else writes, the named topic.
 
-    Agents have their descriptions before they run, streams without an agent only while they run.
+    An agent's topic is known before it runs. Another stream's topic is known only while that stream
+    runs.
     """
     agents = [each.channel for each in app.agents.values()]
     topics = [each for each in (*agents, *app.topics) if isinstance(each, Topic)]
     found = next((each for each in topics if name in each.topics), None)
-    if isinstance(found, Inputs):
+    if isinstance(found, JoinInputTopics):
         return found.given[name]
-    found = found or context_of(app).described.get(name)
+    found = found or get_context(app).described.get(name)
     return cast("Topic", app.topic(name) if found is None else found)
 
 
-def _as_it_is(encoded: Any) -> Any:
+def _identity(encoded: Any) -> Any:
     return encoded
 
 
-_AS_THEY_ARE: Final = Codecs(_as_it_is, _as_it_is, _as_it_is, _as_it_is)
+_IDENTITY_CODECS: Final = TopicCodecs(_identity, _identity, _identity, _identity)
 
 
-def _named_in(topic: Topic, values: list[bytes | None]) -> Iterable[bytes | None]:
-    codec = naming_codec(topic.value_serializer)
-    return () if codec is None else codec.naming(values)
+def _select_schema_encoded_values(
+    topic: Topic, values: list[bytes | None]
+) -> Iterable[bytes | None]:
+    codec = get_schema_aware_codec(topic.value_serializer)
+    return () if codec is None else codec.iter_schema_payloads(values)
 
 
 class PairCodec(Codec):
-    """Codec of pairs; each value is encoded as its own topic says."""
+    """Encodes the pairs of a join, each side with the codec of its input topic."""
 
     def __init__(self, children: Any = None, *, left: Topic, right: Topic) -> None:
         super().__init__(children, left=left, right=right)
         self.topics = left, right
 
     def decode(self, pair: bytes | None) -> tuple[Any, Any] | None:
-        """Return both values, None for a missing one."""
+        """Decode a pair into its left and right values. A missing side is None."""
         return None if pair is None else self._loads(pair)
 
     def _loads(self, s: bytes) -> tuple[Any, Any]:
@@ -132,18 +135,18 @@ class PairCodec(Codec):
         )
 
 
-class NamingPairCodec(PairCodec, NamingCodec):
-    """The same, if values of a topic name schemas."""
+class SchemaPairCodec(PairCodec, SchemaAwareCodec):
+    """A pair codec for inputs whose values carry Schema Registry ids."""
 
-    def naming(self, values: Sequence[bytes | None]) -> Iterable[bytes | None]:
+    def iter_schema_payloads(self, values: Sequence[bytes | None]) -> Iterable[bytes | None]:
         pairs = [unpack_pair(value) for value in values if value is not None]
         left, right = self.topics
-        yield from _named_in(left, [value for value, _ in pairs])
-        yield from _named_in(right, [value for _, value in pairs])
+        yield from _select_schema_encoded_values(left, [value for value, _ in pairs])
+        yield from _select_schema_encoded_values(right, [value for _, value in pairs])
 
 
-class SeenPair(Sequence[Any]):
-    """A pair for functions that only look at it: a value is decoded when it is asked for."""
+class LazyPair(Sequence[Any]):
+    """A read-only join pair that decodes each side on first access."""
 
     __slots__ = ("_topics", "_values")
 
@@ -168,30 +171,35 @@ class Pairs(Topic):
     topic. Like any `Topic`, it can be read by agents, joined again or repartitioned.
     """
 
-    inputs: Joining
+    inputs: DirectJoinInput
 
     @property
-    def decode_seen(self) -> Callable[[Any], Any]:
-        """A decoder for functions that only look at pairs, mostly at one of both values."""
-        return partial(SeenPair, cast("PairCodec", self.schema.value_serializer).topics)
+    def read_only_decoder(self) -> Callable[[Any], Any]:
+        """A decoder that decodes each side of a pair only when it is accessed.
+
+        It is for functions that only read the pair, because they mostly need one side.
+        """
+        return partial(LazyPair, cast("PairCodec", self.schema.value_serializer).topics)
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
         stop, columns = super().columns(event, stop)
-        columns.halves = partial(self._halves, columns)
+        columns.halves = partial(self._split_pairs, columns)
         return stop, columns
 
-    def _halves(self, columns: RecordBatch) -> tuple[RecordBatch, RecordBatch]:
-        pairs = decoded("value", columns.values, unpack_pair, columns.blame)
+    def _split_pairs(self, columns: RecordBatch) -> tuple[RecordBatch, RecordBatch]:
+        pairs = decode_column("value", columns.values, unpack_pair, columns.blame)
         lefts, rights = zip(*pairs, strict=True)
-        return self.sides_of(columns, [*lefts], [*rights])
+        return self.build_side_batches(columns, [*lefts], [*rights])
 
-    def sides_of(
+    def build_side_batches(
         self, pairs: RecordBatch, lefts: list[bytes | None], rights: list[bytes | None]
     ) -> tuple[RecordBatch, RecordBatch]:
-        """Return the encoded values of pairs as two batches."""
+        """Build one batch for the left values of the pairs, and one for the right values."""
         place, times = (pairs.topic, pairs.partition, pairs.keys), (pairs.offsets, pairs.timestamps)
         left, right = cast("PairCodec", self.schema.value_serializer).topics
-        return columns_of(left, *place, lefts, *times), columns_of(right, *place, rights, *times)
+        return build_record_batch(left, *place, lefts, *times), build_record_batch(
+            right, *place, rights, *times
+        )
 
     def at_once(self) -> Topic:
         """Return an input that delivers the pairs to one agent without an intermediate topic.
@@ -205,32 +213,34 @@ class Pairs(Topic):
         return self.inputs
 
     @property
-    def codecs(self) -> Codecs:
+    def codecs(self) -> TopicCodecs:
         if self._codecs is None:
             codec = cast("PairCodec", self.schema.value_serializer)
             self._codecs = super().codecs._replace(decode_value=codec.decode)
         return self._codecs
 
 
-class Joining(Inputs):
-    """Both topics of a join, whose reader gets the pairs that their records make.
+class DirectJoinInput(JoinInputTopics):
+    """Both input topics of a join, read by one agent that receives the matching pairs directly.
 
-    The topic of the pairs is read as well: records without a partner come through it, and so does
-    what was sent there when another agent read the join.
+    The topic of pairs is read as well. It carries unmatched records, and pairs that were sent while
+    another agent read the join.
     """
 
     def __init__(self, app: AppT, *, waiting: JoinTable, pairs: Pairs, **options: Any) -> None:
         super().__init__(app, **options)
         self.waiting, self.pairs = waiting, pairs
-        self.joining = (waiting,)
+        self.join_tables = (waiting,)
 
     def _clone_args(self) -> Mapping[str, Any]:
         return {**super()._clone_args(), "waiting": self.waiting, "pairs": self.pairs}
 
     def __aiter__(self) -> Any:
         app, own = self.app, frozenset(map(str, self.pairs.topics))
-        readers = [each.name for each in app.agents.values() if own & {*topic_names(each.channel)}]
-        readers += [each.name for each in app.tables.values() if own & each.followed]
+        readers = [
+            each.name for each in app.agents.values() if own & {*get_topic_names(each.channel)}
+        ]
+        readers += [each.name for each in app.tables.values() if own & each.materialized_topics]
         if len(readers) > 1:
             raise ConfigError(
                 f"The join {self.waiting.name} has several readers "
@@ -239,8 +249,8 @@ class Joining(Inputs):
             )
         return super().__aiter__()
 
-    def reading(self) -> tuple[Callable[[Any], Any], Callable[[Run], Any]]:
-        """Refuse to give single records."""
+    def reading(self) -> tuple[Callable[[Any], Any], Callable[[RecordRun], Any]]:
+        """Raise `ConfigError`: a direct join can only be read in batches."""
         raise ConfigError(
             f"The join {self.waiting.name} uses at_once(), so its results can only be read with "
             "`async for batch in stream.batches()`. No records were processed. Read them as "
@@ -248,52 +258,61 @@ class Joining(Inputs):
         )
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
-        """Return the pairs that unread records make, as columns. They may be none."""
+        """Join the unread records and return the resulting pairs as columns, which may be empty."""
         run = event.batch.run
         if run.topic in self.pairs.topics:
             return self.pairs.columns(event, stop)
-        stop, met = self.waiting.meet(event, stop)
-        nothing: list[bytes | None] = [None] * len(met.keys)
-        pairs = RecordBatch(run.topic, run.number, met.keys, nothing, met.offsets, met.times_ms)
-        pairs.halves = partial(self.pairs.sides_of, pairs, met.lefts, met.rights)
+        stop, results = self.waiting.join_records(event, stop)
+        nothing: list[bytes | None] = [None] * len(results.keys)
+        pairs = RecordBatch(
+            run.topic, run.number, results.keys, nothing, results.offsets, results.times_ms
+        )
+        pairs.halves = partial(self.pairs.build_side_batches, pairs, results.lefts, results.rights)
         return stop, pairs
 
 
-def joined(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> Pairs:
-    """Declare a join; returns the topic of its pairs."""
-    topics = _topic(app, left), _topic(app, right)
+def declare_join(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> Pairs:
+    """Declare a stream-stream join, and return the topic of its pairs."""
+    topics = _resolve_topic(app, left), _resolve_topic(app, right)
     name = arguments.name or "-".join([*topics[0].topics, *topics[1].topics])
     if name in app.tables:
         raise ConfigError(
             f"A table or join named {name} already exists. No records were processed. Give this "
             "join a different name=."
         )
-    interval, kind = _interval(name, arguments), _kind(name, arguments.how)
-    pairs = _pairs(app, name, topics, arguments.partitions)
+    interval, kind = _parse_interval(name, arguments), _parse_join_kind(name, arguments.how)
+    pairs = _create_pairs_topic(app, name, topics, arguments.partitions)
     options = {"partitions": arguments.partitions, "beacon": app.tables.beacon}
-    alone, timers = None, partial(_timers, app, f"{name}-alone", pairs, interval, options)
-    if kind is not JoinKind.INNER:
-        alone = timers(Timers)
-        app.tables.add(alone)
-    given = {str(topic): each for each in topics for topic in each.topics}
-    sides = {
-        topic: [side for side, each in zip(Side, topics, strict=True) if topic in each.topics]
-        for topic in given
-    }
-    waiting = JoinTable(
-        app, interval, sides, alone, kind, name=name, late=arguments.late, **options
+    unmatched_timers, timers = (
+        None,
+        partial(_create_unmatched_timers, app, f"{name}-alone", pairs, interval, options),
     )
-    waiting.former_timers = partial(timers, RestingTimers)
-    own = pairs.topics if alone is None else [*pairs.topics, alone.changelog_topic_name]
-    waiting.alike = frozenset(map(str, own))
-    app.tables.add(waiting)
-    _read(waiting, pairs, Inputs(app, given=given, topics=sorted(given)))
-    given |= dict.fromkeys(map(str, pairs.topics), pairs)
-    pairs.inputs = Joining(
-        app, given=given, waiting=waiting, pairs=pairs, topics=[*given], root=pairs
+    if kind is not JoinKind.INNER:
+        unmatched_timers = timers(Timers)
+        app.tables.add(unmatched_timers)
+    inputs = {str(topic): each for each in topics for topic in each.topics}
+    sides = {
+        topic: [side for side, each in zip(JoinSide, topics, strict=True) if topic in each.topics]
+        for topic in inputs
+    }
+    join_table = JoinTable(
+        app, interval, sides, unmatched_timers, kind, name=name, late=arguments.late, **options
+    )
+    join_table.former_timers = partial(timers, DormantTimers)
+    own = (
+        pairs.topics
+        if unmatched_timers is None
+        else [*pairs.topics, unmatched_timers.changelog_topic_name]
+    )
+    join_table.alike = frozenset(map(str, own))
+    app.tables.add(join_table)
+    _add_join_agent(join_table, pairs, JoinInputTopics(app, given=inputs, topics=sorted(inputs)))
+    inputs |= dict.fromkeys(map(str, pairs.topics), pairs)
+    pairs.inputs = DirectJoinInput(
+        app, given=inputs, waiting=join_table, pairs=pairs, topics=[*inputs], root=pairs
     )
     left_nodes, right_nodes = (tuple([f"topic:{name}" for name in each.topics]) for each in topics)
-    runtime_of(app).context.joins.append(
+    get_runtime(app).context.joins.append(
         DeclaredJoin(
             name,
             left_nodes,
@@ -306,11 +325,11 @@ def joined(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> Pairs:
     return pairs
 
 
-def _topic(app: AppT, given: Any) -> Topic:
-    topic = app.topic(given) if isinstance(given, str) else given
-    if not isinstance(topic, Topic) or isinstance(topic, Joining):
+def _resolve_topic(app: AppT, source: Any) -> Topic:
+    topic = app.topic(source) if isinstance(source, str) else source
+    if not isinstance(topic, Topic) or isinstance(topic, DirectJoinInput):
         raise ConfigError(
-            f"app.join() takes topics, but got {given!r}. No records were processed. Pass "
+            f"app.join() takes topics, but got {source!r}. No records were processed. Pass "
             "app.topic(...), a topic name, or the result of another app.join(). To join a "
             "transformed stream, write it to a topic first with stream.group_by(..., topic=...) or "
             "stream.through(...). See app/docs/joins.md."
@@ -318,7 +337,7 @@ def _topic(app: AppT, given: Any) -> Topic:
     return topic
 
 
-def _interval(name: str, arguments: JoinArguments) -> JoinInterval:
+def _parse_interval(name: str, arguments: JoinArguments) -> JoinInterval:
     try:
         first, last = arguments.within
         times_ms = [round(want_seconds(each) * 1000) for each in (first, last, arguments.grace)]
@@ -334,7 +353,7 @@ def _interval(name: str, arguments: JoinArguments) -> JoinInterval:
         raise ConfigError(f"Join {name}: {error}") from error
 
 
-def _kind(name: str, how: str) -> JoinKind:
+def _parse_join_kind(name: str, how: str) -> JoinKind:
     try:
         return JoinKind(how)
     except ValueError as error:
@@ -344,11 +363,16 @@ def _kind(name: str, how: str) -> JoinKind:
         ) from error
 
 
-def _pairs(app: AppT, name: str, topics: tuple[Topic, Topic], partitions: int | None) -> Pairs:
-    """Return the topic that the pairs go through. Its clock follows those of both topics."""
+def _create_pairs_topic(
+    app: AppT, name: str, topics: tuple[Topic, Topic], partitions: int | None
+) -> Pairs:
+    """Declare the internal topic for the join's results.
+
+    The topic's watermark is derived from the watermarks of both inputs.
+    """
     left, right = topics
-    are_named = any(naming_codec(each.value_serializer) for each in topics)
-    codec = NamingPairCodec if are_named else PairCodec
+    has_schemas = any(get_schema_aware_codec(each.value_serializer) for each in topics)
+    codec = SchemaPairCodec if has_schemas else PairCodec
     pairs = Pairs(
         app,
         topics=[f"{app.conf.id}-{name}{PAIRS_SUFFIX}"],
@@ -359,36 +383,38 @@ def _pairs(app: AppT, name: str, topics: tuple[Topic, Topic], partitions: int | 
         internal=True,
         config=REPARTITION_CONFIG,
     )
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     runtime.context.repartition_topics.update(pairs.topics)
-    runtime.graph.add_origins(map(str, pairs.topics), map(str, [*left.topics, *right.topics]))
+    runtime.graph.add_forwarding_edges(
+        map(str, pairs.topics), map(str, [*left.topics, *right.topics])
+    )
     return pairs
 
 
-def _timers(
+def _create_unmatched_timers(
     app: AppT,
     name: str,
     pairs: Topic,
     interval: JoinInterval,
     options: dict[str, Any],
-    made: type[Timers],
+    timers_class: type[Timers],
 ) -> Timers:
-    """Return the timers of records that have had no partner so far."""
+    """Create the timers that emit the unmatched records of an outer join."""
 
-    async def come_alone(_: str, content: bytes) -> None:
+    async def emit_unmatched(_: str, content: bytes) -> None:
         record = cast("RecordEvent", current_record())
         key, value = unpack_pair(content)
-        runtime_of(app).context.metrics.update(
-            catalogue.JOINED_ALONE, 1, name.removesuffix("-alone")
+        get_runtime(app).context.metrics.update(
+            catalogue.JOINED_UNMATCHED, 1, name.removesuffix("-alone")
         )
         await pairs.send(
             key=key, value=value, partition=record.batch.number, timestamp=record.timestamp
         )
 
-    waiting = made(
+    timers = timers_class(
         app,
         name=name,
-        on_window_close=come_alone,
+        on_window_close=emit_unmatched,
         grace=interval.grace_ms / 1000,
         clock="event",
         ahead_ms=max(interval.last_ms, -interval.first_ms, 0) + 1,
@@ -396,40 +422,40 @@ def _timers(
         value_type=bytes,
         **options,
     )
-    waiting.split_keys = None  # each partition has its own records
-    return waiting
+    timers.split_keys = None  # each partition has its own records
+    return timers
 
 
-def _read(waiting: JoinTable, pairs: Topic, inputs: Inputs) -> None:
+def _add_join_agent(join_table: JoinTable, pairs: Topic, inputs: JoinInputTopics) -> None:
     """Add the agent that reads both topics."""
     app = inputs.app
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
 
     async def join(stream: Stream) -> None:
         sent = 0
-        async for met in stream.parts(waiting.meet):
+        async for met in stream.parts(join_table.join_records):
             number = cast("RecordEvent", current_record()).batch.number
-            await _send(pairs, number, met)
+            await _send_pairs(pairs, number, met)
             sent += len(met.keys)
             if sent >= runtime.context.settings.commit_records and runtime.inbox.is_open:
-                # A few records of a busy key may make more pairs than an epoch should have.
+                # A few records of a hot key may produce more pairs than an epoch should have.
                 sent = 0
                 runtime.inbox.post(ev.CommitDue(ev.CommitReason.RECORDS))
 
-    app.agent(inputs, name=f"{waiting.name}-join")(cast("AgentFun", join))
+    app.agent(inputs, name=f"{join_table.name}-join")(cast("AgentFun", join))
 
 
-async def _send(pairs: Topic, number: int, met: Met) -> None:
+async def _send_pairs(pairs: Topic, number: int, results: StreamJoinResults) -> None:
     sender, name, done = pairs.sender, pairs.get_topic_name(), 0
-    values = list(map(pack_pair, met.lefts, met.rights))
-    await sender.declarations.ensure(name)
-    if not takes_batches(sender):
-        for key, value, at_ms in zip(met.keys, values, met.times_ms, strict=True):
+    values = list(map(pack_pair, results.lefts, results.rights))
+    await sender.topic_creator.ensure_topic(name)
+    if not can_send_batch(sender):
+        for key, value, at_ms in zip(results.keys, values, results.times_ms, strict=True):
             await pairs.send(key=key, value=value, partition=number, timestamp=at_ms / 1000)
         return
-    while done < len(met.keys):
-        some = slice(done, done + _PAIRS_PER_TURN)
+    while done < len(results.keys):
+        chunk = slice(done, done + _PAIRS_PER_TURN)
         done += sender.send_batch(
-            name, met.keys[some], values[some], met.times_ms[some], partition=number
+            name, results.keys[chunk], values[chunk], results.times_ms[chunk], partition=number
         )
         await asyncio.sleep(0)

@@ -1,8 +1,8 @@
 """The fields of a `faust.Record` as columns.
 
 Columns have the same values as single records. For classes with only plain types, they are read
-directly from the JSON. If a class converts, validates or runs code of its own, it makes each
-record.
+directly from the JSON. If a class converts, validates or runs code of its own, it is instantiated
+for each record.
 """
 
 from __future__ import annotations
@@ -14,28 +14,28 @@ from typing import Any, cast, get_type_hints
 import faust
 from faust.exceptions import ValueDecodeError
 
-from onceflow.columns.arrow_schema import RecordFields
-from onceflow.columns.arrow_schema import record_fields as described
+from onceflow.columns.arrow_schema import RecordDecodingSpec
+from onceflow.columns.arrow_schema import build_record_decoding_spec as described
 from onceflow.columns.batch import RecordBatch
-from onceflow.engine.execution.subscription import Subscription, explained
-from onceflow.engine.serde.json_codec import is_json, is_plain
+from onceflow.engine.execution.subscription import Subscription, explain_decode_error
+from onceflow.engine.serde.json_codec import is_json_serializer, is_plain_record
 
 
-def columns_of(channel: Subscription, *columns: Any) -> RecordBatch:
-    """Return records as columns that know how the topic's values are read."""
+def build_record_batch(channel: Subscription, *columns: Any) -> RecordBatch:
+    """Build a `RecordBatch` that decodes values with the topic's schema and codec."""
     batch = RecordBatch(*columns)
-    batch.schema = partial(record_fields, channel)
-    batch.read = mapping_reader(channel)
+    batch.schema = partial(describe_record_fields, channel)
+    batch.read = get_mapping_reader(channel)
     return batch
 
 
-def mapping_reader(channel: Subscription) -> Callable[[bytes], Any] | None:
-    """Return a function that reads the topic's values into mappings; None for plain JSON."""
+def get_mapping_reader(channel: Subscription) -> Callable[[bytes], Any] | None:
+    """Return a function that decodes the topic's values to dicts, or None for plain JSON."""
     schemas = channel.codecs.schemas
     return None if schemas is None or schemas.values is None else schemas.values.read_plain
 
 
-def record_fields(channel: Subscription) -> RecordFields | None:
+def describe_record_fields(channel: Subscription) -> RecordDecodingSpec | None:
     """Return the fields of a topic's `faust.Record`; None for other value types."""
     record: Any = channel.schema.value_type
     if not isinstance(record, type) or not issubclass(record, faust.Record):
@@ -51,7 +51,7 @@ def record_fields(channel: Subscription) -> RecordFields | None:
         try:
             return decode(value)
         except ValueDecodeError as error:
-            raise ValueError(str(explained(channel, value, error))) from error
+            raise ValueError(str(explain_decode_error(channel, value, error))) from error
 
     serializer = channel.schema.value_serializer or channel.app.serializers.value_serializer
     return described(
@@ -59,5 +59,6 @@ def record_fields(channel: Subscription) -> RecordFields | None:
         {name: field.input_name for name, field in options.descriptors.items()},
         options.defaults,
         read,
-        is_plain=(is_json(serializer) or mapping_reader(channel) is not None) and is_plain(record),
+        is_plain=(is_json_serializer(serializer) or get_mapping_reader(channel) is not None)
+        and is_plain_record(record),
     )

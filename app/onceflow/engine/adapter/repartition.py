@@ -1,6 +1,6 @@
-"""``group_by``: records get new keys, and go through a topic to where those keys belong.
+"""``group_by``: gives records new keys and repartitions them through a topic.
 
-Records of a run go on together, wherever nothing but the key function has to look at each of them.
+A run is forwarded in bulk if only the key function needs its individual records.
 `serde.key_codecs` says how the new keys are written and read.
 """
 
@@ -23,34 +23,34 @@ from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.topic_creation import (
     REPARTITION_CONFIG,
     REPARTITION_SUFFIX,
-    plan_partitions,
+    unpin_partition_counts,
 )
 from onceflow.engine.execution.event import RecordEvent, RecordRef, current_event_ref
-from onceflow.engine.execution.stream_reader import Batch
-from onceflow.engine.output.sender import not_encoded
-from onceflow.engine.runtime.repartition_names import group_by_prefixes
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.serde.json_codec import is_json
-from onceflow.engine.serde.key_codecs import RAW, key_header
-from onceflow.engine.serde.key_identity import canonical, check_whole
-from onceflow.engine.serde.schema_codec import check_passed_on, naming_codec
+from onceflow.engine.execution.stream_reader import InFlightBatch
+from onceflow.engine.output.send_validation import wrap_encoding_error
+from onceflow.engine.runtime.repartition_names import get_group_by_topic_prefixes
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.serde.json_codec import is_json_serializer
+from onceflow.engine.serde.key_codecs import RAW, build_key_header
+from onceflow.engine.serde.key_identity import check_key_lossless, encode_canonical_key
+from onceflow.engine.serde.schema_codec import check_forwarding_serializers, get_schema_aware_codec
 from onceflow.errors import ConfigError, SerializationError
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import WATCHED_KEYS_MAX
 
-_FAUSTS_KEYS = (None, str, bytes, int, float, Decimal)
-"""Key types whose topics take only text and bytes in Faust, unless they have a serializer."""
+_RAW_KEY_TYPES = (None, str, bytes, int, float, Decimal)
+"""The key types for which Faust accepts only str and bytes keys if no serializer is set."""
 
-_RECORDS_AT_ONCE = 512
-"""Records that get their keys before other tasks of the event loop run: some milliseconds."""
+_RECORDS_PER_TURN = 512
+"""The number of records to rekey before yielding to the event loop: a few ms of work."""
 
 
-class Regrouped(NamedTuple):
-    """Records under their new keys, as columns.
+class RekeyedRecords(NamedTuple):
+    """Records with their new keys, as columns.
 
     Fields:
-        stop: the index behind the last record that was looked at.
-        keys, values, times_ms: of those that go on.
+        stop: the index after the last record that was handled.
+        keys, values, times_ms: the columns of the records to forward.
     """
 
     stop: int
@@ -59,8 +59,8 @@ class Regrouped(NamedTuple):
     times_ms: list[int]
 
 
-class _KeyBytes(dict[str, Any]):
-    """Encoded keys, each made when it is first asked for."""
+class _EncodedKeyCache(dict[str, Any]):
+    """Encodes each string key on first access and caches the result."""
 
     def __init__(self, encode: Callable[[Any], Any]) -> None:
         super().__init__()
@@ -71,39 +71,44 @@ class _KeyBytes(dict[str, Any]):
         return encoded
 
 
-class _NewKeys:
+class _RepartitionKeyEncoder:
     """Encodes the keys that a function returns for a repartition topic."""
 
     def __init__(self, target: Topic) -> None:
         self._name = target.get_topic_name()
-        self._runtime = runtime_of(target.app)
+        self._runtime = get_runtime(target.app)
         self._codecs, self._kind = target.codecs, target.schema.key_type
         serializer = target.schema.key_serializer or target.app.serializers.key_serializer
         self._is_raw = serializer in RAW
-        self._is_known = self._is_raw or is_json(serializer)
+        self._is_known = self._is_raw or is_json_serializer(serializer)
         self._spellings: dict[bytes, bytes] = {}
 
-    def encoded(self, key: Any) -> tuple[bytes | None, tuple[str, bytes] | None]:
-        """Return the bytes of a key, and the header that it needs to be read back, if any.
+    def encode_key(self, key: Any) -> tuple[bytes | None, tuple[str, bytes] | None]:
+        """Return the encoded key, and the header that is needed to decode it, if any.
 
         Raises:
-            SerializationError: the key would merge with others, or be parted from an equal one.
+            SerializationError: the key would collide with other keys, or go to a different
+                partition than an equal key.
         """
         encode, cls = self._codecs.encode_key, key.__class__
         is_text = cls is str and self._kind in (None, str, bytes)
         if is_text or key is None or cls is bytes or not self._is_known:
             return encode(key), None
-        check_whole(key)
+        check_key_lossless(key)
         if isinstance(key, set | frozenset) and str in map(type, cast("set[Any]", key)):
-            raw = canonical(key)  # The order of strings in a set differs between processes.
+            raw = encode_canonical_key(
+                key
+            )  # The order of strings in a set differs between processes.
         else:
             raw = cast("bytes", encode(key))
         if cls is not str:
-            self._compare(key, raw)
-        return raw, None if self._is_read_back(key, raw) else key_header(self._name, key)
+            self._check_equal_keys_colocated(key, raw)
+        return raw, None if self._decodes_without_header(key, raw) else build_key_header(
+            self._name, key
+        )
 
-    def _is_read_back(self, key: Any, raw: bytes) -> bool:
-        """Return whether the agent is to get what the bytes of a key decode to."""
+    def _decodes_without_header(self, key: Any, raw: bytes) -> bool:
+        """Return whether the encoded key decodes correctly without a header."""
         if self._kind is None and (not self._is_raw or isinstance(key, str | ModelT)):
             return True  # As in Faust, a topic without a key type has bytes or JSON values.
         try:
@@ -113,19 +118,21 @@ class _NewKeys:
         if found.__class__ is key.__class__:
             return found == key and str(found) == str(key)
         # Earlier releases converted the key to the source's type, and state is stored under that.
-        note = self._runtime.key_forms.note
-        was_written = isinstance(key, str) or not self._is_raw or self._kind not in _FAUSTS_KEYS
+        key_format = self._runtime.key_quoting.app_format
+        was_written = isinstance(key, str) or not self._is_raw or self._kind not in _RAW_KEY_TYPES
         is_converted = not isinstance(found, str) or self._kind is str
-        return (note is None or note.is_inherited) and was_written and is_converted
+        return (key_format is None or key_format.is_inherited) and was_written and is_converted
 
-    def _compare(self, key: Any, raw: bytes) -> None:
-        """Reject a key if an equal one was seen to go to another partition."""
+    def _check_equal_keys_colocated(self, key: Any, raw: bytes) -> None:
+        """Raise if two equal keys have different encodings and so go to different partitions."""
         if len(self._spellings) > WATCHED_KEYS_MAX:
             self._spellings.clear()
-        first = self._spellings.setdefault(raw if key.__class__ is int else canonical(key), raw)
+        first = self._spellings.setdefault(
+            raw if key.__class__ is int else encode_canonical_key(key), raw
+        )
         if first == raw:
             return
-        count = self._runtime.declarations.partition_counts.get(self._name, 1)
+        count = self._runtime.topic_creator.partition_counts.get(self._name, 1)
         if partition_for(first, count) != partition_for(raw, count):
             raise SerializationError(
                 f"group_by() got the equal keys {first.decode()} and {raw.decode()}, which belong "
@@ -134,51 +141,54 @@ class _NewKeys:
                 "Decimal.quantize(), astimezone(UTC) or tuple(sorted(...))."
             )
 
-    def bare(self, key: Any) -> Any:
-        """Return the bytes of a key; `_NEEDS_HEADER` if they do not suffice."""
-        raw, header = self.encoded(key)
+    def encode_without_header(self, key: Any) -> Any:
+        """Return the encoded key, or `_NEEDS_HEADER` if decoding it requires a header."""
+        raw, header = self.encode_key(key)
         return raw if header is None else _NEEDS_HEADER
 
 
-class Regrouping:
-    """Gives the records of a stream new keys."""
+class Repartitioner:
+    """Forwards the records of a stream to a topic under new keys."""
 
     def __init__(self, stream: Any, key: Any, target: Any) -> None:
         self.target = target
         self._stream = stream
-        self._key = key_function(key)
+        self._key = build_key_function(key)
         self._is_one_by_one = False
-        """Whether the function was seen to await, or to return a key that needs a header."""
+        """Whether records must be forwarded one by one instead of in bulk.
+
+        That is the case if the key function is async, or if its keys need a header to be decoded.
+        """
 
     @cached_property
-    def _new_keys(self) -> _NewKeys | None:
-        """None if the target is not a repartition topic: then its own schema decides."""
+    def _key_encoder(self) -> _RepartitionKeyEncoder | None:
+        """The key encoder, or None if the target is a user's topic with its own key codec."""
         target = self.target
         if not isinstance(target, Topic) or not target.is_stock:
             return None
-        is_own = str(target) in runtime_of(target.app).context.repartition_topics
-        return _NewKeys(target) if is_own else None
+        is_own = str(target) in get_runtime(target.app).context.repartition_topics
+        return _RepartitionKeyEncoder(target) if is_own else None
 
     async def forward(self, event: Any, value: Any) -> None:
-        """Send one record on under its new key. Errors count as failures of the record."""
-        key, new_keys = await maybe_async(self._key(value)), self._new_keys
+        """Forward one record under its new key. Errors count as failures of the record."""
+        key, new_keys = await maybe_async(self._key(value)), self._key_encoder
         if new_keys is None:
             await event.forward(self.target, key=key)
             return
-        await self.target.settle_keys()
-        await self.target.sender.declarations.ensure(str(self.target))
+        await self.target.resolve_key_quoting()
+        await self.target.sender.topic_creator.ensure_topic(str(self.target))
         try:
-            raw, header = new_keys.encoded(key)
+            raw, header = new_keys.encode_key(key)
         except (TypeError, ValueError) as error:
-            raise not_encoded(str(self.target), key, value, error) from error
+            raise wrap_encoding_error(str(self.target), key, value, error) from error
         if header is None:
             await event.forward(self.target, key=raw)
         else:
             headers = [*(event.message.headers or ()), header]
             await event.forward(self.target, key=raw, headers=headers)
 
-    def takes(self, batch: Batch) -> bool:
-        """Return whether records of a batch may go on as they are, many at once."""
+    def can_forward_in_bulk(self, batch: InFlightBatch) -> bool:
+        """Return whether the batch's values can be forwarded in bulk, without re-encoding them."""
         source, target = cast("Topic", self._stream.channel), self.target
         return (
             batch.run.headers is None
@@ -186,72 +196,74 @@ class Regrouping:
             and source.is_stock
             and isinstance(target, Topic)
             and target.app is source.app
-            and target.takes_encoded
+            and target.accepts_encoded_records
         )
 
-    def take(self, batch: Batch, start: int) -> Regrouped:
-        """Return some records with their new keys, without those that the function skips.
+    def rekey_records(self, batch: InFlightBatch, start: int) -> RekeyedRecords:
+        """Compute new keys for the records from ``start`` on, omitting skipped records.
 
-        They end before a record that needs care. It is met once more by itself, and what is wrong
-        with it counts there.
+        Stops before a record that needs individual handling. That record is then processed alone,
+        so that any error is attributed to it.
 
         Raises:
-            Exception: of the function, after it has sent or written something.
+            Exception: the key function raised after it had sent or written something.
         """
         stream, make_key = self._stream, self._key
         source = cast("Topic", stream.channel)
-        decode, new_keys = source.decode_seen, self._new_keys
-        encode = self.target.codecs.encode_key if new_keys is None else new_keys.bare
-        known, keys, run = _KeyBytes(encode), list[bytes | None](), batch.run
-        for index in range(start, min(start + _RECORDS_AT_ONCE, len(run.values))):
-            # The function may look at it.
+        decode, new_keys = source.read_only_decoder, self._key_encoder
+        encode = (
+            self.target.codecs.encode_key if new_keys is None else new_keys.encode_without_header
+        )
+        known, keys, run = _EncodedKeyCache(encode), list[bytes | None](), batch.run
+        for index in range(start, min(start + _RECORDS_PER_TURN, len(run.values))):
+            # The key function may read the current event.
             event = stream.current_event = RecordEvent(source, batch, index, None)
             current_event_ref.set(RecordRef(event))
-            new = key = _CARE
+            new = key = _NEEDS_SLOW_PATH
             try:
                 event.value = decode(run.values[index])
                 new = make_key(event.value)
                 key = known[new] if new.__class__ is str else encode(new)
             except Skip:
-                key = _LEFT_OUT
+                key = _SKIPPED
             except Exception:
                 if not event.is_untouched:
                     raise
-            if key.__class__ is not bytes and key is not None and key is not _LEFT_OUT:
+            if key.__class__ is not bytes and key is not None and key is not _SKIPPED:
                 self._is_one_by_one |= key is _NEEDS_HEADER
-                self._leave(new)
+                self._discard_key_result(new)
                 break
             event.live = False
             keys.append(key)
-        stop, goes_on = start + len(keys), [key is not _LEFT_OUT for key in keys]
+        stop, is_forwarded = start + len(keys), [key is not _SKIPPED for key in keys]
         values, times_ms = run.values[start:stop], run.event_times[start:stop]
-        return Regrouped(
+        return RekeyedRecords(
             stop,
-            [*compress(keys, goes_on)],
-            [*compress(values, goes_on)],
-            [*compress(times_ms, goes_on)],
+            [*compress(keys, is_forwarded)],
+            [*compress(values, is_forwarded)],
+            [*compress(times_ms, is_forwarded)],
         )
 
-    def _leave(self, key: Any) -> None:
-        """Drop what the function returned for a record that needs care."""
+    def _discard_key_result(self, key: Any) -> None:
+        """Discard the key function's result. If it is awaitable, disable bulk forwarding."""
         if isawaitable(key):
             self._is_one_by_one = True
             if iscoroutine(key):
                 key.close()
 
 
-_CARE: Any = object()
-"""Stands for the key of a record that needs care."""
+_NEEDS_SLOW_PATH: Any = object()
+"""Placeholder key of a record that needs individual handling."""
 
 _NEEDS_HEADER: Any = object()
-"""Stands for a key whose record gets a header."""
+"""Placeholder key of a record whose new key needs a header."""
 
-_LEFT_OUT: Any = object()
-"""Stands for the key of a record that does not go on."""
+_SKIPPED: Any = object()
+"""Placeholder key of a record that the key function skips."""
 
 
-def key_function(key: Any) -> Callable[[Any], Any]:
-    """Return the function that gives the new key of a value.
+def build_key_function(key: Any) -> Callable[[Any], Any]:
+    """Return the function that computes the new key from a value.
 
     Raises:
         ConfigError: ``key`` is neither a field nor a function.
@@ -259,7 +271,7 @@ def key_function(key: Any) -> Callable[[Any], Any]:
     if isinstance(key, FieldDescriptorT):
         return key.getattr
     if isinstance(key, str):
-        return lambda value: reduce(_field_of, key.split("."), value)
+        return lambda value: reduce(_get_field, key.split("."), value)
     if not callable(key):
         raise ConfigError(
             f"group_by() got {key!r} as its key. No records were processed. Pass a function, the "
@@ -268,23 +280,23 @@ def key_function(key: Any) -> Callable[[Any], Any]:
     return key
 
 
-def _field_of(value: Any, name: str) -> Any:
+def _get_field(value: Any, name: str) -> Any:
     if isinstance(value, Mapping):
         return cast("Mapping[str, Any]", value)[name]
     return getattr(value, name)
 
 
-def repartition_topic(source: Any, name: str, partitions: int | None, prefix: str) -> Any:
-    """Return the topic through which the records of a stream go to their new keys."""
+def derive_repartition_topic(source: Any, name: str, partitions: int | None, prefix: str) -> Any:
+    """Declare the repartition topic of ``Stream.group_by``."""
     app = source.app
-    if runtime_of(app).context.has_twin:  # which must not read its records
+    if get_runtime(app).context.has_other_version:  # which must not read its records
         prefix = f"{app.conf.id}-{prefix}" if prefix else app.conf.id
-    return _derived_topic(source, name, partitions, prefix)
+    return _derive_prefixed_topic(source, name, partitions, prefix)
 
 
-def _derived_topic(source: Any, name: str, partitions: int | None, prefix: str) -> Any:
+def _derive_prefixed_topic(source: Any, name: str, partitions: int | None, prefix: str) -> Any:
     app, schema = source.app, source.schema
-    if naming_codec(schema.key_serializer) is not None:
+    if get_schema_aware_codec(schema.key_serializer) is not None:
         # The new key has no schema there, and needs none.
         schema = copy(schema)
         schema.key_type, schema.key_serializer = None, "json"
@@ -297,41 +309,41 @@ def _derived_topic(source: Any, name: str, partitions: int | None, prefix: str) 
         config=REPARTITION_CONFIG,
     )
     if not partitions:  # the topic may keep any partition count that it has
-        plan_partitions(app, derived.topics)
-    runtime_of(app).context.repartition_topics.update(derived.topics)
+        unpin_partition_counts(app, derived.topics)
+    get_runtime(app).context.repartition_topics.update(derived.topics)
     return derived
 
 
-def regrouped(app: Any, source: Any, key: Any, name: str, partitions: int | None) -> Any:
-    """Declare a topic with the records of another one under new keys; see `App.group_by`."""
+def declare_group_by(app: Any, source: Any, key: Any, name: str, partitions: int | None) -> Any:
+    """Declare a repartition topic and the agent that writes it; see `App.group_by`."""
     topic = app.topic(source) if isinstance(source, str) else source
     if not isinstance(topic, Topic) or len(topic.topics) != 1:
         raise ConfigError(
             f"app.group_by() takes exactly one topic, but got {source!r}. No records were "
             "processed. Pass app.topic(...), a topic name, or the result of app.join()."
         )
-    key_function(key)
-    agent, runtime, grouping = f"{topic}-{name}", runtime_of(app), (key, partitions)
-    is_there = agent in app.agents
-    if is_there and runtime.graph.groupings.get(agent) != grouping:
+    build_key_function(key)
+    agent, runtime, grouping = f"{topic}-{name}", get_runtime(app), (key, partitions)
+    is_declared = agent in app.agents
+    if is_declared and runtime.graph.groupings.get(agent) != grouping:
         raise ConfigError(
             f"The topic {topic} is already grouped by {name}, with a different key= or "
             "partitions=. No records were processed. Pass the same arguments in both places (for "
             "example, one key function that both modules import), or use a different name=."
         )
-    prefix, other_prefix = group_by_prefixes(runtime.context)
-    target = _derived_topic(topic, name, partitions, prefix)
+    prefix, other_prefix = get_group_by_topic_prefixes(runtime.context)
+    target = _derive_prefixed_topic(topic, name, partitions, prefix)
     if not topic.has_prefix:
         runtime.context.other_names[str(target)] = other_prefix + str(target).removeprefix(prefix)
-    if is_there:  # by another module
+    if is_declared:  # by another module
         return target
     runtime.graph.groupings[agent] = grouping
-    check_passed_on(topic, target)
-    runtime.graph.add_origins(target.topics, topic.topics)
+    check_forwarding_serializers(topic, target)
+    runtime.graph.add_forwarding_edges(target.topics, topic.topics)
 
-    async def regroup(stream: Any) -> None:
+    async def repartition(stream: Any) -> None:
         async for _ in stream.sent_on(target, key):
             pass
 
-    app.agent(topic, name=agent)(regroup)
+    app.agent(topic, name=agent)(repartition)
     return target

@@ -17,11 +17,11 @@ from faust.types import AppT, ChannelT
 
 from onceflow.engine.clients.components import components_of
 from onceflow.engine.execution.gate import Cursor, Gate
-from onceflow.engine.execution.stream_reader import Batch
+from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.errors import DataAtRisk, OnceflowError, OutsideRecord
-from onceflow.ids import Partition, Stamp
+from onceflow.ids import AttemptId, Partition
 from onceflow.kafka.changelog_reader import LOG_START
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import REPLY_TOPICS_KEPT
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -35,12 +35,12 @@ log = EventLogger(__name__)
 _POLL_RECORDS = 1000
 _POLL_S = 0.05
 _RETRY_S = 1.0
-_STAMP = Stamp(-1, -1)
-"""Replies belong to no attempt; their gate is always open."""
+_NO_ATTEMPT = AttemptId(-1, -1)
+"""The placeholder attempt id of replies, which are read outside of epochs."""
 
 
 class ReplyConsumer(FaustReplyConsumer):
-    """Resolves the promises of requests.
+    """Delivers the replies of agents to the callers of ``ask`` that wait for them.
 
     Unlike Faust's, it starts without a pause of 3 s, forgets answered requests, and fails the
     promises of requests that could not be sent.
@@ -48,7 +48,7 @@ class ReplyConsumer(FaustReplyConsumer):
 
     def __init__(self, app: AppT, **options: Any) -> None:
         super().__init__(app, **options)
-        self.answering: dict[str, Topic] = {}
+        self.reply_topics: dict[str, Topic] = {}
         self._starting: dict[str, asyncio.Task[None]] = {}
 
     async def add(self, correlation_id: str, promise: ReplyPromise) -> None:
@@ -60,7 +60,7 @@ class ReplyConsumer(FaustReplyConsumer):
         """Create a reply topic of this process and start to read it, once."""
         starting = self._starting.get(topic_name)
         if starting is None:
-            starting = asyncio.ensure_future(self._begin_reading(topic_name))
+            starting = asyncio.ensure_future(self._create_and_read_topic(topic_name))
             self._starting[topic_name] = starting
         if starting.get_loop() is not asyncio.get_running_loop():
             raise OutsideRecord(
@@ -74,7 +74,7 @@ class ReplyConsumer(FaustReplyConsumer):
             self._starting.pop(topic_name, None)
             raise
 
-    async def _begin_reading(self, topic_name: str) -> None:
+    async def _create_and_read_topic(self, topic_name: str) -> None:
         topic = self._reply_topic(topic_name)
         await topic.maybe_declare()
         self._fetchers[topic_name] = self.add_future(self._drain_replies(topic))
@@ -84,23 +84,23 @@ class ReplyConsumer(FaustReplyConsumer):
 
     async def _drain_replies(self, channel: ChannelT) -> None:
         async for reply in channel.stream():
-            number = reply.correlation_id
-            if not isinstance(number, str) or number not in self._waiting:
+            reply_id = reply.correlation_id
+            if not isinstance(reply_id, str) or reply_id not in self._waiting:
                 continue  # any program may write there
             try:
                 value = maybe_model(reply.value)
             except (LookupError, TypeError, ValueError) as error:
-                self.fail(number, error)
+                self.fail_promise(reply_id, error)
                 continue
-            for promise in self._waiting.pop(number):
+            for promise in self._waiting.pop(reply_id):
                 if not promise.done():
-                    promise.fulfill(number, value)
+                    promise.fulfill(reply_id, value)
 
-    def forget(self, correlation_id: str) -> None:
+    def discard_promise(self, correlation_id: str) -> None:
         """Stop waiting for a reply."""
         self._waiting.pop(correlation_id, None)
 
-    def fail(self, correlation_id: str, error: BaseException) -> None:
+    def fail_promise(self, correlation_id: str, error: BaseException) -> None:
         """Fail the promise of a reply that cannot arrive."""
         for promise in self._waiting.pop(correlation_id, ()):
             if not promise.done():
@@ -109,23 +109,23 @@ class ReplyConsumer(FaustReplyConsumer):
     def fail_all(self, error: BaseException) -> None:
         """Fail all promises, because replies can no longer be read."""
         for correlation_id in list(self._waiting):
-            self.fail(correlation_id, error)
+            self.fail_promise(correlation_id, error)
 
-    def answer_topic(self, name: str) -> Topic:
-        topic = self.answering.get(name)
+    def get_reply_topic(self, name: str) -> Topic:
+        topic = self.reply_topics.get(name)
         if topic is None:
-            if len(self.answering) >= REPLY_TOPICS_KEPT:
-                self.answering.clear()
-            topic = self.answering[name] = cast("Topic", self._reply_topic(name))
+            if len(self.reply_topics) >= REPLY_TOPICS_KEPT:
+                self.reply_topics.clear()
+            topic = self.reply_topics[name] = cast("Topic", self._reply_topic(name))
         return topic
 
 
-class Replies:
+class ReplyReader:
     """Reads reply topics and passes their records to the subscriptions."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
-        self.gate = Gate(_STAMP)
+        self.gate = Gate(_NO_ATTEMPT)
         self.gate.closed = False
         self.topics: dict[str, list[Topic]] = {}
         self.positions: dict[Partition, int] = {}
@@ -136,22 +136,22 @@ class Replies:
         """The service that holds the promises."""
         return cast("Any", self.runtime.app)._reply_consumer  # noqa: SLF001 - Faust's own wiring
 
-    def follow(self, topic: Topic) -> None:
+    def subscribe(self, topic: Topic) -> None:
         """Start to read ``topic``, if a stream iterates it."""
         for name in topic.topics:
             readers = self.topics.setdefault(name, [])
             if topic.is_iterator and topic not in readers:
-                topic.read_through(Cursor(self.gate, _keep_no_account))
+                topic.use_cursor_outside_epochs(Cursor(self.gate, _ignore_finished_batch))
                 readers.append(topic)
                 self.positions.setdefault(Partition(name, 0), LOG_START)
         if self._reading is None and self.positions:
-            self._reading = asyncio.ensure_future(self._read())
-            self._reading.add_done_callback(self._ended)
+            self._reading = asyncio.ensure_future(self._read_with_retries())
+            self._reading.add_done_callback(self._on_reader_done)
 
-    async def _read(self) -> None:
+    async def _read_with_retries(self) -> None:
         while True:
             try:
-                await self._read_on()
+                await self._poll_replies()
             except DataAtRisk as error:
                 # The topic was deleted and created again: read the new one from its start.
                 log.warning(LogEvent.REPLIES_INTERRUPTED, error=str(error))
@@ -160,7 +160,7 @@ class Replies:
                 log.warning(LogEvent.REPLIES_INTERRUPTED, error=str(error))
             await asyncio.sleep(_RETRY_S)
 
-    async def _read_on(self) -> None:
+    async def _poll_replies(self) -> None:
         """Read until an error; open a new Kafka client whenever a topic is added."""
         while True:
             following = dict(self.positions)
@@ -168,18 +168,18 @@ class Replies:
             try:
                 while following.keys() == self.positions.keys():
                     for run in await asyncio.to_thread(reader.poll, _POLL_RECORDS, _POLL_S):
-                        self._hand_out(run)
+                        self._deliver_run(run)
             finally:
                 await asyncio.to_thread(reader.close)
 
-    def _hand_out(self, run: Run) -> None:
+    def _deliver_run(self, run: RecordRun) -> None:
         self.positions[run.partition] = run.offsets[-1] + 1
         readers = self.topics[run.topic]
-        batch = Batch(run, _STAMP, len(readers))
+        batch = InFlightBatch(run, _NO_ATTEMPT, len(readers))
         for topic in readers:
             topic.cursor.push(batch)
 
-    def _ended(self, reading: asyncio.Task[None]) -> None:
+    def _on_reader_done(self, reading: asyncio.Task[None]) -> None:
         error = None if reading.cancelled() else reading.exception()
         if error is None:
             return
@@ -193,16 +193,16 @@ class Replies:
             await asyncio.gather(self._reading, return_exceptions=True)
             self._reading = None
 
-    def names(self) -> Iterable[str]:
-        """Return the names of the reply topics, which the consumer group must not subscribe."""
+    def get_topic_names(self) -> Iterable[str]:
+        """Return the names of the reply topics, which are read outside the consumer group."""
         return self.topics.keys()
 
 
-def replies_of(app: AppT) -> Replies:
-    """Return the `Replies` of an app whose broker is ``onceflow://``."""
-    return components_of(app)[Replies]
+def get_reply_reader(app: AppT) -> ReplyReader:
+    """Return the `ReplyReader` of an app whose broker is ``onceflow://``."""
+    return components_of(app)[ReplyReader]
 
 
-def _keep_no_account(batch: Batch) -> None:
+def _ignore_finished_batch(batch: InFlightBatch) -> None:
     """Do nothing: replies do not count towards back-pressure."""
     del batch

@@ -1,7 +1,7 @@
 """Routes requests for views to the worker that has a key.
 
-Faust shares the workers' URLs through its own group protocol. Here they are noted in Kafka, and
-Kafka says who has a partition. That takes a moment, so only `Router.route_req` and
+Faust shares the workers' URLs through its own group protocol. Here the URLs are stored in Kafka,
+which also knows each partition's owner. That lookup is asynchronous, so only `Router.route_req` and
 `Router.route_topic_req`, which ``@app.table_route`` and ``@app.topic_route`` call, know other
 workers. The other methods know this one.
 """
@@ -20,25 +20,28 @@ from faust.web.exceptions import ServiceUnavailable, WebError
 from yarl import URL
 
 from onceflow.engine.adapter.topic import Topic
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.stores.table_codec import PlainCodec
-from onceflow.engine.tables.row_layouts import shape_of
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.errors import ConfigError, Unanswered
-from onceflow.http.query_api import Question
+from onceflow.http.query_api import StateQuery
 from onceflow.ids import TaskId
 from onceflow.kafka.partitioner import partition_for
-from onceflow.state.keys import record_key
+from onceflow.state.keys import to_record_key
 from onceflow.state.restore import KeyLayout
 
-_ROUTED = "Onceflow-Routed"
-"""Header of a request that comes from another worker, and is not routed again."""
+_ROUTED_HEADER = "Onceflow-Routed"
+"""The header that marks a request as forwarded, so that it is not routed again."""
 
 _KEYS_COMPARED = 16
-"""Entries per partition whose places are checked before a request is routed by a JSON key."""
+"""The number of keys per partition that are sampled to detect how a table is partitioned.
+
+Requests are routed by a key's JSON form only if every sampled key is in the partition of that form.
+"""
 
 
-class NotRouted(ConfigError, WebError):  # noqa: N818 - named like the other errors
-    """It is not known which worker has a key. Reaction: see the message."""
+class KeyOwnerUnknown(ConfigError, WebError):  # noqa: N818 - named like the other errors
+    """The worker that owns a key cannot be determined. The message says what to do."""
 
     code = HTTPStatus.NOT_IMPLEMENTED
 
@@ -49,7 +52,7 @@ class NotRouted(ConfigError, WebError):  # noqa: N818 - named like the other err
 
 
 class Router(FaustRouter):
-    """A router that asks Kafka who has a partition."""
+    """Routes web requests to the owner of a partition, which it looks up in Kafka."""
 
     def key_store(self, table_name: str, key: Any) -> URL:
         """Return this worker's URL if it has the key, or all keys of the table.
@@ -61,7 +64,7 @@ class Router(FaustRouter):
         is_whole = table.is_global or len(table.parts) == table.partition_count
         if is_whole or (table.layout is KeyLayout.PLAIN and key in table):
             return self.app.conf.canonical_url
-        raise _not_routed(f"the worker that owns a key of table {table_name}")
+        raise _key_owner_unknown_error(f"the worker that owns a key of table {table_name}")
 
     def external_topic_key_store(self, topic: Any, key: Any) -> URL:
         """Return this worker's URL if it reads the partition of a key.
@@ -71,56 +74,56 @@ class Router(FaustRouter):
         """
         name, consumer = topic.get_topic_name(), self.app.consumer
         count = consumer.topic_partitions(name)
-        number = partition_for(_key_bytes(topic, key), count) if count else None
+        number = partition_for(_encode_key(topic, key), count) if count else None
         if (name, number) in consumer.assignment():
             return self.app.conf.canonical_url
-        raise _not_routed(f"the worker that consumes a key of topic {name}")
+        raise _key_owner_unknown_error(f"the worker that consumes a key of topic {name}")
 
     async def route_req(self, table_name: str, key: Any, web: Web, request: Request) -> Response:
-        """Have a request answered by the worker that has a key.
+        """Forward a request to the worker that owns a key of the table.
 
         Raises:
-            NotRouted: rows of the table lie elsewhere than their keys would.
-            ServiceUnavailable: the partition changes hands.
+            NotRouted: the table's entries are not partitioned by their keys.
+            ServiceUnavailable: the partition is being reassigned.
         """
         table: Any = self._get_table(table_name)
         try:
             self.key_store(table_name, key)
-        except NotRouted:
-            if not runtime_of(self.app).inbox.is_running:
+        except KeyOwnerUnknown:
+            if not get_runtime(self.app).inbox.is_running:
                 raise
         else:
             raise SameNode
-        number = await self._partition_of(table, key)
+        number = await self._find_partition(table, key)
         if number is None:
-            raise _not_routed(f"the worker that owns a key of table {table_name}")
+            raise _key_owner_unknown_error(f"the worker that owns a key of table {table_name}")
         if number in table.parts:
             raise SameNode
-        return await self._route(TaskId(table.partition_count, number), web, request)
+        return await self._forward_request(TaskId(table.partition_count, number), web, request)
 
-    async def _partition_of(self, table: Any, key: Any) -> int | None:
-        """Return the partition of a key's entry; None if entries do not lie where their keys do."""
-        queries, count = runtime_of(self.app).queries, table.partition_count
-        text = PlainCodec(table).store_key(key)
-        if not self._is_fed_as_json(table, key, text):
+    async def _find_partition(self, table: Any, key: Any) -> int | None:
+        """Return the partition of a key's entry, or None if keys do not determine partitions."""
+        queries, count = get_runtime(self.app).queries, table.partition_count
+        text = PlainTableCodec(table).store_key(key)
+        if not self._has_json_keyed_inputs(table, key, text):
             is_scattered = queries.is_scattered(table.name)
-            return None if is_scattered else partition_for(record_key(text), count)
+            return None if is_scattered else partition_for(to_record_key(text), count)
         chosen = partition_for(text, count)
-        if queries.workers is None:  # Other workers cannot be asked.
-            return chosen if _is_placed_as_json(table) else None
+        if queries.workers is None:  # Other workers cannot be queried.
+            return chosen if _is_partitioned_by_json(table) else None
         try:
-            document = await queries.answer(Question(table.name, record_key(text).decode()))
+            document = await queries.execute(StateQuery(table.name, to_record_key(text).decode()))
         except Unanswered:
             raise ServiceUnavailable from None
         found = {row["partition"] for row in document.get("rows", [document])} - {None}
         return None if len(found) > 1 else next(iter(found), chosen)
 
-    def _is_fed_as_json(self, table: Any, key: Any, text: bytes) -> bool:
-        """Return whether the topics that feed a table have a string key with its quotes."""
-        runtime = runtime_of(self.app)
+    def _has_json_keyed_inputs(self, table: Any, key: Any, text: bytes) -> bool:
+        """Return whether all topics feeding a table encode this string key as JSON, with quotes."""
+        runtime = get_runtime(self.app)
         described = cast("Mapping[str, Topic]", runtime.context.described)
-        topics = [described.get(name) for name in runtime.graph.feeds(table)]
-        if record_key(text) is text or not topics:
+        topics = [described.get(name) for name in runtime.graph.get_feeding_topics(table)]
+        if to_record_key(text) is text or not topics:
             return False
         return all(
             topic is not None
@@ -132,35 +135,35 @@ class Router(FaustRouter):
         )
 
     async def route_topic_req(self, topic: Any, key: Any, web: Web, request: Request) -> Response:
-        """Have a request answered by the worker that reads the partition of a key.
+        """Forward a request to the worker that reads the key's partition of the topic.
 
         Raises:
             NotRouted: the application does not read the topic.
-            ServiceUnavailable: the partition changes hands.
+            ServiceUnavailable: the partition is being reassigned.
         """
-        count = runtime_of(self.app).context.partition_counts.get(topic.get_topic_name())
-        await topic.settle_keys()
+        count = get_runtime(self.app).context.partition_counts.get(topic.get_topic_name())
+        await topic.resolve_key_quoting()
         try:
             self.external_topic_key_store(topic, key)
-        except NotRouted:
+        except KeyOwnerUnknown:
             if count is None:
                 raise
         else:
             raise SameNode
-        number = partition_for(_key_bytes(topic, key), count) or 0
-        return await self._route(TaskId(count, number), web, request)
+        number = partition_for(_encode_key(topic, key), count) or 0
+        return await self._forward_request(TaskId(count, number), web, request)
 
-    async def _route(self, task: TaskId, web: Web, request: Any) -> Response:
-        if _ROUTED in request.headers:
+    async def _forward_request(self, task: TaskId, web: Web, request: Any) -> Response:
+        if _ROUTED_HEADER in request.headers:
             raise ServiceUnavailable
         try:
-            place = await runtime_of(self.app).queries.place_of(task)
+            endpoint = await get_runtime(self.app).queries.find_owner_endpoint(task)
         except Unanswered:
             raise ServiceUnavailable from None
-        worker = URL(place.web_url)
+        worker = URL(endpoint.web_url)
         async with self.app.http_client.request(
             method=request.method,
-            headers={**request.headers, _ROUTED: "1"},
+            headers={**request.headers, _ROUTED_HEADER: "1"},
             url=request.url.with_host(str(worker.host)).with_port(worker.port),
             data=await request.read(),
         ) as response:
@@ -171,36 +174,36 @@ class Router(FaustRouter):
             )
 
     def table_metadata(self, table_name: str) -> Any:
-        """Refuse to return the workers of a table."""
-        raise _not_routed(f"the workers of table {table_name}")
+        """Raise `KeyOwnerUnknown`: the workers of a table are not known."""
+        raise _key_owner_unknown_error(f"the workers of table {table_name}")
 
     def tables_metadata(self) -> Any:
-        """Refuse to return the workers of all tables."""
-        raise _not_routed("the workers of all tables")
+        """Raise `KeyOwnerUnknown`: the workers of the tables are not known."""
+        raise _key_owner_unknown_error("the workers of all tables")
 
     def external_topics_metadata(self) -> Any:
-        """Refuse to return the workers of all topics."""
-        raise _not_routed("the workers of all topics")
+        """Raise `KeyOwnerUnknown`: the workers of the topics are not known."""
+        raise _key_owner_unknown_error("the workers of all topics")
 
 
-def _key_bytes(topic: Any, key: Any) -> bytes | None:
+def _encode_key(topic: Any, key: Any) -> bytes | None:
     """Return a key as `Topic.send` writes it."""
     return topic.codecs.encode_key(key) if topic.is_stock else topic.prepare_key(key, None)[0]
 
 
-def _is_placed_as_json(table: Any) -> bool:
-    """Return whether this worker's first entries lie where the JSON of their keys puts records."""
-    shape = shape_of(table)
+def _is_partitioned_by_json(table: Any) -> bool:
+    """Return whether a sample of local entries is partitioned by the JSON form of the keys."""
+    shape = create_row_decoder(table)
     return all(
-        partition_for(shape.split(store_key).inner, table.partition_count) == number
+        partition_for(shape.split_key(store_key).inner, table.partition_count) == number
         for number, part in table.parts.items()
         for store_key in islice(part.store.scan_keys(table.name, shape.rows_from), _KEYS_COMPARED)
-        if store_key not in shape.notes
+        if store_key not in shape.metadata_keys
     )
 
 
-def _not_routed(what: str) -> NotRouted:
-    return NotRouted(
+def _key_owner_unknown_error(what: str) -> KeyOwnerUnknown:
+    return KeyOwnerUnknown(
         f"app.router cannot return {what}, because it knows only the local worker. Nothing was "
         "sent or changed. Use 'await table.lookup(key)', which finds the entry on any worker, or a "
         "GlobalTable, which is replicated to every worker. See app/docs/queries.md."

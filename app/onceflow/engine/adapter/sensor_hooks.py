@@ -1,8 +1,8 @@
-"""Sensors of the application that hear of the records of its agents, as Faust's tracing does.
+"""Calls the application's Faust sensors for the records that agents process.
 
-Only sensors that have a method for records of their own are called, so that applications without
-one pay nothing. Faust's monitor is left out: the metrics of the worker have the same. An error
-in any hook of a sensor is logged, and changes nothing else.
+Only sensors that override a record hook are called, so other applications pay nothing. Faust's
+monitor is omitted, because the worker's metrics cover the same data. An error in any sensor hook is
+logged and has no other effect.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from faust.sensors import Monitor, Sensor, SensorDelegate
 from faust.types import TP, AppT, SensorT
 
 from onceflow.engine.execution.sensor_errors import SensorGuard
-from onceflow.engine.execution.tracing import RecordSpan, Traces, is_tracing
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.execution.tracing import RecordSpan, RecordTracer, is_opentelemetry_sensor
+from onceflow.engine.runtime.runtime import get_runtime
 
 if TYPE_CHECKING:
     from faust.types import StreamT
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from onceflow.engine.execution.event import RecordEvent
 
 
-def hears_records(sensor: Any) -> bool:
+def has_record_hooks(sensor: Any) -> bool:
     """Return whether a sensor is called for each record of an agent."""
     cls = type(sensor)
     return cls is not Monitor and (
@@ -41,15 +41,15 @@ class GuardedSensor:
         self._guard = SensorGuard(sensor)
 
     def __getattr__(self, hook: str) -> Callable[..., Any]:
-        guarded = vars(self)[hook] = partial(self._guard.call, self._call, hook)
+        guarded = vars(self)[hook] = partial(self._guard.call, self._call_hook, hook)
         return guarded
 
-    def _call(self, hook: str, /, *args: Any, **options: Any) -> Any:
+    def _call_hook(self, hook: str, /, *args: Any, **options: Any) -> Any:
         return getattr(self._sensor, hook)(*args, **options)
 
 
 class GuardedSensors(SensorDelegate):
-    """``app.sensors``, through which Faust calls all hooks, with a guard around each sensor.
+    """A replacement for ``app.sensors`` that wraps each sensor in a `GuardedSensor`.
 
     The sensors stay in Faust's own collection, to which a program may still hold a reference.
     """
@@ -75,11 +75,11 @@ class GuardedSensors(SensorDelegate):
         return iter(self._added)
 
 
-class Sensed:
-    """The sensors that hear of a stream's records, and the records that they heard of last."""
+class SensorHooks:
+    """Calls sensors and tracing before and after an agent processes the records of one stream."""
 
     def __init__(
-        self, sensors: list[GuardedSensor], traces: Traces | None, stream: StreamT
+        self, sensors: list[GuardedSensor], traces: RecordTracer | None, stream: StreamT
     ) -> None:
         self._sensors = sensors
         self._traces = traces
@@ -88,16 +88,16 @@ class Sensed:
         self._span: RecordSpan | None = None
 
     @classmethod
-    def of(cls, app: AppT, stream: StreamT) -> Sensed | None:
-        """Return the sensors that hear of records, or None if there are none."""
+    def for_stream(cls, app: AppT, stream: StreamT) -> SensorHooks | None:
+        """Return the hooks for a stream, or None if no sensor has record hooks."""
         sensors = cast("GuardedSensors", app.sensors)
-        found = [each for each in dict.fromkeys([app.monitor, *sensors]) if hears_records(each)]
-        plain = [sensors.guarded(each) for each in found if not is_tracing(each)]
-        return cls(plain, runtime_of(app).tracing.traces, stream) if found else None
+        found = [each for each in dict.fromkeys([app.monitor, *sensors]) if has_record_hooks(each)]
+        plain = [sensors.guarded(each) for each in found if not is_opentelemetry_sensor(each)]
+        return cls(plain, get_runtime(app).tracing.traces, stream) if found else None
 
-    def begins(self, events: Sequence[RecordEvent]) -> None:
-        """Report to them that an agent gets records, together."""
-        self.ends()
+    def on_records_in(self, events: Sequence[RecordEvent]) -> None:
+        """Report that an agent receives these records."""
+        self.on_records_out()
         self._begun = [
             (
                 event,
@@ -111,13 +111,13 @@ class Sensed:
             for event in events
         ]
         if self._traces is not None:
-            self._span = self._traces.begin(self._stream, events)
+            self._span = self._traces.begin_span(self._stream, events)
 
-    def ends(self, *, is_done: bool = True) -> None:
-        """Report that the agent has finished them, or that their attempt has ended."""
+    def on_records_out(self, *, is_done: bool = True) -> None:
+        """Report that the agent's current records are finished or aborted."""
         begun, self._begun = self._begun, []
         if begun and self._traces is not None and self._span is not None:
-            self._traces.end(self._stream, begun[0][0], self._span, is_done=is_done)
+            self._traces.end_span(self._stream, begun[0][0], self._span, is_done=is_done)
         for event, states in begun:
             at = TP(*event.batch.partition), event.offset
             for sensor, state in zip(reversed(self._sensors), reversed(states), strict=True):

@@ -26,25 +26,31 @@ from faust.types.models import FieldDescriptorT
 from mode.utils.times import want_seconds
 
 from onceflow.columns.batch import RecordBatch
-from onceflow.engine.adapter.repartition import Regrouping, repartition_topic
-from onceflow.engine.adapter.sensor_hooks import Sensed
-from onceflow.engine.adapter.take import Taker
+from onceflow.engine.adapter.repartition import Repartitioner, derive_repartition_topic
+from onceflow.engine.adapter.sensor_hooks import SensorHooks
+from onceflow.engine.adapter.take import TakeBuffer
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.execution.event import (
     FILTERED,
-    AgentRef,
+    AgentContextMarker,
     RecordEvent,
     RecordRef,
-    await_acknowledgement,
     current_event_ref,
-    passed_on,
+    get_inherited_send_args,
+    track_unacknowledged,
 )
 from onceflow.engine.execution.gate import Cursor
-from onceflow.engine.execution.stream_reader import Acks, Batch, Blamed, HandedOut, Reader
+from onceflow.engine.execution.stream_reader import (
+    AckMode,
+    DeliveredRecords,
+    FailureOffsetRange,
+    InFlightBatch,
+    StreamReader,
+)
 from onceflow.engine.execution.timestamp_propagation import InheritedTime
 from onceflow.engine.execution.user_errors import reraise_interruption
-from onceflow.engine.runtime.runtime import punctuator_of, runtime_of
-from onceflow.engine.serde.schema_codec import check_passed_on
+from onceflow.engine.runtime.runtime import get_punctuator, get_runtime
+from onceflow.engine.serde.schema_codec import check_forwarding_serializers
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 
@@ -54,11 +60,13 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 TURN_S = 0.005
-"""How long an agent processes records before other tasks of the event loop run. All agents have
-equal turns, whatever a record takes them, and timers and the closing gate wait no longer."""
+"""How long an agent may process records before it yields to the event loop.
 
-_RECORDS_PER_LOOK = 8
-"""Records between two looks at the clock. A power of two."""
+Agents get equal time, however slow their records are. Timers and commits wait at most this long.
+"""
+
+_RECORDS_PER_TIME_CHECK = 8
+"""Records between two checks of the elapsed time. A power of two."""
 
 _UNWRAP = cast("Any", faust.Agent)._maybe_unwrap_reply_request  # noqa: SLF001
 """The processor that Faust adds to every agent; it unwraps the requests of ``ask``."""
@@ -66,11 +74,11 @@ _UNWRAP = cast("Any", faust.Agent)._maybe_unwrap_reply_request  # noqa: SLF001
 
 @cache
 def _can_be_awaited(cls: type[Any]) -> bool:
-    """Return whether `isawaitable`, which is slow, has to look at the objects of a class."""
+    """Return whether instances of a class need the slow `isawaitable` check."""
     return issubclass(cls, Awaitable | GeneratorType)
 
 
-async def ghost() -> None:
+async def wait_until_cancelled() -> None:
     """Wait until this actor is cancelled, because its attempt was aborted."""
     await asyncio.get_running_loop().create_future()
 
@@ -111,17 +119,17 @@ class Stream(faust.Stream):
         reader: the agent or task that iterates this stream or one derived from it.
         is_replaced: whether a new stream has taken over the subscription, which must therefore
             outlive this one.
-        is_paired: whether its values come with the results of calls ahead of their agent.
+        is_paired: whether its values come with the results of their agent's async calls.
     """
 
     is_replaced = False
     is_paired = False
-    _regrouping: Regrouping | None = None
+    _repartitioner: Repartitioner | None = None
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **{**options, "loop": None})  # use the running event loop
         self.subscriptions: dict[str, Any] = {}
-        self.reader = Reader(self._handed_out_last)
+        self.reader = StreamReader(self._get_last_delivery)
         self._turn_ends_s = 0.0
 
     def clone(self, **options: Any) -> StreamT:
@@ -133,22 +141,22 @@ class Stream(faust.Stream):
         return self._share_reader(cast("Stream", super().clone(**options)))
 
     def get_active_stream(self) -> StreamT:
-        """Return the last stream of the chain. Faust takes lists and sets for it."""
+        """Return the last stream of the chain. Faust's version allocates lists and sets."""
         stream: Any = self
         while (following := stream._next) is not None:  # noqa: SLF001 - all are of this class
             stream = following
         return cast("StreamT", stream)
 
-    def _share_reader(self, made: Stream) -> Stream:
-        made.subscriptions = self.subscriptions
-        made.reader.agent = self.reader.agent
-        made.reader.is_restarted = self.reader.is_restarted
-        return made
+    def _share_reader(self, stream: Stream) -> Stream:
+        stream.subscriptions = self.subscriptions
+        stream.reader.agent = self.reader.agent
+        stream.reader.is_restarted = self.reader.is_restarted
+        return stream
 
     def __aiter__(self) -> AsyncIterator[Any]:
         if not isinstance(self.channel, Topic):
             return super().__aiter__()
-        iterator = self._records(self.channel)
+        iterator = self._iterate_records(self.channel)
         self._active_agens.add(iterator)
         return iterator
 
@@ -167,49 +175,53 @@ class Stream(faust.Stream):
         """Return this stream and those that ``group_by`` and ``through`` derived from it."""
         return cast("list[Stream]", list(self._iter_ll_forwards()))
 
-    def _handed_out_last(self) -> HandedOut | None:
+    def _get_last_delivery(self) -> DeliveredRecords | None:
         event = self.current_event
         if type(event) is not RecordEvent:
             return None
-        blamed = self.reader.handed_out or Blamed.one(event.batch.partition, event.offset)
-        return HandedOut(event.batch, blamed, event.acked, event)
+        culprits = self.reader.delivered_range or FailureOffsetRange.from_offset(
+            event.batch.partition, event.offset
+        )
+        return DeliveredRecords(event.batch, culprits, event.acked, event)
 
-    async def _begin(self) -> bool:
+    async def _start_reading(self) -> bool:
         self._finalized = True
         reference = current_event_ref.get(None)
-        if type(reference) is AgentRef:
+        if type(reference) is AgentContextMarker:
             reference.reader = asyncio.current_task()
         if isinstance(self.channel, Topic):
             agent = current_agent()
             if agent is not None and not self.reader.agent:
                 self.reader.agent = agent.name
             self.channel.cursor.owner = self.reader.agent
-            runtime_of(self.app).context.regrouping.discard(self.reader.agent)
+            get_runtime(self.app).context.pending_repartitions.discard(self.reader.agent)
             self.channel.cursor.readers.append(self.reader)
             if not self.reader.is_restarted:
                 self.app.topics.add(self.channel)
         return bool(await self.maybe_start())
 
     @property
-    def _acks(self) -> Acks:
-        return Acks.OF_STREAM if self.enable_acks else Acks.OF_READER
+    def _acks(self) -> AckMode:
+        return AckMode.AUTOMATIC if self.enable_acks else AckMode.MANUAL
 
-    def _settle(self, held: list[RecordEvent], acks: Acks, task: asyncio.Task[Any] | None) -> None:
+    def _report_reader_exit(
+        self, held: list[RecordEvent], acks: AckMode, task: asyncio.Task[Any] | None
+    ) -> None:
         cursor = cast("Topic", self.channel).cursor
-        runtime_of(self.app).failures.reader_left(cursor, self.reader, held, acks, task)
+        get_runtime(self.app).failures.on_reader_exit(cursor, self.reader, held, acks, task)
 
-    async def _end(self, channel: Topic, *, started_here: bool) -> None:
+    async def _stop_reading(self, channel: Topic, *, started_here: bool) -> None:
         if self.reader in channel.cursor.readers:
             channel.cursor.readers.remove(self.reader)
         if not self.is_replaced:
             self._channel_stop_iteration(channel)
         if not self.reader.is_restarted:
-            cast("Conductor", self.app.topics).leave(channel)
+            cast("Conductor", self.app.topics).remove_subscription(channel)
         if started_here:
             await self.stop()
             self.service_reset()
 
-    async def _records(self, channel: Topic) -> AsyncGenerator[Any, None]:  # noqa: C901, PLR0912, PLR0915
+    async def _iterate_records(self, channel: Topic) -> AsyncGenerator[Any, None]:  # noqa: C901, PLR0912, PLR0915
         # Hot loop: one function, because a call per record would cost more than its work.
         cursor = channel.cursor
         gate, app = cursor.gate, self.app
@@ -217,70 +229,70 @@ class Stream(faust.Stream):
         processors = self._processors
         set_current = current_event_ref.set
         event: RecordEvent | None = None
-        sensed = Sensed.of(app, self)
-        punctuator = punctuator_of(app)
+        hooks = SensorHooks.for_stream(app, self)
+        punctuator = get_punctuator(app)
         task = asyncio.current_task()
-        started_here = await self._begin()
+        started_here = await self._start_reading()
         try:
             while not self.should_stop:
                 batch = await cursor.next_batch()
-                regrouping = self._regrouping
-                if regrouping and not gate.closed and await self._regroup(regrouping, batch):
+                repartitioner = None if gate.closed else self._repartitioner
+                if repartitioner and await self._repartition_in_bulk(repartitioner, batch):
                     continue
                 values = values_of(batch.run)
                 count = len(values)
                 while cursor.batch is batch:
-                    if gate.closed and not await gate.admits(cursor, batch):
+                    if gate.closed and not await gate.wait_for_admission(cursor, batch):
                         continue
                     index = cursor.index
-                    if punctuator is not None and punctuator.interrupts(cursor, batch, index):
-                        await punctuator.step()
+                    if punctuator is not None and punctuator.should_pause(cursor, batch, index):
+                        await punctuator.fire_callbacks_or_wait()
                         continue
-                    stamp = batch.stamp
+                    attempt_id = batch.attempt_id
                     cursor.in_progress += 1
                     cursor.index = index + 1
                     if cursor.index == count:
-                        cursor.finish(batch)
+                        cursor.finish_batch(batch)
                     try:
                         value = decode(values[index])
                     except Exception as error:  # noqa: BLE001 - loop root: a record is to blame
-                        runtime_of(app).failures.undecodable(channel, batch, index, error)
+                        get_runtime(app).failures.on_decode_error(channel, batch, index, error)
                         cursor.in_progress -= 1
                         continue
                     event = RecordEvent(channel, batch, index, value)
                     set_current(RecordRef(event))
                     self.current_event = event
-                    if sensed:
-                        sensed.begins([event])
+                    if hooks:
+                        hooks.on_records_in([event])
                     if processors:
                         value = await self.processed(value)
                     if value is not FILTERED:
                         self.events_total += 1
                         yield value
-                    if sensed:
-                        sensed.ends()
-                    if stamp is not gate.stamp:
-                        await self._after_abort()
+                    if hooks:
+                        hooks.on_records_out()
+                    if attempt_id is not gate.attempt_id:
+                        await self._halt_after_abort()
                     elif event.live is False:
                         pass  # The agent has called event.ack().
                     elif self.enable_acks or value is FILTERED:
                         event.live = False
                         cursor.in_progress -= 1
                     else:
-                        await_acknowledgement(event)
-                    if not index % _RECORDS_PER_LOOK and env.monotonic() > self._turn_ends_s:
-                        await self._let_others_run()
+                        track_unacknowledged(event)
+                    if not index % _RECORDS_PER_TIME_CHECK and env.monotonic() > self._turn_ends_s:
+                        await self._yield_to_event_loop()
                 self.current_event = None
-                gate.progressed()
+                gate.signal_progress()
                 if env.monotonic() > self._turn_ends_s:
-                    await self._let_others_run()
+                    await self._yield_to_event_loop()
         except StopAsyncIteration:
             return
         finally:
-            self._settle([event] if event is not None else [], self._acks, task)
-            if sensed:
-                sensed.ends(is_done=event is None or event.acked)
-            await self._end(channel, started_here=started_here)
+            self._report_reader_exit([event] if event is not None else [], self._acks, task)
+            if hooks:
+                hooks.on_records_out(is_done=event is None or event.acked)
+            await self._stop_reading(channel, started_here=started_here)
 
     async def processed(self, value: Any) -> Any:
         """Apply the stream's processors; return `FILTERED` if one of them drops the value."""
@@ -292,11 +304,11 @@ class Stream(faust.Stream):
         except Skip:
             return FILTERED
         except Exception as error:  # the record is to blame
-            failures = runtime_of(self.app).failures
-            if not self._passive or failures.refused(self.reader, error) is None:
+            failures = get_runtime(self.app).failures
+            if not self._passive or failures.try_skip_current_record(self.reader, error) is None:
                 raise
-            # This stream forwards records; the agent behind it need not be restarted for this one.
-            await failures.here.make_way()
+            # This stream forwards records; a failed record need not restart the downstream agent.
+            await failures.skipper.yield_periodically()
             return FILTERED
         return value
 
@@ -314,7 +326,7 @@ class Stream(faust.Stream):
         else:
             async for _ in self:
                 if self.current_event is None:
-                    raise self._no_event("events() and items()")
+                    raise self._missing_events_error("events() and items()")
                 yield self.current_event
 
     async def batches(self) -> AsyncGenerator[RecordBatch, None]:
@@ -335,7 +347,7 @@ class Stream(faust.Stream):
             )
             raise ConfigError(message)
         async for columns in self.parts(channel.columns):
-            if columns.offsets:  # records of a join may have found no partner
+            if columns.offsets:  # records of a join may have found no match
                 yield columns
 
     async def parts(
@@ -344,57 +356,57 @@ class Stream(faust.Stream):
         """Iterate over the results of a function that processes unread records of one partition.
 
         Args:
-            process: gets the event of the first record, and the index behind the last one. Returns
-                the index behind the last record that it has taken, and the result to yield. It must
+            process: gets the event of the first record, and the index after the last one. Returns
+                the index after the last record that it processed, and the result to yield. It must
                 not wait for anything: until it returns, the records count as unread.
         """
         channel = cast("Topic", self.channel)
         event: RecordEvent | None = None
-        sensed = Sensed.of(self.app, self)
+        hooks = SensorHooks.for_stream(self.app, self)
         task = asyncio.current_task()
-        started_here = await self._begin()
+        started_here = await self._start_reading()
         try:
             while not self.should_stop:
-                sliced = await self._next_slice(channel.cursor)
+                sliced = await self._next_record_slice(channel.cursor)
                 if sliced is None:
                     continue
                 batch, start, stop = sliced
                 event = RecordEvent(channel, batch, start, None)
                 current_event_ref.set(RecordRef(event))
                 self.current_event = event
-                self._hold(event, stop)
+                self._set_culprit_range(event, stop)
                 stop, made = process(event, stop)
-                self._hold(event, stop)
+                self._set_culprit_range(event, stop)
                 channel.cursor.index = stop
                 if stop == len(batch.run.offsets):
-                    channel.cursor.finish(batch)
+                    channel.cursor.finish_batch(batch)
                 self.events_total += stop - start
-                if sensed:
-                    sensed.begins(
+                if hooks:
+                    hooks.on_records_in(
                         [RecordEvent(channel, batch, n, None) for n in range(start, stop)]
                     )
                 yield made
-                if sensed:
-                    sensed.ends()
-                await self._finish_slice(event)
+                if hooks:
+                    hooks.on_records_out()
+                await self._finish_record_slice(event)
         except StopAsyncIteration:
             return
         finally:
-            self._settle([event] if event is not None else [], Acks.OF_STREAM, task)
-            if sensed:
-                sensed.ends(is_done=event is None or event.acked)
-            await self._end(channel, started_here=started_here)
+            self._report_reader_exit([event] if event is not None else [], AckMode.AUTOMATIC, task)
+            if hooks:
+                hooks.on_records_out(is_done=event is None or event.acked)
+            await self._stop_reading(channel, started_here=started_here)
 
-    def _hold(self, event: RecordEvent, stop: int) -> None:
-        """Set the records to blame if processing fails: from that of an event up to an index."""
+    def _set_culprit_range(self, event: RecordEvent, stop: int) -> None:
+        """Set the records that a failure would be attributed to: from ``event`` up to ``stop``."""
         batch, start = event.batch, event.index
         offsets = batch.run.offsets
-        self.reader.handed_out = Blamed(
+        self.reader.delivered_range = FailureOffsetRange(
             batch.partition, offsets[start], offsets[stop - 1] + 1, stop - start
         )
 
-    async def _next_slice(self, cursor: Cursor) -> tuple[Batch, int, int] | None:
-        """Return the batch and range to process next: all unread records that the gate admits."""
+    async def _next_record_slice(self, cursor: Cursor) -> tuple[InFlightBatch, int, int] | None:
+        """Return the next batch, and the index range of its records that may be processed now."""
         if any(not self._is_envelope_processor(p) for p in self._processors):
             message = (
                 "batches() cannot be combined with filter(), group_by(), through(), echo() or "
@@ -405,12 +417,12 @@ class Stream(faust.Stream):
         batch = await cursor.next_batch()
         start, stop = cursor.index, len(batch.run.offsets)
         if cursor.gate.closed:
-            if not await cursor.gate.admits(cursor, batch):
+            if not await cursor.gate.wait_for_admission(cursor, batch):
                 return None
-            stop = cursor.gate.admitted(batch)
-        punctuator = punctuator_of(self.app)
-        if punctuator is not None and punctuator.interrupts(cursor, batch, start):
-            await punctuator.step()
+            stop = cursor.gate.find_admitted_end(batch)
+        punctuator = get_punctuator(self.app)
+        if punctuator is not None and punctuator.should_pause(cursor, batch, start):
+            await punctuator.fire_callbacks_or_wait()
             return None
         cursor.in_progress += 1
         return batch, start, stop
@@ -418,24 +430,24 @@ class Stream(faust.Stream):
     def _is_envelope_processor(self, processor: Any) -> bool:
         return isinstance(processor, MethodType) and processor.__func__ is _UNWRAP
 
-    async def _finish_slice(self, event: RecordEvent) -> None:
+    async def _finish_record_slice(self, event: RecordEvent) -> None:
         cursor = event.channel.cursor
-        if event.batch.stamp is not cursor.gate.stamp:
-            await self._after_abort()
+        if event.batch.attempt_id is not cursor.gate.attempt_id:
+            await self._halt_after_abort()
             return
-        self.reader.handed_out = None
+        self.reader.delivered_range = None
         event.ack()
         if env.monotonic() > self._turn_ends_s:
-            await self._let_others_run()
+            await self._yield_to_event_loop()
 
-    async def _let_others_run(self) -> None:
+    async def _yield_to_event_loop(self) -> None:
         await asyncio.sleep(0)
         self._turn_ends_s = env.monotonic() + TURN_S
 
     # -- joins, which Faust declares but does not implement; `App.join` does it --
 
     def _join(self, join_strategy: Any) -> StreamT:
-        raise self._no_join(type(join_strategy).__name__)
+        raise self._unsupported_join_error(type(join_strategy).__name__)
 
     def combine(self, *nodes: Any, **options: Any) -> StreamT:
         """Not supported, like the operator `&` and the join methods of streams. Use `App.join`.
@@ -448,24 +460,25 @@ class Stream(faust.Stream):
             ConfigError: Always.
         """
         del nodes, options
-        raise self._no_join("combine")
+        raise self._unsupported_join_error("combine")
 
-    def _no_join(self, what: str) -> ConfigError:
+    def _unsupported_join_error(self, operation: str) -> ConfigError:
         return ConfigError(
-            f"{what} on {self} is not supported: Faust does not implement it, and a stream-stream "
-            "join needs a time interval. No records were processed. For a stream-stream join, call "
-            "app.join(orders, payments, within=(0, 900)) on the topics and read the result with an "
-            "agent. To join the latest values of two topics, materialize them with table.follow() "
-            "and use a table-table join: orders.join(customers). To look up the latest value of a "
-            "key, keep it in a Table or GlobalTable. See app/docs/joins.md."
+            f"{operation} on {self} is not supported: Faust does not implement it, and a "
+            "stream-stream join needs a time interval. No records were processed. For a "
+            "stream-stream join, call app.join(orders, payments, within=(0, 900)) on the topics "
+            "and read the result with an agent. To join the latest values of two topics, "
+            "materialize them with table.follow() and use a table-table join: "
+            "orders.join(customers). To look up the latest value of a key, keep it in a Table or "
+            "GlobalTable. See app/docs/joins.md."
         )
 
-    def _no_event(self, what: str) -> ConfigError:
-        """Return the error for an operation that needs events; Faust would drop other values."""
+    def _missing_events_error(self, operation: str) -> ConfigError:
+        """Return the error for an operation that needs events but got plain values."""
         return ConfigError(
-            f"{what} cannot be used on {self}: it reads another stream, a generator or a list, so "
-            f"it has plain values instead of events. No records were processed. Call {what} on the "
-            "topic's own stream, or iterate over the values."
+            f"{operation} cannot be used on {self}: it reads another stream, a generator or a "
+            "list, so it has plain values instead of events. No records were processed. Call "
+            f"{operation} on the topic's own stream, or iterate over the values."
         )
 
     async def take(self, max_: int, within: Any) -> AsyncGenerator[Sequence[Any], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -478,12 +491,12 @@ class Stream(faust.Stream):
             within: How long to wait for a list to fill before it is yielded anyway, in seconds or
                 as a `timedelta` of wall-clock time. None waits without a limit.
         """
-        if not isinstance(self.channel, Topic) and not runtime_of(self.app).inbox.is_running:
+        if not isinstance(self.channel, Topic) and not get_runtime(self.app).inbox.is_running:
             # Unit tests only: in a worker, Faust's buffer would lose its values at an abort.
             async for values in super().take(max_, within):
                 yield values
             return
-        async for events in self._lists(max_, within):
+        async for events in self._iterate_event_lists(max_, within):
             yield [event.value for event in events]
 
     async def take_events(self, max_: int, within: Any) -> AsyncGenerator[Sequence[EventT], None]:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -493,7 +506,7 @@ class Stream(faust.Stream):
             max_: The maximum length of a list.
             within: How long to wait for a list to fill, as for `take`.
         """
-        async for events in self._lists(max_, within):
+        async for events in self._iterate_event_lists(max_, within):
             yield cast("Sequence[EventT]", events)
 
     async def take_with_timestamp(  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -506,7 +519,7 @@ class Stream(faust.Stream):
             within: How long to wait for a list to fill, as for `take`.
             timestamp_field_name: The dict key for the timestamp, which is in seconds.
         """
-        async for events in self._lists(max_, within):
+        async for events in self._iterate_event_lists(max_, within):
             for event in events:
                 if isinstance(event.value, dict):
                     event.value[timestamp_field_name] = event.timestamp
@@ -519,11 +532,11 @@ class Stream(faust.Stream):
             max_: The maximum length of a list.
             within: How long to wait for a list to fill, as for `take`.
         """
-        async for events in self._lists(max_, within, Acks.OF_READER):
+        async for events in self._iterate_event_lists(max_, within, AckMode.MANUAL):
             yield events
 
-    async def _lists(
-        self, most: int, within: Any, acks: Acks = Acks.OF_STREAM
+    async def _iterate_event_lists(
+        self, max_size: int, within: Any, acks: AckMode = AckMode.AUTOMATIC
     ) -> AsyncGenerator[list[RecordEvent], None]:
         channel = self.channel
         if not isinstance(channel, Topic):
@@ -533,39 +546,39 @@ class Stream(faust.Stream):
             )
             raise ConfigError(message)
         within_s = want_seconds(within) if within else None
-        taker = Taker(self, self.reader, self.processed, channel, most, within_s)
+        buffer = TakeBuffer(self, self.reader, self.processed, channel, max_size, within_s)
         task = asyncio.current_task()
-        started_here = await self._begin()
+        started_here = await self._start_reading()
         handed_out: list[RecordEvent] = []
-        sensed = Sensed.of(self.app, self)
+        hooks = SensorHooks.for_stream(self.app, self)
         try:
-            async for events in taker.lists():
+            async for events in buffer.iterate_lists():
                 handed_out = events
-                self.reader.handed_out = Blamed(
+                self.reader.delivered_range = FailureOffsetRange(
                     events[0].batch.partition, events[0].offset, events[-1].offset + 1, len(events)
                 )
-                stamp = events[0].batch.stamp
-                if sensed:
-                    sensed.begins(events)
+                attempt_id = events[0].batch.attempt_id
+                if hooks:
+                    hooks.on_records_in(events)
                 yield events
-                if sensed:
-                    sensed.ends()
-                if stamp is not channel.cursor.gate.stamp:
-                    await self._after_abort()
-                elif acks is Acks.OF_STREAM:
-                    taker.finish(events)
+                if hooks:
+                    hooks.on_records_out()
+                if attempt_id is not channel.cursor.gate.attempt_id:
+                    await self._halt_after_abort()
+                elif acks is AckMode.AUTOMATIC:
+                    buffer.ack_events(events)
                 else:
-                    taker.leave(events)
-                self.reader.handed_out = None
+                    buffer.defer_acks(events)
+                self.reader.delivered_range = None
                 if env.monotonic() > self._turn_ends_s:
-                    await self._let_others_run()
+                    await self._yield_to_event_loop()
         except StopAsyncIteration:
             return
         finally:
-            self._settle(handed_out, acks, task)
-            if sensed:
-                sensed.ends(is_done=all(event.acked for event in handed_out))
-            await self._end(channel, started_here=started_here)
+            self._report_reader_exit(handed_out, acks, task)
+            if hooks:
+                hooks.on_records_out(is_done=all(event.acked for event in handed_out))
+            await self._stop_reading(channel, started_here=started_here)
 
     def echo(self, *channels: str | ChannelT) -> StreamT:
         """Copy each value to other topics, with the record's key, timestamp and headers.
@@ -578,14 +591,14 @@ class Stream(faust.Stream):
         """
         targets = [self.derive_topic(c) if isinstance(c, str) else c for c in channels]
 
-        async def echoing(value: Any) -> Any:
+        async def echo_value(value: Any) -> Any:
             event = self.current_event
-            kept = passed_on(event) if type(event) is RecordEvent else {}
+            send_args = get_inherited_send_args(event) if type(event) is RecordEvent else {}
             for target in targets:
-                await target.send(value=value, **kept)
+                await target.send(value=value, **send_args)
             return value
 
-        self.add_processor(echoing)
+        self.add_processor(echo_value)
         return self
 
     def through(self, channel: str | ChannelT) -> StreamT:
@@ -597,12 +610,12 @@ class Stream(faust.Stream):
         target = cast(
             "ChannelT", self.derive_topic(channel) if isinstance(channel, str) else channel
         )
-        derived, forwarding = self._forwarding(target, "through")
+        derived, forwarding = self._chain_through_topic(target, "through")
 
         async def forward(value: Any) -> Any:
             event = self.current_event
             if event is None:
-                raise self._no_event("through()")
+                raise self._missing_events_error("through()")
             await event.forward(target)
             return value
 
@@ -644,50 +657,55 @@ class Stream(faust.Stream):
                 message = "group_by with callback must set name=topic_suffix"
                 raise TypeError(message)
             name = key.ident
-        target = topic if topic is not None else self._repartition_topic(name, partitions)
-        derived, forwarding = self._forwarding(target, "group_by")
-        forwarding(self._repartitioning(target, key))
+        target = topic if topic is not None else self._derive_repartition_topic(name, partitions)
+        derived, forwarding = self._chain_through_topic(target, "group_by")
+        forwarding(self._build_repartition_step(target, key))
         return derived
 
     def sent_on(self, target: Any, key: Any) -> Stream:
-        """Send the records to a topic under new keys, where others read them."""
-        self.add_processor(self._repartitioning(target, key))
+        """Forward the records to a topic under new keys, without reading that topic here."""
+        self.add_processor(self._build_repartition_step(target, key))
         return self
 
-    def _repartitioning(self, target: Any, key: Any) -> Any:
-        """Return the processor that sends on each record that cannot go with others."""
-        regrouping = self._regrouping = Regrouping(self, key, target)
+    def _build_repartition_step(self, target: Any, key: Any) -> Any:
+        """Return the processor for records that cannot be repartitioned in bulk."""
+        repartitioner = self._repartitioner = Repartitioner(self, key, target)
 
         async def repartition(value: Any) -> Any:
             event = self.current_event
             if event is None:
-                raise self._no_event("group_by()")
-            await regrouping.forward(event, value)
+                raise self._missing_events_error("group_by()")
+            await repartitioner.forward(event, value)
             return value
 
         return repartition
 
-    async def _regroup(self, regrouping: Regrouping, batch: Batch) -> bool:
-        """Send records of a batch to their new keys; return False if the first one needs care."""
+    async def _repartition_in_bulk(
+        self, repartitioner: Repartitioner, batch: InFlightBatch
+    ) -> bool:
+        """Repartition records in bulk. Return False if the next one needs individual handling."""
         channel, processors = cast("Topic", self.channel), self._processors
-        if not (all(map(self._is_envelope_processor, processors[:-1])) and regrouping.takes(batch)):
+        if not (
+            all(map(self._is_envelope_processor, processors[:-1]))
+            and repartitioner.can_forward_in_bulk(batch)
+        ):
             return False
-        cursor, punctuator = channel.cursor, punctuator_of(self.app)
+        cursor, punctuator = channel.cursor, get_punctuator(self.app)
         start = cursor.index
-        if punctuator is not None and punctuator.interrupts(cursor, batch, start):
-            await punctuator.step()
+        if punctuator is not None and punctuator.should_pause(cursor, batch, start):
+            await punctuator.fire_callbacks_or_wait()
             return True
-        stop, keys, values, times_ms = regrouping.take(batch, start)
+        stop, keys, values, times_ms = repartitioner.rekey_records(batch, start)
         if stop == start:
             return False
         event = self.current_event = RecordEvent(channel, batch, start, None)
         current_event_ref.set(RecordRef(event))
-        self._hold(event, stop)
+        self._set_culprit_range(event, stop)
         cursor.in_progress += 1
         cursor.index = stop
         if stop == len(batch.run.offsets):
-            cursor.finish(batch)
-        sender, name, done = regrouping.target.sender, regrouping.target.get_topic_name(), 0
+            cursor.finish_batch(batch)
+        sender, name, done = repartitioner.target.sender, repartitioner.target.get_topic_name(), 0
         while done < len(keys):
             some = slice(done, None)
             done += sender.send_batch(
@@ -695,17 +713,17 @@ class Stream(faust.Stream):
             )
             await asyncio.sleep(0)
         self.events_total += done
-        await self._finish_slice(event)
+        await self._finish_record_slice(event)
         return True
 
-    def _repartition_topic(self, name: str, partitions: int | None) -> Any:
+    def _derive_repartition_topic(self, name: str, partitions: int | None) -> Any:
         if not isinstance(self.channel, ChannelT):
-            raise self._no_event("group_by()")
+            raise self._missing_events_error("group_by()")
         if not isinstance(self.channel, Topic):
             return self.channel.derive()
-        return repartition_topic(self.channel, name, partitions, self.prefix)
+        return derive_repartition_topic(self.channel, name, partitions, self.prefix)
 
-    def _forwarding(self, target: Any, operation: str) -> tuple[StreamT, Any]:
+    def _chain_through_topic(self, target: Any, operation: str) -> tuple[StreamT, Any]:
         """Return the stream that reads ``target``, and a function that sets the forwarding step.
 
         Restarted actors reuse the subscription, so that they read through the same cursor.
@@ -725,8 +743,8 @@ class Stream(faust.Stream):
             message = "Stream already uses group_by/through"
             raise ConfigError(message)
         if isinstance(target, Topic) and isinstance(self.channel, Topic):
-            check_passed_on(self.channel, target)
-            runtime_of(self.app).graph.add_origins(target.topics, self.channel.topics)
+            check_forwarding_serializers(self.channel, target)
+            get_runtime(self.app).graph.add_forwarding_edges(target.topics, self.channel.topics)
         name = str(target)
         channel_it = self.subscriptions.get(name)
         if channel_it is None:
@@ -734,11 +752,11 @@ class Stream(faust.Stream):
             self.subscriptions[name] = channel_it
         derived = self._share_reader(cast("Stream", self._chain(channel=channel_it)))
 
-        def step(processor: Any) -> None:
+        def start_forwarding(processor: Any) -> None:
             self.add_processor(processor)
             self._enable_passive(cast("ChannelT", channel_it), declare=True)
 
-        return derived, step
+        return derived, start_forwarding
 
     async def _passive_drainer(self, channel: ChannelT, declare: bool = False) -> None:  # noqa: FBT001, FBT002 - Faust's signature
         """Run a forwarding stream. An error counts as a failure of the record being forwarded."""
@@ -750,11 +768,11 @@ class Stream(faust.Stream):
                 pass
         except BaseException as error:  # noqa: BLE001 - loop root: the record is to blame
             reraise_interruption(error)
-            runtime_of(self.app).failures.failed(self.reader, error)
+            get_runtime(self.app).failures.on_agent_error(self.reader, error)
         finally:
             self._passive = False
 
-    async def _after_abort(self) -> None:
-        """After an abort, stop an agent's actor, which is replaced; other streams read on."""
+    async def _halt_after_abort(self) -> None:
+        """Block an agent's actor after an abort until it is replaced. Other streams continue."""
         if self.reader.is_restarted:
-            await ghost()
+            await wait_until_cancelled()

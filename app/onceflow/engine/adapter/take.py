@@ -17,20 +17,20 @@ from onceflow.engine.execution.event import (
     FILTERED,
     RecordEvent,
     RecordRef,
-    await_acknowledgement,
     current_event_ref,
+    track_unacknowledged,
 )
-from onceflow.engine.execution.gate import Collected
-from onceflow.engine.execution.stream_reader import Batch, Reader
-from onceflow.engine.runtime.runtime import punctuator_of, runtime_of
-from onceflow.ids import Partition, Stamp
+from onceflow.engine.execution.gate import CollectedRecords
+from onceflow.engine.execution.stream_reader import InFlightBatch, StreamReader
+from onceflow.engine.runtime.runtime import get_punctuator, get_runtime
+from onceflow.ids import AttemptId, Partition
 
 if TYPE_CHECKING:
     from onceflow.engine.adapter.topic import Topic
 
 
 @dataclass(eq=False)
-class Taker:
+class TakeBuffer:
     """Collects unread records per partition for one stream.
 
     Fields:
@@ -39,57 +39,59 @@ class Taker:
     """
 
     stream: faust.Stream
-    reader: Reader
+    reader: StreamReader
     process: Callable[[Any], Awaitable[Any]]
     channel: Topic
-    most: int
+    max_size: int
     within_s: float | None
 
     def __post_init__(self) -> None:
         self.decode, self.values_of = self.channel.reading()
         self.cursor = self.channel.cursor
         self.gate = self.cursor.gate
-        self.held: dict[Partition, Collected] = {}
-        self.stamp: Stamp = self.gate.stamp
+        self.held: dict[Partition, CollectedRecords] = {}
+        self.attempt_id: AttemptId = self.gate.attempt_id
 
-    async def lists(self) -> AsyncGenerator[list[RecordEvent], None]:
-        """Yield lists of events; the caller passes each to `finish` or `leave`."""
-        punctuator = punctuator_of(self.stream.app)
+    async def iterate_lists(self) -> AsyncGenerator[list[RecordEvent], None]:
+        """Yield lists of events; the caller passes each to `ack_events` or `defer_acks`."""
+        punctuator = get_punctuator(self.stream.app)
         while not self.stream.should_stop:
-            if self.stamp is not self.gate.stamp:
-                self._forget_ghosts()
-            partition = self._due()
+            if self.attempt_id is not self.gate.attempt_id:
+                self._drop_stale_lists()
+            partition = self._find_due_partition()
             if partition is None:
                 try:
-                    await self._collect()
+                    await self._collect_records()
                 except StopAsyncIteration:
                     return  # the subscription ended
                 continue
-            if punctuator and punctuator.interrupts(self.cursor, *self.held[partition].records[0]):
-                await punctuator.step()
+            if punctuator and punctuator.should_pause(
+                self.cursor, *self.held[partition].records[0]
+            ):
+                await punctuator.fire_callbacks_or_wait()
                 continue
-            events = await self._hand_out(partition)
+            events = await self._take_due_events(partition)
             if events:
                 yield events
 
-    def finish(self, events: list[RecordEvent]) -> None:
+    def ack_events(self, events: list[RecordEvent]) -> None:
         for event in events:
             event.ack()
 
-    def leave(self, events: list[RecordEvent]) -> None:
+    def defer_acks(self, events: list[RecordEvent]) -> None:
         """Leave the records unfinished until the agent acknowledges them."""
         for event in events:
-            await_acknowledgement(event)
+            track_unacknowledged(event)
 
-    def _forget_ghosts(self) -> None:
-        """Drop the lists that the cursor has dropped."""
+    def _drop_stale_lists(self) -> None:
+        """Drop the lists of an aborted attempt or a lost partition."""
         for partition, collected in list(self.held.items()):
             if collected not in self.cursor.collected:
                 del self.held[partition]
-        self.stamp = self.gate.stamp
+        self.attempt_id = self.gate.attempt_id
 
-    def _admitted(self, partition: Partition) -> int:
-        """Return how many collected records of ``partition`` the gate admits now."""
+    def _count_deliverable_records(self, partition: Partition) -> int:
+        """Return how many collected records of ``partition`` may be delivered now."""
         held = self.held[partition].records
         if not self.gate.closed:
             return len(held) if self.gate.only is None or partition in self.gate.only else 0
@@ -98,48 +100,52 @@ class Taker:
             return 0
         return sum(1 for batch, index in held if batch.run.offsets[index] < limit)
 
-    def _due(self) -> Partition | None:
-        """Return a partition whose list is full or overdue, or must finish for the closing gate."""
-        moment = asyncio.get_running_loop().time()
+    def _find_due_partition(self) -> Partition | None:
+        """Return a partition whose list is full, overdue, or needed for a commit."""
+        now_s = asyncio.get_running_loop().time()
         for partition, collected in self.held.items():
-            admitted = self._admitted(partition)
+            admitted = self._count_deliverable_records(partition)
             if not admitted:
                 continue
-            if self.gate.closed or self.cursor.is_awaited or len(collected.records) >= self.most:
+            if (
+                self.gate.closed
+                or self.cursor.is_awaited
+                or len(collected.records) >= self.max_size
+            ):
                 return partition
-            if self.within_s is not None and moment >= collected.due_s:
+            if self.within_s is not None and now_s >= collected.due_s:
                 return partition
         return None
 
-    async def _collect(self) -> None:
+    async def _collect_records(self) -> None:
         """Move unread records into the lists, or wait for records, a deadline or the gate."""
         batch = self.cursor.ready_batch()
-        if batch is not None and batch.stamp is not self.gate.stamp:
-            self.cursor.drop(batch)
+        if batch is not None and batch.attempt_id is not self.gate.attempt_id:
+            self.cursor.drop_batch(batch)
             return
-        if batch is None or (self.gate.closed and not self._lags(batch)):
-            if batch is not None and self.cursor.passes_on(batch):
+        if batch is None or (self.gate.closed and not self._is_below_gate_limit(batch)):
+            if batch is not None and self.cursor.requeue_if_at_limit(batch):
                 return
-            self.gate.rests(self.cursor)
-            await self._wait()
+            self.gate.mark_reader_idle(self.cursor)
+            await self._wait_for_records()
             return
         collected = self.held.get(batch.partition)
         if collected is None:
             due_s = asyncio.get_running_loop().time() + (self.within_s or 0.0)
-            collected = self.held[batch.partition] = Collected(batch.partition, due_s)
+            collected = self.held[batch.partition] = CollectedRecords(batch.partition, due_s)
             self.cursor.collected.append(collected)
-        room = max(self.most - len(collected.records), 1)
-        stop = min(len(batch.run.offsets), self.cursor.index + room)
+        capacity = max(self.max_size - len(collected.records), 1)
+        stop = min(len(batch.run.offsets), self.cursor.index + capacity)
         collected.records.extend((batch, index) for index in range(self.cursor.index, stop))
         self.cursor.index = stop
         if stop == len(batch.run.offsets):
-            self.cursor.finish(batch)
+            self.cursor.finish_batch(batch)
 
-    def _lags(self, batch: Batch) -> bool:
+    def _is_below_gate_limit(self, batch: InFlightBatch) -> bool:
         limit = self.gate.limits.get(batch.partition)
         return limit is not None and batch.run.offsets[self.cursor.index] < limit
 
-    async def _wait(self) -> None:
+    async def _wait_for_records(self) -> None:
         if self.gate.closed:
             await self.gate.opened.wait()
             return
@@ -152,10 +158,10 @@ class Taker:
         except TimeoutError:
             return
 
-    async def _hand_out(self, partition: Partition) -> list[RecordEvent]:
+    async def _take_due_events(self, partition: Partition) -> list[RecordEvent]:
         """Decode and process the due records of ``partition``, and return their events."""
         collected = self.held[partition]
-        count = min(self._admitted(partition), self.most)
+        count = min(self._count_deliverable_records(partition), self.max_size)
         due, collected.records = collected.records[:count], collected.records[count:]
         if not collected.records:
             del self.held[partition]
@@ -165,29 +171,29 @@ class Taker:
         taken = self.cursor.taken
         taken[partition] = max(taken.get(partition, 0), last.run.offsets[index] + 1)
         self.cursor.in_progress += len(due)
-        # A record that fails here is to blame alone, not the list.
-        self.reader.handed_out = None
+        # A failure here is attributed to the single record, not to the list.
+        self.reader.delivered_range = None
         events: list[RecordEvent] = []
         for batch, index in due:
-            event = await self._event(batch, index)
+            event = await self._build_event(batch, index)
             if event is not None:
                 events.append(event)
-            elif batch.stamp is self.gate.stamp:
+            elif batch.attempt_id is self.gate.attempt_id:
                 self.cursor.in_progress -= 1
         if events:
             # The last record that was decoded may have been filtered out.
             self.stream.current_event = events[-1]
             current_event_ref.set(RecordRef(events[-1]))
             self.stream.events_total += len(events)
-        self.gate.progressed()
+        self.gate.signal_progress()
         return events
 
-    async def _event(self, batch: Batch, index: int) -> RecordEvent | None:
-        failures = runtime_of(self.stream.app).failures
+    async def _build_event(self, batch: InFlightBatch, index: int) -> RecordEvent | None:
+        failures = get_runtime(self.stream.app).failures
         try:
             value: Any = self.decode(self.values_of(batch.run)[index])
         except Exception as error:  # noqa: BLE001 - loop root: a record is to blame
-            failures.undecodable(self.channel, batch, index, error)
+            failures.on_decode_error(self.channel, batch, index, error)
             return None
         event = RecordEvent(self.channel, batch, index, value)
         current_event_ref.set(RecordRef(event))

@@ -15,25 +15,23 @@ from mode.utils.times import want_seconds
 
 from onceflow.columns.batch import RecordBatch
 from onceflow.decisions.commit import events as ev
-from onceflow.engine.adapter.record_fields import columns_of
-from onceflow.engine.clients.context import context_of
-from onceflow.engine.clients.key_quoting import key_forms_of
-from onceflow.engine.clients.topic_creation import TopicPlan, plans_of
+from onceflow.engine.adapter.record_fields import build_record_batch
+from onceflow.engine.clients.context import get_context
+from onceflow.engine.clients.key_quoting import get_key_quoting
+from onceflow.engine.clients.topic_creation import TopicCreationPlan, get_topic_plans
 from onceflow.engine.execution.event import RecordEvent, current_record
 from onceflow.engine.execution.subscription import Subscription
-from onceflow.engine.intake.schema_prefetch import note_naming
-from onceflow.engine.output.pending_sends import Accepted
-from onceflow.engine.output.sender import (
-    Sender,
-    check_bytes,
-    check_name,
-    not_encoded,
-    sender_of,
-    takes_batches,
+from onceflow.engine.intake.schema_prefetch import register_registry_codecs
+from onceflow.engine.output.pending_sends import AcceptedSend
+from onceflow.engine.output.send_validation import (
+    check_key_and_value_encoded,
+    check_topic_name,
+    wrap_encoding_error,
 )
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.serde.key_codecs import is_typed_text
-from onceflow.engine.serde.schema_codec import TopicSchemas, naming_codec
+from onceflow.engine.output.sender import Sender, can_send_batch, sender_of
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.serde.key_codecs import is_typed_key_without_serializer
+from onceflow.engine.serde.schema_codec import TopicSchemas, get_schema_aware_codec
 from onceflow.errors import (
     ConfigError,
     OutsideRecord,
@@ -44,8 +42,8 @@ from onceflow.errors import (
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.partitioner import partition_for
-from onceflow.name_suffix import is_elsewhere, topic_named
-from onceflow.schemas.registered_schema import without_prefix
+from onceflow.name_suffix import add_topic_suffix, has_name_suffix
+from onceflow.schemas.registered_schema import strip_schema_prefix
 from onceflow.schemas.registry import RETRY_S
 
 
@@ -58,7 +56,7 @@ class TopicArguments(NamedTuple):
     retention: Any
 
 
-def topic_config(topic: TopicArguments | Topic) -> dict[str, str]:
+def build_topic_config(topic: TopicArguments | Topic) -> dict[str, str]:
     """Return Kafka's topic settings for Faust's arguments."""
     config = {name: str(value) for name, value in (topic.config or {}).items()}
     policies = [
@@ -73,14 +71,17 @@ def topic_config(topic: TopicArguments | Topic) -> dict[str, str]:
     return config
 
 
-def note_topic(topic: Topic) -> None:
-    """Register how to create the topics; a plan with a partition count replaces one without."""
-    plans = plans_of(topic.app)
-    plan = TopicPlan(
-        topic.partitions, topic.replicas, topic_config(topic), is_internal=topic.internal
+def register_topic_plan(topic: Topic) -> None:
+    """Register the options with which a topic is created if it is missing.
+
+    If the topic is declared several times, the first declaration with a partition count is used.
+    """
+    plans = get_topic_plans(topic.app)
+    plan = TopicCreationPlan(
+        topic.partitions, topic.replicas, build_topic_config(topic), is_internal=topic.internal
     )
     for name in topic.topics:
-        context_of(topic.app).described.setdefault(name, topic)
+        get_context(topic.app).described.setdefault(name, topic)
         known = plans.get(name)
         if known is None or (known.partitions is None and plan.partitions is not None):
             plans[name] = plan
@@ -96,10 +97,10 @@ class Topic(Subscription):
         stream(): Returns a `Stream` over the topic, for use outside an agent.
 
     Internal:
-        joining: the table in which its records find each other before an agent gets them.
+        join_tables: the join's state table if this topic is a direct join input; otherwise empty.
     """
 
-    joining: tuple[Any, ...] = ()
+    join_tables: tuple[Any, ...] = ()
     _sender: Sender | None = None
 
     def __init__(self, app: AppT, **options: Any) -> None:
@@ -112,17 +113,21 @@ class Topic(Subscription):
             )
             raise ConfigError(message)
         super().__init__(app, **options)
-        if is_elsewhere() and options.get("root") is None and not self.internal:
-            self.topics = [topic_named(name, app.conf.id) for name in self.topics]
+        if has_name_suffix() and options.get("root") is None and not self.internal:
+            self.topics = [add_topic_suffix(name, app.conf.id) for name in self.topics]
         if not all(isinstance(name, str) for name in cast("list[Any]", self.topics)):
             message = f"topic names must be strings; got {self.topics!r}"
             raise TypeError(message)
-        note_naming(runtime_of(app).topic_registry.naming, self.topics, self.schema)
-        self._has_named_keys = naming_codec(self.schema.key_serializer) is not None
+        register_registry_codecs(
+            get_runtime(app).topic_registry.schema_topics, self.topics, self.schema
+        )
+        self._has_named_keys = get_schema_aware_codec(self.schema.key_serializer) is not None
         kind, serializer = self.schema.key_type, self.schema.key_serializer
-        self._is_unsettled = is_typed_text(app.serializers, kind, serializer)
+        self._is_quoting_unknown = is_typed_key_without_serializer(
+            app.serializers, kind, serializer
+        )
         if options.get("root") is None:
-            note_topic(self)
+            register_topic_plan(self)
 
     async def send(  # noqa: C901, PLR0913 - Faust's signature; one function, as it runs per record
         self,
@@ -174,7 +179,7 @@ class Topic(Subscription):
         """
         del force
         sender = self._sender or self.sender
-        if get_ident() != sender.gate.loop.thread_id and sender.gate.loop.is_elsewhere:
+        if get_ident() != sender.gate.loop.thread_id and sender.gate.loop.is_other_thread:
             return await sender.gate.loop.run(
                 Topic.send,
                 self,
@@ -191,49 +196,49 @@ class Topic(Subscription):
             )
         topics = self.topics
         name = topics[0] if len(topics) == 1 else self.get_topic_name()
-        if self._is_unsettled:
-            await self.settle_keys()
+        if self._is_quoting_unknown:
+            await self.resolve_key_quoting()
         try:
             if self.is_stock and schema is key_serializer is value_serializer is None:
                 codecs = self._codecs or self.codecs
                 if codecs.schemas is not None:
-                    await self._prepared(codecs.schemas, key, value)
+                    await self._ensure_schemas(codecs.schemas, key, value)
                 key_bytes = codecs.encode_key(key)
                 value_bytes = None if value is None else codecs.encode_value(value)
             else:
-                key_bytes, value_bytes, headers = self.dumped(
+                key_bytes, value_bytes, headers = self.serialize_record(
                     key, value, headers, schema, key_serializer, value_serializer
                 )
         except Exception as error:
-            raise not_encoded(name, key, value, error) from error
+            raise wrap_encoding_error(name, key, value, error) from error
         if partition is not None or name not in sender.existing:
-            await self._required(name, partition)
+            await self._ensure_destination(name, partition)
         if partition is None and key_bytes and self._has_named_keys:
             # By the key alone: a new schema must not change the partition.
-            count = sender.declarations.partition_counts[name]
-            partition = partition_for(without_prefix(key_bytes), count)
+            count = sender.topic_creator.partition_counts[name]
+            partition = partition_for(strip_schema_prefix(key_bytes), count)
         try:
             sent = sender.send(
                 name, key_bytes, value_bytes, partition, timestamp, headers, delivery=delivery
             )
         except (TypeError, StaleAttempt) as error:
-            check_bytes(name, key_bytes, value_bytes)
-            sent = self._sender_instead(error).send(
+            check_key_and_value_encoded(name, key_bytes, value_bytes)
+            sent = self._get_record_app_sender(error).send(
                 name, key_bytes, value_bytes, partition, timestamp, headers, delivery=delivery
             )
         except ProducerFull:
             again = partial(
                 sender.send, name, key_bytes, value_bytes, partition, timestamp, headers
             )
-            sent = await sender.pace.until_room(partial(again, delivery=delivery))
+            sent = await sender.pace.retry_while_full(partial(again, delivery=delivery))
         if callback is not None:
             record = key_bytes, value_bytes, partition, timestamp, headers
             message = self.as_future_message(
                 *record, key_serializer="raw", value_serializer="raw", callback=callback
             )
-            sender.call_back(sent, message)
-        if sent.__class__ is not Accepted:
-            await sender.pace.keep(cast("asyncio.Future[RecordMetadata]", sent))
+            sender.link_message_future(sent, message)
+        if sent.__class__ is not AcceptedSend:
+            await sender.pace.throttle(cast("asyncio.Future[RecordMetadata]", sent))
         return sent
 
     async def send_batch(
@@ -273,27 +278,27 @@ class Topic(Subscription):
             raise ValueError(message)
         name = self.get_topic_name()
         sender = self._sender or self.sender
-        is_off_loop = self.sender.gate.loop.is_elsewhere
+        is_off_loop = self.sender.gate.loop.is_other_thread
         if name not in sender.existing and not is_off_loop:
-            await self._required(name)
-        if is_off_loop or self._has_named_keys or not (self.is_stock and takes_batches(sender)):
+            await self._ensure_destination(name)
+        if is_off_loop or self._has_named_keys or not (self.is_stock and can_send_batch(sender)):
             known_ms = repeat(-1, len(rows)) if times_ms is None else times_ms
             times_s = [at_ms / 1000 if at_ms >= 0 else None for at_ms in known_ms]
             return [
                 await self.send(key=key, value=value, timestamp=at_s)
                 for key, value, at_s in zip(key_rows, rows, times_s, strict=True)
             ]
-        await self.settle_keys()
+        await self.resolve_key_quoting()
         schemas = (self._codecs or self.codecs).schemas
         if schemas is not None:
-            await self._prepared(schemas, None, next(filter(_is_to_be_written, rows), None))
-        key_rows, rows = self._encoded(name, key_rows, rows)
+            await self._ensure_schemas(schemas, None, next(filter(_needs_encoding, rows), None))
+        key_rows, rows = self._encode_columns(name, key_rows, rows)
         done = 0
         while True:
             left_ms = None if times_ms is None else times_ms[done:]
             done += sender.send_batch(name, key_rows[done:], rows[done:], left_ms)
             if done == len(rows):
-                return [Accepted(name, None)] * done
+                return [AcceptedSend(name, None)] * done
             await asyncio.sleep(0)
 
     def send_soon(self, **record: Any) -> FutureMessage:  # pyright: ignore[reportIncompatibleMethodOverride] - all are passed on
@@ -303,12 +308,12 @@ class Topic(Subscription):
             **record: The arguments of `send`, except `delivery`.
         """
         send, loop = partial(super().send_soon, **record), self.sender.gate.loop
-        return cast("FutureMessage", loop.relayed(send)) if loop.is_elsewhere else send()
+        return cast("FutureMessage", loop.relay_future(send)) if loop.is_other_thread else send()
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
-        """Return unread records as columns of their own, as `Stream.parts` asks for them."""
+        """Return a copy of the unread records as columns, in the form `Stream.parts` expects."""
         run, start = event.batch.run, event.index
-        columns = columns_of(
+        columns = build_record_batch(
             self,
             run.topic,
             run.number,
@@ -321,28 +326,30 @@ class Topic(Subscription):
         return stop, columns[start:stop]
 
     @property
-    def decode_seen(self) -> Callable[[Any], Any]:
-        """A decoder of values for functions that only look at them."""
+    def read_only_decoder(self) -> Callable[[Any], Any]:
+        """A value decoder for functions that only read the value."""
         return self.codecs.decode_value
 
     @property
-    def takes_encoded(self) -> bool:
+    def accepts_encoded_records(self) -> bool:
         """Whether encoded records can be sent here as they are, without waiting for anything."""
         return (
             self.is_stock
-            and not (self._has_named_keys or self._is_unsettled)
+            and not (self._has_named_keys or self._is_quoting_unknown)
             and self.codecs.schemas is None
-            and self.codecs.encode_value(_BYTES) is _BYTES
+            and self.codecs.encode_value(_PROBE_BYTES) is _PROBE_BYTES
             and self.sender.announce is None
             and self.get_topic_name() in self.sender.existing
         )
 
-    def _encoded(
+    def _encode_columns(
         self, topic: str, keys: list[Any], values: list[Any]
     ) -> tuple[list[bytes | None], list[bytes | None]]:
-        """Encode columns of keys and values. Bytes that stay as they are cost next to nothing."""
+        """Encode columns of keys and values. Already encoded columns are returned unchanged."""
         codecs = self._codecs or self.codecs
-        if _stays(keys, codecs.encode_key) and _stays(values, codecs.encode_value):
+        if _is_already_encoded(keys, codecs.encode_key) and _is_already_encoded(
+            values, codecs.encode_value
+        ):
             return keys, values
         encoded: list[tuple[bytes | None, bytes | None]] = []
         for key, value in zip(keys, values, strict=True):
@@ -350,36 +357,42 @@ class Topic(Subscription):
                 value_bytes = None if value is None else codecs.encode_value(value)
                 encoded.append((codecs.encode_key(key), value_bytes))
             except Exception as error:
-                raise not_encoded(topic, key, value, error) from error
-            check_bytes(topic, *encoded[-1])
+                raise wrap_encoding_error(topic, key, value, error) from error
+            check_key_and_value_encoded(topic, *encoded[-1])
         return [key for key, _ in encoded], [value for _, value in encoded]
 
-    async def _required(self, name: str, partition: int | None = None) -> None:
-        """Return when a topic exists and has a partition; both may have been chosen by a record."""
-        declarations = self.sender.declarations
-        if name not in self.sender.existing:
-            check_name(name)
-            await declarations.ensure(name)
-        if partition is not None:
-            await declarations.require_partition(name, partition)
+    async def _ensure_destination(self, name: str, partition: int | None = None) -> None:
+        """Ensure that the topic and the partition exist.
 
-    async def _prepared(self, schemas: TopicSchemas, key: Any, value: Any) -> None:
-        """Return when the registry has the schemas of a key and a value."""
+        Either may be invalid, because an agent may derive them from a record's content.
+        """
+        topic_creator = self.sender.topic_creator
+        if name not in self.sender.existing:
+            check_topic_name(name)
+            await topic_creator.ensure_topic(name)
+        if partition is not None:
+            await topic_creator.require_partition(name, partition)
+
+    async def _ensure_schemas(self, schemas: TopicSchemas, key: Any, value: Any) -> None:
+        """Wait until the Schema Registry has the schemas of a key and a value."""
         try:
-            await schemas.prepared(key, value)
+            await schemas.prepare_writers(key, value)
         except Unreachable as error:
             if current_record() is None:
                 raise
-            runtime = runtime_of(self.app)
-            runtime.context.trouble.note(error)
+            runtime = get_runtime(self.app)
+            runtime.context.transient_errors.record(error)
             await asyncio.sleep(RETRY_S)
-            # If the agent goes on in spite of the error, its epoch must not be committed.
+            # If the agent catches the error and continues, its epoch must not be committed.
             inbox = runtime.inbox
             inbox.post(ev.SendFailed(inbox.machine.commit_epoch, ev.SendFailure.ABORTABLE))
             raise TransactionAborted(str(error)) from error
 
-    def _sender_instead(self, error: Exception) -> Sender:
-        """Return the sender of another app, if the record being processed belongs to that app."""
+    def _get_record_app_sender(self, error: Exception) -> Sender:
+        """Return the sender of the other app whose record is being processed.
+
+        If no record of another app is being processed, ``error`` is raised again.
+        """
         record = current_record()
         if record is None or record.app is self.app:
             raise error
@@ -393,7 +406,7 @@ class Topic(Subscription):
             )
         return sender_of(app)
 
-    def dumped(
+    def serialize_record(
         self,
         key: Any,
         value: Any,
@@ -402,22 +415,22 @@ class Topic(Subscription):
         key_serializer: Any = None,
         value_serializer: Any = None,
     ) -> tuple[bytes | None, bytes | None, Any]:
-        """Return key, value and headers as a schema's methods make them."""
+        """Serialize key, value and headers with the methods of a Faust schema."""
         opened = self.prepare_headers(headers)
         key_bytes, opened = self.prepare_key(key, key_serializer, schema, opened)
         value_bytes, opened = self.prepare_value(value, value_serializer, schema, opened)
         return key_bytes, value_bytes, opened
 
-    async def settle_keys(self) -> None:
-        """Return when it is known whether typed keys are written with quotes."""
-        if self._is_unsettled:
-            await key_forms_of(self.app).settle(str(self))
-            self._is_unsettled = False
+    async def resolve_key_quoting(self) -> None:
+        """Wait until it is known whether this app writes typed keys with or without JSON quotes."""
+        if self._is_quoting_unknown:
+            await get_key_quoting(self.app).resolve_format(str(self))
+            self._is_quoting_unknown = False
 
     def prepare_key(
         self, key: Any, key_serializer: Any, schema: Any = None, headers: Any = None
     ) -> tuple[Any, Any]:
-        """Encode a key as Faust does, and one that Faust leaves as it is by the topic's type."""
+        """Encode a key as Faust does. If Faust leaves it unencoded, use the topic's key type."""
         encoded, headers = super().prepare_key(key, key_serializer, schema, headers)
         if encoded is key and self.is_stock and schema is key_serializer is None:
             return self.codecs.encode_key(key), headers
@@ -435,7 +448,7 @@ class Topic(Subscription):
     def sender(self) -> Sender:
         """The app's sender, cached."""
         if self._sender is None:
-            self._sender = runtime_of(self.app).sender
+            self._sender = get_runtime(self.app).sender
         return self._sender
 
     async def publish_message(
@@ -454,7 +467,7 @@ class Topic(Subscription):
             record.timestamp,
             record.headers,
         )
-        self.sender.call_back(sent, fut)
+        self.sender.link_message_future(sent, fut)
         if wait:
             await sent
         return sent
@@ -475,18 +488,20 @@ class Topic(Subscription):
         """
         if not self.app.conf.topic_allow_declare:
             return
-        if self.sender.gate.loop.is_elsewhere:
+        if self.sender.gate.loop.is_other_thread:
             await self.sender.gate.loop.run(self.declare)
             return
-        declarations = self.sender.declarations
+        topic_creator = self.sender.topic_creator
         for name in self.topics:
             if name == self.app.conf.id + LEADER_SUFFIX:
                 continue  # `Runtime.declare_topics` creates it, concurrently with the others.
             if self.internal:
-                clients = runtime_of(self.app).clients
-                await clients.answered(partial(declarations.declare_own, name), clients.patience_s)
+                clients = get_runtime(self.app).clients
+                await clients.retry_transient(
+                    partial(topic_creator.declare_internal_topic, name), clients.retry_until_s
+                )
             else:
-                await declarations.ensure(name)
+                await topic_creator.ensure_topic(name)
 
     async def put(self, event: EventT) -> None:  # noqa: ARG002 - Faust's signature
         """Not supported: an event that bypasses Kafka has no offset. Use `send`.
@@ -505,15 +520,17 @@ class Topic(Subscription):
         raise ConfigError(message)
 
 
-def _is_to_be_written(value: Any) -> bool:
+def _needs_encoding(value: Any) -> bool:
     return value is not None and value.__class__ is not bytes
 
 
-def _stays(column: list[Any], encode: Callable[[Any], bytes | None]) -> bool:
+def _is_already_encoded(column: list[Any], encode: Callable[[Any], bytes | None]) -> bool:
     """Return whether a column has only bytes or None, and its encoder leaves these unchanged."""
     kinds = {*map(type, column)}
-    return kinds <= {NoneType} or (kinds <= {bytes, NoneType} and encode(_BYTES) is _BYTES)
+    return kinds <= {NoneType} or (
+        kinds <= {bytes, NoneType} and encode(_PROBE_BYTES) is _PROBE_BYTES
+    )
 
 
-_BYTES = b"bytes"
-"""Encoded as a test: some encoders change bytes."""
+_PROBE_BYTES = b"bytes"
+"""A probe value for testing whether an encoder passes bytes through unchanged."""

@@ -14,9 +14,13 @@ from faust.types import TP, AppT, FutureMessage, RecordMetadata
 from yarl import URL
 
 from onceflow.engine.adapter.consumer import Conductor, Consumer
-from onceflow.engine.adapter.faust_settings import named_by_the_app, replication_factor, translated
-from onceflow.engine.adapter.replies import Replies, ReplyConsumer
-from onceflow.engine.adapter.topic import TopicArguments, topic_config
+from onceflow.engine.adapter.faust_settings import (
+    format_setting_origins,
+    resolve_replication_factor,
+    translate_faust_settings,
+)
+from onceflow.engine.adapter.replies import ReplyConsumer, ReplyReader
+from onceflow.engine.adapter.topic import TopicArguments, build_topic_config
 from onceflow.engine.commit.membership import FaustHooks
 from onceflow.engine.runtime.runtime import Runtime
 from onceflow.errors import ConfigError, TopologyError
@@ -50,7 +54,7 @@ class Producer(FaustProducer):
         This is the first service that starts, so a worker's log lines name the app from here on.
         """
         if not (self.app.client_only or self.app.producer_only):
-            self.runtime.name_lines()
+            self.runtime.bind_log_context()
         signal = cast("Any", self.app).on_produce_message
         if (traces := self.runtime.tracing.start()) is not None:
             signal.connect(traces.propagate)
@@ -71,9 +75,9 @@ class Producer(FaustProducer):
         """Send an encoded record in the open epoch, or with the next commit."""
         del transactional_id
         loop = self.runtime.gate.loop
-        if loop.is_elsewhere:
+        if loop.is_other_thread:
             return await loop.run(self.send, topic, key, value, partition, timestamp, headers)
-        await self.runtime.declarations.ensure(topic)
+        await self.runtime.topic_creator.ensure_topic(topic)
         return self.runtime.sender.send(topic, key, value, partition, timestamp, headers)
 
     async def send_and_wait(
@@ -87,7 +91,11 @@ class Producer(FaustProducer):
         *,
         transactional_id: str | None = None,
     ) -> RecordMetadata:
-        """Send and await the result: at once while processing a record, else after the commit."""
+        """Send a record and wait for its metadata.
+
+        While an input record is being processed, this returns immediately. Otherwise it returns
+        after the commit.
+        """
         del transactional_id
         return await (await self.send(topic, key, value, partition, timestamp, headers))
 
@@ -97,7 +105,7 @@ class Producer(FaustProducer):
         self.runtime.sender.send_message(name, fut)
 
     async def flush(self) -> None:
-        """Flush sends outside of transactions; a commit flushes the others."""
+        """Flush the non-transactional producers. Transactional sends are flushed by commits."""
         if not self.runtime.inbox.is_running:
             for producer in self.runtime.clients.plain_producers:
                 await producer.flush(PRODUCER_STOP_S)
@@ -120,14 +128,14 @@ class Producer(FaustProducer):
         description = await self.runtime.clients.admin.create_topic(
             topic,
             partitions,
-            replication_factor=self.runtime.declarations.replication_factor(replication),
-            config=topic_config(described),
+            replication_factor=self.runtime.topic_creator.replication_factor(replication),
+            config=build_topic_config(described),
         )
-        self.runtime.declarations.seen(topic, description)
+        self.runtime.topic_creator.mark_existing(topic, description)
 
     def key_partition(self, topic: str, key: bytes | None) -> TP:
         """Return the partition of a key: murmur2, as in Java's producer."""
-        count = self.runtime.declarations.partition_counts.get(topic)
+        count = self.runtime.topic_creator.partition_counts.get(topic)
         if count is None:
             raise TopologyError(
                 f"This process does not know the partition count of {topic}, so it cannot compute "
@@ -142,12 +150,12 @@ class Producer(FaustProducer):
     # -- as transaction manager --
 
     async def on_partitions_revoked(self, revoked: set[TP]) -> None:
-        """Do nothing: the engine commits and releases."""
+        """Do nothing: the engine commits and releases revoked partitions."""
 
     async def on_rebalance(
         self, assigned: set[TP], revoked: set[TP], newly_assigned: set[TP]
     ) -> None:
-        """Do nothing: the takeover claims."""
+        """Do nothing: the engine's takeover claims assigned partitions."""
 
 
 class Transport(FaustTransport):
@@ -162,9 +170,12 @@ class Transport(FaustTransport):
     def __init__(self, url: list[URL], app: AppT, loop: Any = None) -> None:
         super().__init__(url, app, loop)
         self.runtime = Runtime(
-            app, _servers(url), load_settings(app, url), partial(replication_factor, app)
+            app,
+            _resolve_bootstrap_servers(url),
+            load_settings(app, url),
+            partial(resolve_replication_factor, app),
         )
-        self.replies = Replies(self.runtime)
+        self.replies = ReplyReader(self.runtime)
         self.components = self.runtime.components
         self.components.register(self.replies)
         cast("Any", app)._reply_consumer = ReplyConsumer(app, beacon=app.beacon)  # noqa: SLF001 - Faust names no class
@@ -173,9 +184,9 @@ class Transport(FaustTransport):
         """Create the app's consumer, and give the engine its callbacks."""
         consumer = cast("Consumer", super().create_consumer(callback, **options))
         self.runtime.membership.hooks = FaustHooks(
-            assigned=consumer.assigned_by_group,
-            assignments_applied=consumer.assignments_applied,
-            revoked=consumer.revoked_by_group,
+            assigned=consumer.on_group_assigned,
+            assignments_applied=consumer.wait_for_assignment,
+            revoked=consumer.on_group_revoked,
             end_rebalance=consumer.end_rebalance,
             replace_actors=consumer.replace_actors,
         )
@@ -187,8 +198,8 @@ class Transport(FaustTransport):
         return producer
 
 
-def _servers(url: list[URL]) -> str:
-    """Return the brokers: of ``ONCEFLOW_BROKER``, else those that the application names.
+def _resolve_bootstrap_servers(url: list[URL]) -> str:
+    """Return the bootstrap servers from ``ONCEFLOW_BROKER``, or else from the app's URLs.
 
     Faust's own variable takes precedence: Faust has already put it in place of the program's URL.
     """
@@ -199,12 +210,12 @@ def _servers(url: list[URL]) -> str:
 
 
 def load_settings(app: AppT, url: list[URL]) -> Settings:
-    """Load the settings from the app's arguments, its broker URL, the environment and the file."""
-    arguments = translated(app)
+    """Load the settings from the app's arguments, broker URL, environment and settings file."""
+    arguments = translate_faust_settings(app)
     for part in url:
         arguments.update(url_arguments(str(part)))
     arguments.update(app.__dict__.get("onceflow_arguments", {}))
     try:
         return Settings.load(arguments, os.environ, settings_file(os.environ, Path.cwd()))
     except ConfigError as error:
-        raise ConfigError(f"{error}{named_by_the_app(app, str(error))}") from None
+        raise ConfigError(f"{error}{format_setting_origins(app, str(error))}") from None

@@ -11,8 +11,8 @@ from errno import EADDRINUSE
 from faust.types import AppT
 from faust.web.drivers import aiohttp
 
-from onceflow.engine.adapter.faust_settings import change_quietly, is_explicit
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.adapter.faust_settings import is_setting_explicit, set_without_warning
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.limits import HTTP_PORTS_TRIED_MAX
 from onceflow.observe.log_events import LogEvent
@@ -22,14 +22,14 @@ log = EventLogger(__name__)
 
 
 class Web(aiohttp.Web):
-    """Serves the views; ``conf.web_port`` and ``conf.canonical_url`` have the address in use."""
+    """Faust's web server. ``conf.web_port`` and ``conf.canonical_url`` hold its address."""
 
     async def start_server(self) -> None:
         """Start to listen; end the worker with exit code 2 if that fails."""
         conf = self.app.conf
         wanted = conf.web_port
-        is_meant = is_explicit(self.app, "web_port") or conf.web_transport.scheme != "tcp"
-        last = wanted if is_meant else wanted + HTTP_PORTS_TRIED_MAX
+        is_fixed = is_setting_explicit(self.app, "web_port") or conf.web_transport.scheme != "tcp"
+        last = wanted if is_fixed else wanted + HTTP_PORTS_TRIED_MAX
         await self._runner.setup()
         while True:
             try:
@@ -37,11 +37,11 @@ class Web(aiohttp.Web):
                 break
             except OSError as error:
                 if error.errno != EADDRINUSE or conf.web_port >= last:
-                    runtime_of(self.app).context.fail(_refused(error))
+                    get_runtime(self.app).context.fail(_listen_error(error))
                     return
-                use_port(self.app, conf.web_port + 1)
+                set_web_port(self.app, conf.web_port + 1)
         # Most apps have no views, and nobody looks for their port.
-        if conf.web_port != wanted and any(map(_is_of_the_app, self.views.values())):
+        if conf.web_port != wanted and any(map(_is_user_view, self.views.values())):
             log.warning(
                 LogEvent.WEB_PORT_TAKEN,
                 taken=wanted,
@@ -50,25 +50,25 @@ class Web(aiohttp.Web):
             )
 
 
-def use_port(app: AppT, port: int) -> None:
+def set_web_port(app: AppT, port: int) -> None:
     """Set the port of the web server, and change the worker's URL unless the app has set it."""
     conf = app.conf
     changed: dict[str, object] = {"web_port": port}
-    if not is_explicit(app, "canonical_url"):
+    if not is_setting_explicit(app, "canonical_url"):
         changed["canonical_url"] = f"http://{conf.web_host}:{port}"
     for name, value in changed.items():
-        change_quietly(conf, name, value)
+        set_without_warning(conf, name, value)
 
 
-def _is_of_the_app(view: object) -> bool:
+def _is_user_view(view: object) -> bool:
     return not type(view).__module__.startswith("faust.web.")
 
 
-def _refused(error: OSError) -> ConfigError:
-    refused = ConfigError(
+def _listen_error(error: OSError) -> ConfigError:
+    config_error = ConfigError(
         f"Faust's web server cannot listen on its port: {error.strerror}. No records were "
         "processed. Stop the process that uses the port, set a different web_port, or set "
         "web_enabled=False if the app has no web views."
     )
-    refused.__cause__ = error
-    return refused
+    config_error.__cause__ = error
+    return config_error

@@ -23,56 +23,66 @@ from mode.utils.imports import import_from_cwd
 from mode.utils.logging import FileLogProxy, level_number, redirect_logger
 
 from onceflow.coordinator.connection_options import DEFAULT_CLUSTER
-from onceflow.decisions.event_time.bounded_run import RunUntil
+from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
 from onceflow.engine.adapter.agent import Agent
-from onceflow.engine.adapter.faust_settings import change_quietly, is_explicit
+from onceflow.engine.adapter.faust_settings import is_setting_explicit, set_without_warning
 from onceflow.engine.adapter.transport import load_settings
-from onceflow.engine.runtime.repartition_names import adopt_names, may_lack_flag
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.repartition_names import (
+    adopt_repartition_names,
+    may_need_other_repartition_names,
+)
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.environment import env, random_uuid
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import SCHEME, new_incarnation
 from onceflow.limits import LEFT_TASKS_S
-from onceflow.name_suffix import INPUTS, INTO, is_elsewhere
+from onceflow.name_suffix import INPUT_TOPICS_VARIABLE, SUFFIX_VARIABLE, has_name_suffix
 from onceflow.observe import logs
-from onceflow.observe.logs import INSTALLED
-from onceflow.state.directory import require_writable
+from onceflow.observe.logs import LIBRARY_PATHS
+from onceflow.state.directory import require_writable_directory
 
-_MISTAKES = (ArithmeticError, AttributeError, ImportError, LookupError, NameError, TypeError)
-"""Errors of a module that repeat at each start until the module is corrected."""
+_PERMANENT_ERRORS = (
+    ArithmeticError,
+    AttributeError,
+    ImportError,
+    LookupError,
+    NameError,
+    TypeError,
+)
+"""The import-time errors that recur at every start until the user's module is fixed."""
 
 PRINTED_MAX = 10_000
-"""Characters printed without a line end before they are logged, as from a growing progress bar."""
+"""The most characters buffered without a newline, for example from a progress bar."""
 
-_NO_TEXT = "the source file is not encoded as UTF-8"
+_NOT_UTF8_MESSAGE = "the source file is not encoded as UTF-8"
 
 
-GROUP_DIRECTORY = "coordinator"
+COORDINATOR_DIRECTORY = "coordinator"
 """Directory of a hosted coordinator, in the application's data directory."""
 
 
-class Printed(FileLogProxy):
-    """Logs printed text: a line for each `print`, which writes its arguments one by one."""
+class PrintLogger(FileLogProxy):
+    """Redirects printed text to a logger, joining each `print` call into one log line."""
 
     def __init__(self, logger: logging.Logger, *, severity: Any = None) -> None:
         super().__init__(logger, severity=severity)
-        self._begun = threading.local()
+        self._buffer = threading.local()
 
     def write(self, s: str) -> int:
-        """Take a part of a text, and log the text at its end."""
-        text = self._begun.__dict__.pop("text", "") + s
+        """Buffer the text, and log the buffer at a newline or when it gets too long."""
+        text = self._buffer.__dict__.pop("text", "") + s
         if s.endswith("\n") or len(text) > PRINTED_MAX:
             super().write(text)
         else:
-            self._begun.text = text
+            self._buffer.text = text
         return len(s)
 
     def flush(self) -> None:
         """Log text that was written without a line end."""
-        super().write(self._begun.__dict__.pop("text", ""))
+        super().write(self._buffer.__dict__.pop("text", ""))
 
     def close(self) -> None:
-        """Log the rest, and nothing more."""
+        """Log the buffered text, and ignore further writes."""
         self.flush()
         super().close()
 
@@ -92,8 +102,10 @@ class Worker(faust.Worker):
         if logging_config is None and not app.conf.logging_config:
             stream = open(logfile, "a", encoding="utf-8") if isinstance(logfile, str) else logfile  # noqa: PTH123, SIM115 - lives as long as the process
             level = logging.getLevelName(level_number(loglevel or "INFO"))
-            log_format = runtime_of(app).context.settings.log_format
-            logging_config = logs.logging_config(level=level, log_format=log_format, stream=stream)
+            log_format = get_runtime(app).context.settings.log_format
+            logging_config = logs.build_logging_config(
+                level=level, log_format=log_format, stream=stream
+            )
         super().__init__(
             app,
             *services,
@@ -107,21 +119,23 @@ class Worker(faust.Worker):
 
     def _redirect_stdouts(self) -> None:
         for redirect in (redirect_stdout, redirect_stderr):
-            printed = Printed(redirect_logger, severity=self.redirect_stdouts_level)
+            printed = PrintLogger(redirect_logger, severity=self.redirect_stdouts_level)
             self.add_context(redirect(printed))
             self.add_context(closing(printed))
 
     def execute_from_commandline(self) -> NoReturn:
         """Run until the worker stops; the process ends with its exit code."""
-        require_writable(runtime_of(self.app).stores.directory, "APP_DATADIR or --datadir")
+        require_writable_directory(
+            get_runtime(self.app).stores.directory, "APP_DATADIR or --datadir"
+        )
         super().execute_from_commandline()
 
     async def start(self) -> None:
-        """Start the app and its services; an `OnceflowError` ends the process by its exit code."""
+        """Start the app and its services. On an `OnceflowError`, exit with its exit code."""
         try:
             await super().start()
         except OnceflowError as error:
-            runtime_of(self.app).context.fail(error)
+            get_runtime(self.app).context.fail(error)
             raise
 
     # Faust would write "-INT- -INT- -INT-"; the runtime logs that the worker stops.
@@ -135,15 +149,15 @@ class Worker(faust.Worker):
     # Faust always waits two seconds for remaining tasks. This waits only while there are any.
 
     def _gather_all(self) -> None:
-        self.loop.run_until_complete(others_ended())
+        self.loop.run_until_complete(wait_for_other_tasks())
         for task in asyncio.all_tasks(self.loop):
             task.cancel()
 
     async def _sentinel_task(self) -> None:
-        await others_ended()
+        await wait_for_other_tasks()
 
 
-async def others_ended() -> None:
+async def wait_for_other_tasks() -> None:
     """Wait until all other tasks of the loop have ended, but at most `LEFT_TASKS_S`."""
     with suppress(TimeoutError):
         async with asyncio.timeout(LEFT_TASKS_S):
@@ -151,46 +165,47 @@ async def others_ended() -> None:
                 await asyncio.wait(others)
 
 
-def find_app(path: str) -> Any:
+def import_app(path: str) -> Any:
     """Import ``module:app`` from the working directory; the name defaults to ``app``.
 
     Raises:
         OnceflowError: the module raised an error that may not recur.
     """
-    if is_elsewhere() and INPUTS not in os.environ:
-        os.environ[INPUTS] = _inputs_of(path)
+    if has_name_suffix() and INPUT_TOPICS_VARIABLE not in os.environ:
+        os.environ[INPUT_TOPICS_VARIABLE] = _inspect_input_topics(path)
     name, _, attribute = path.partition(":")
     if name.endswith(".py") or "/" in name or not all(name.split(".")):
         module_name = name.removeprefix("./").removesuffix(".py").strip("/.").replace("/", ".")
-        raise _refused(
+        raise _import_error(
             path, f"expected a module path such as {module_name or 'module'}:{attribute or 'app'}"
         )
     try:
         module = import_from_cwd(name)
         app = getattr(module, attribute or "app")
     except ConfigError as error:
-        raise ConfigError(f"{error}{_raised_at(error)}") from error
+        raise ConfigError(f"{error}{_format_user_frames(error)}") from error
     except SyntaxError as error:
         if "null bytes" in str(error):
-            raise _refused(path, _NO_TEXT) from error
+            raise _import_error(path, _NOT_UTF8_MESSAGE) from error
         line = f": {error.text.strip()}" if error.text else ""
         why = f"{error.filename}, line {error.lineno}: {error.msg}{line}"
-        raise _refused(path, why) from error
+        raise _import_error(path, why) from error
     except Exception as error:
         if "null bytes" in str(error):
-            raise _refused(path, _NO_TEXT) from error
-        raised_at = _raised_at(error)
+            raise _import_error(path, _NOT_UTF8_MESSAGE) from error
+        raised_at = _format_user_frames(error)
         if not raised_at:
-            raise _refused(path, str(error)) from error
+            raise _import_error(path, str(error)) from error
         says_all = isinstance(error, (ImportError, AttributeError, NameError))
         what = str(error) if says_all else f"{type(error).__name__}: {error}"
-        # Other errors, as of a database that the module asks, may not recur at the next start.
-        kind = ConfigError if isinstance(error, _MISTAKES) else OnceflowError
+        # Other errors, such as those of a database that the module queries, may not recur at the
+        # next start.
+        kind = ConfigError if isinstance(error, _PERMANENT_ERRORS) else OnceflowError
         raise kind(f"{what}. Nothing was started.{raised_at}") from error
     if not isinstance(app, faust.App):
         apps = [each for each, value in vars(module).items() if isinstance(value, faust.App)]
         found = f"; applications in that module: {', '.join(apps)}" if apps else ""
-        raise _refused(
+        raise _import_error(
             path,
             f"expected an application, but found an object of type {type(app).__name__}{found}",
         )
@@ -198,19 +213,22 @@ def find_app(path: str) -> Any:
 
 
 def print_inputs(path: str) -> None:
-    """Print the topics that an application reads and does not send to, as `INPUTS` has them."""
-    app = find_app(path)
+    """Print the topics that an app only reads, in the format of `INPUT_TOPICS_VARIABLE`."""
+    app = import_app(path)
     if app.conf.autodiscover:
         app.discover()
-    graph = runtime_of(app).graph
-    read = set[str]().union(*[graph.connections(each).reads for each in app.agents.values()])
-    sys.stdout.write("\n" + ",".join(sorted(read - graph.sends())))
+    graph = get_runtime(app).graph
+    read = set[str]().union(*[graph.get_connections(each).reads for each in app.agents.values()])
+    sys.stdout.write("\n" + ",".join(sorted(read - graph.get_sent_topics())))
 
 
-def _inputs_of(path: str) -> str:
-    """Find these topics in a process of its own: in this one their names follow from that."""
+def _inspect_input_topics(path: str) -> str:
+    """Find the app's input topics by importing the app in a subprocess.
+
+    This process needs the list before its own import, to decide which topic names get a suffix.
+    """
     code = f"from {__name__} import print_inputs; print_inputs({path!r})"
-    environ = {name: value for name, value in os.environ.items() if name != INTO}
+    environ = {name: value for name, value in os.environ.items() if name != SUFFIX_VARIABLE}
     found = subprocess.run(
         [sys.executable, "-c", code], env=environ, capture_output=True, text=True, check=False
     )
@@ -222,16 +240,16 @@ def _inputs_of(path: str) -> str:
     return found.stdout.rpartition("\n")[2]
 
 
-def _raised_at(error: Exception) -> str:
-    """Return file, line and text of the user's frames, or "" if the error is not from there."""
+def _format_user_frames(error: Exception) -> str:
+    """Format the traceback frames of the user's code, or return "" if there are none."""
     frames = traceback.extract_tb(error.__traceback__)
     importing = dropwhile(lambda frame: not frame.filename.startswith("<frozen"), frames)
     first = [*dropwhile(lambda frame: frame.filename.startswith("<frozen"), importing)]
-    own = [*first[:1], *takewhile(lambda f: not f.filename.startswith(INSTALLED), first[1:])]
+    own = [*first[:1], *takewhile(lambda f: not f.filename.startswith(LIBRARY_PATHS), first[1:])]
     return "\n" + "".join(traceback.format_list(own)).rstrip() if own else ""
 
 
-def _refused(path: str, why: str) -> ConfigError:
+def _import_error(path: str, why: str) -> ConfigError:
     return ConfigError(
         f"{path!r} cannot be imported: {why}. Nothing was started. Specify the application as "
         "MODULE:APP, for example myproject.pipeline:app, and run the command in a directory from "
@@ -239,15 +257,15 @@ def _refused(path: str, why: str) -> ConfigError:
     )
 
 
-def begin_anew(app: AppT) -> None:
-    """Give this process what it must not share with others that were forked after one import."""
+def reinitialize_after_fork(app: AppT) -> None:
+    """Give a forked worker its own incarnation, settings and reply topic."""
     conf = app.conf
     if conf.broker[0].scheme == SCHEME:
-        runtime = runtime_of(app)
+        runtime = get_runtime(app)
         runtime.context.incarnation = new_incarnation(env.token_bytes)
         runtime.context.settings = load_settings(app, conf.broker)
-    if not is_explicit(app, "reply_to"):
-        change_quietly(conf, "reply_to", f"{conf.reply_to_prefix}{random_uuid()}")
+    if not is_setting_explicit(app, "reply_to"):
+        set_without_warning(conf, "reply_to", f"{conf.reply_to_prefix}{random_uuid()}")
 
 
 def run(
@@ -257,41 +275,41 @@ def run(
     loglevel: str = "info",
     coordinator: str | None = None,
     broker: str | None = None,
-    until: RunUntil = RunUntil.STOPPED,
+    until: WorkerExitCondition = WorkerExitCondition.STOPPED,
 ) -> int:
     """Run a worker until it stops; return its exit code.
 
     Args:
         app_path: ``module:app``.
         datadir: directory of this worker's state; None uses the app's setting.
-        loglevel: for Faust and onceflow.
+        loglevel: the log level of Faust and onceflow.
         coordinator: address of a hosted coordinator, used if the app needs one and sets none.
-        broker: ``host:port`` of the Kafka to use; None uses the one that the app names.
+        broker: ``host:port`` of the Kafka to use; None uses the app's broker.
         until: when the worker ends by itself; the exit code is 1 if it is stopped before.
     """
-    app = find_app(app_path)
+    app = import_app(app_path)
     scheme = app.conf.broker[0].scheme
     if scheme != SCHEME:
-        _tell_stock(app.conf.id, scheme, until)
+        _warn_plain_faust(app.conf.id, scheme, until)
         if datadir is not None:
-            change_quietly(app.conf, "datadir", datadir)
-        return _executed(app.Worker(loglevel=loglevel))
-    runtime = runtime_of(app)
-    ending = runtime.ending
-    ending.until = until
+            set_without_warning(app.conf, "datadir", datadir)
+        return _execute_worker(app.Worker(loglevel=loglevel))
+    runtime = get_runtime(app)
+    bounded_run = runtime.bounded_run
+    bounded_run.until = until
     if broker is not None:
         runtime.clients.config = replace(runtime.clients.config, bootstrap_servers=broker)
-    if coordinator is not None and needs_group(app) and app.conf.version > 1:
+    if coordinator is not None and needs_coordinator(app) and app.conf.version > 1:
         # This settles the choice of the directory before the worker leaves any data of its own.
-        group_directory(app).mkdir(parents=True, exist_ok=True)
+        find_coordinator_directory(app).mkdir(parents=True, exist_ok=True)
     if datadir is not None:
-        change_quietly(app.conf, "datadir", datadir)
-    if coordinator is not None and needs_group(app):
-        use_group(app, coordinator)
-    return _executed(app.Worker(loglevel=loglevel)) or int(ending.is_cut_short)
+        set_without_warning(app.conf, "datadir", datadir)
+    if coordinator is not None and needs_coordinator(app):
+        use_hosted_coordinator(app, coordinator)
+    return _execute_worker(app.Worker(loglevel=loglevel)) or int(bounded_run.is_unfinished)
 
 
-def _executed(worker: Any) -> int:
+def _execute_worker(worker: Any) -> int:
     """Run a worker until it stops; return its exit code."""
     try:
         worker.execute_from_commandline()
@@ -300,10 +318,10 @@ def _executed(worker: Any) -> int:
     return 0
 
 
-def _tell_stock(app_id: str, scheme: str, until: RunUntil) -> None:
-    """Log that an application runs as with Faust alone."""
+def _warn_plain_faust(app_id: str, scheme: str, until: WorkerExitCondition) -> None:
+    """Warn that the app runs on plain Faust, or raise `ConfigError` for a bounded run."""
     advice = f"Its broker URL starts with {scheme}://; change it to {SCHEME}://host:port."
-    if until is not RunUntil.STOPPED:
+    if until is not WorkerExitCondition.STOPPED:
         raise ConfigError(
             f"{app_id} runs on plain Faust, which does not support bounded runs. Nothing was "
             f"started. {advice}"
@@ -311,27 +329,32 @@ def _tell_stock(app_id: str, scheme: str, until: RunUntil) -> None:
     sys.stderr.write(f"onceflow worker: {app_id} runs without exactly-once. {advice}\n")
 
 
-def settle_names(app: Any, broker: str | None = None, command: Sequence[str] = ()) -> None:
-    """Before a worker starts, call `adopt_names` if its settings may lack ``after=``."""
+def resolve_repartition_topic_names(
+    app: Any, broker: str | None = None, command: Sequence[str] = ()
+) -> None:
+    """Use the names of existing repartition topics, which a blue/green upgrade may change.
+
+    This is needed if the worker may have been started without the setting ``after=``.
+    """
     if app.conf.broker[0].scheme != SCHEME:
         return
-    runtime = runtime_of(app)
-    if runtime.context.other_names and may_lack_flag(runtime.context):
+    runtime = get_runtime(app)
+    if runtime.context.other_names and may_need_other_repartition_names(runtime.context):
         if broker is not None:
             runtime.clients.config = replace(runtime.clients.config, bootstrap_servers=broker)
-        adopt_names(runtime, command)
+        adopt_repartition_names(runtime, command)
 
 
-def needs_group(app: AppT) -> bool:
+def needs_coordinator(app: AppT) -> bool:
     """Return whether an app has two-phase sinks, but no coordinator."""
     agents = app.agents.values()
     has_sinks = any(isinstance(agent, Agent) and agent.participants for agent in agents)
-    return has_sinks and runtime_of(app).context.settings.coordinator is None
+    return has_sinks and get_runtime(app).context.settings.coordinator is None
 
 
-def use_group(app: AppT, address: str) -> None:
+def use_hosted_coordinator(app: AppT, address: str) -> None:
     """Use the coordinator hosted at ``address`` on this machine, without TLS and token."""
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     runtime.context.settings = runtime.context.settings.model_copy(
         update={
             "coordinator": address,
@@ -342,16 +365,16 @@ def use_group(app: AppT, address: str) -> None:
     )
 
 
-def group_directory(app: AppT) -> Path:
+def find_coordinator_directory(app: AppT) -> Path:
     """Return the data directory of the coordinator that all workers of the app share.
 
     Each version has its own, so that two can run side by side. Release c43723ae used the directory
-    of version 1 for all versions; a version that has run with it keeps it.
+    of version 1 for all versions; a version that ran under that release keeps using that directory.
 
     Call it before ``conf.datadir`` is changed to the directory of one worker.
     """
     datadir, version = Path(app.conf.datadir), f"v{app.conf.version}"
-    first, own = datadir / GROUP_DIRECTORY, datadir / version / GROUP_DIRECTORY
+    first, own = datadir / COORDINATOR_DIRECTORY, datadir / version / COORDINATOR_DIRECTORY
     workers = (datadir, *datadir.glob("worker-*"))
     has_run = any((each / version / "onceflow").is_dir() for each in workers)
     is_kept = has_run and first.is_dir() and not own.is_dir()

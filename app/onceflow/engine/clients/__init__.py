@@ -1,1 +1,1 @@
-"""Kafka clients, topics, and the context that all parts of a process share."""
+"""Kafka clients, topic creation, the offset backup, and the context that components share."""

@@ -1,7 +1,7 @@
 """Lets a worker continue without the optional features that its brokers lack or deny.
 
-A worker learns that a feature is missing when it first needs the feature, so its start has no
-requests that only probe.
+A worker learns that a feature is missing when it first needs the feature, so startup sends no
+probing requests.
 """
 
 from __future__ import annotations
@@ -12,37 +12,37 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.features import Feature
+from onceflow.kafka.features import BrokerFeature
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.client_factories import AdminAccess
-    from onceflow.kafka.admin import Group
+    from onceflow.kafka.admin import ConsumerGroupInfo
 
 log = EventLogger(__name__)
 
 T = TypeVar("T")
 
-REFUSAL_S: Final = 600.0
-"""How long a refused request is not sent again. An operator may grant a missing ACL meanwhile."""
+DENIED_BACKOFF_S: Final = 600.0
+"""The delay before a denied request is retried; an operator may add the ACL meanwhile."""
 
 
-class Features:
-    """The optional requests of one worker. They raise only `Unreachable`."""
+class OptionalBrokerFeatures:
+    """Sends the broker requests that a worker can do without. They raise only `Unreachable`."""
 
     def __init__(self, clients: AdminAccess) -> None:
         self._clients = clients
-        self._refused_until_s: dict[tuple[Feature, frozenset[str]], float] = {}
-        self._reported: set[Feature] = set()
+        self._denied_until_s: dict[tuple[BrokerFeature, frozenset[str]], float] = {}
+        self._reported: set[BrokerFeature] = set()
 
-    async def topic_configs(self, names: Iterable[str]) -> dict[str, dict[str, str]]:
-        """Return the settings of existing topics; none if the brokers do not show them all."""
+    async def fetch_topic_configs(self, names: Iterable[str]) -> dict[str, dict[str, str]]:
+        """Return the configs of existing topics; empty if the brokers deny the request."""
         topics, admin = frozenset(names), self._clients.admin
         if not topics:
             return {}
-        found = await self._ask(
-            Feature.DESCRIBE_CONFIGS, topics, lambda: admin.topic_configs(topics)
+        found = await self._try_request(
+            BrokerFeature.DESCRIBE_CONFIGS, topics, lambda: admin.fetch_topic_configs(topics)
         )
         return found or {}
 
@@ -50,28 +50,32 @@ class Features:
         """Delete the records below these offsets, if the brokers allow it."""
         topics, admin = frozenset(each.topic for each in before), self._clients.admin
         if topics:
-            await self._ask(Feature.DELETE_RECORDS, topics, lambda: admin.delete_records(before))
+            await self._try_request(
+                BrokerFeature.DELETE_RECORDS, topics, lambda: admin.delete_records(before)
+            )
 
-    async def describe_group(self, name: str) -> Group | None:
-        """Describe a consumer group; None if the brokers refuse."""
-        describe, admin = self._clients.makers.describe_group, self._clients.admin
-        return await self._ask(Feature.DESCRIBE_GROUPS, frozenset(), lambda: describe(admin, name))
+    async def describe_group(self, name: str) -> ConsumerGroupInfo | None:
+        """Describe a consumer group; return None if the brokers deny the request."""
+        describe, admin = self._clients.factories.describe_group, self._clients.admin
+        return await self._try_request(
+            BrokerFeature.DESCRIBE_GROUPS, frozenset(), lambda: describe(admin, name)
+        )
 
-    async def _ask(
-        self, feature: Feature, topics: frozenset[str], request: Callable[[], Awaitable[T]]
+    async def _try_request(
+        self, feature: BrokerFeature, topics: frozenset[str], request: Callable[[], Awaitable[T]]
     ) -> T | None:
-        if env.monotonic() < self._refused_until_s.get((feature, topics), float("-inf")):
+        if env.monotonic() < self._denied_until_s.get((feature, topics), float("-inf")):
             return None
         try:
             return await request()
         except Unreachable:
             raise
-        except OnceflowError as error:  # Services refuse with many different error codes.
-            self._refused_until_s[feature, topics] = env.monotonic() + REFUSAL_S
+        except OnceflowError as error:  # Managed services use many different error codes.
+            self._denied_until_s[feature, topics] = env.monotonic() + DENIED_BACKOFF_S
             self.report_missing(feature, topics, str(error))
             return None
 
-    def report_missing(self, feature: Feature, topics: Iterable[str], error: str) -> None:
+    def report_missing(self, feature: BrokerFeature, topics: Iterable[str], error: str) -> None:
         """Log the consequence of a missing feature, once."""
         if feature in self._reported:
             return
@@ -83,7 +87,7 @@ class Features:
             "meaning": feature.consequence,
             "action": feature.action,
         }
-        if feature is Feature.DESCRIBE_CONFIGS:
+        if feature is BrokerFeature.DESCRIBE_CONFIGS:
             log.warning(LogEvent.TOPIC_SETTINGS_UNKNOWN, **details)
         else:
             log.warning(LogEvent.BROKER_FEATURE_MISSING, **details)

@@ -10,82 +10,87 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 from onceflow.environment import env
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin, Group, describe_group, prefetch
-from onceflow.kafka.blocking_requests import SharedClient
-from onceflow.kafka.changelog_reader import ReaderPool, next_timestamps
-from onceflow.kafka.configuration import ClientConfig, Hooks
-from onceflow.kafka.hanging_transactions import Survey, find_blocked
+from onceflow.kafka.admin import ConsumerGroupInfo, KafkaAdmin, describe_group, prefetch_metadata
+from onceflow.kafka.blocking_requests import SharedAdminClient
+from onceflow.kafka.changelog_reader import ReaderPool, fetch_next_timestamps
+from onceflow.kafka.configuration import ClientConfig, ClientHooks
+from onceflow.kafka.hanging_transactions import BlockedPartitionsReport, find_blocked_partitions
 from onceflow.kafka.idempotent_producer import PlainProducer
-from onceflow.kafka.offsets import CommittedOffsets
+from onceflow.kafka.offsets import CommittedOffsetReader
 from onceflow.kafka.producer import TransactionalProducer
 from onceflow.limits import TAKEOVER_RETRY_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Trouble
+    from onceflow.engine.clients.context import TransientErrorTracker
 
 T = TypeVar("T")
 
 log = EventLogger(__name__)
 
 
-class Makers(NamedTuple):
-    """The functions that create clients; the topology driver replaces them by a log in memory.
+class ClientFactories(NamedTuple):
+    """The functions that create clients; the topology driver replaces them with in-memory fakes.
 
-    ``next_timestamps`` makes one for a moment; see `kafka.changelog`. ``describe_group`` uses one.
+    ``next_timestamps`` creates a short-lived client; ``describe_group`` uses an existing one.
     """
 
-    admin: Callable[[ClientConfig], Admin]
+    admin: Callable[[ClientConfig], KafkaAdmin]
     plain: Callable[[ClientConfig], PlainProducer]
-    transactional: Callable[[ClientConfig, str, int, Hooks], TransactionalProducer]
-    offsets: Callable[[ClientConfig], CommittedOffsets]
-    readers: Callable[[ClientConfig, SharedClient], ReaderPool]
+    transactional: Callable[[ClientConfig, str, int, ClientHooks], TransactionalProducer]
+    offsets: Callable[[ClientConfig], CommittedOffsetReader]
+    readers: Callable[[ClientConfig, SharedAdminClient], ReaderPool]
     next_timestamps: Callable[
         [ClientConfig, Mapping[Partition, int], float], dict[Partition, int | None]
-    ] = next_timestamps
-    describe_group: Callable[[Admin, str], Awaitable[Group]] = describe_group
+    ] = fetch_next_timestamps
+    describe_group: Callable[[KafkaAdmin, str], Awaitable[ConsumerGroupInfo]] = describe_group
     find_blocked: Callable[
-        [Admin, str, Collection[str], dict[Partition, int]], Awaitable[Survey]
-    ] = find_blocked
-    prefetch: Callable[[Admin, Iterable[str]], Awaitable[None]] = prefetch
+        [KafkaAdmin, str, Collection[str], dict[Partition, int]], Awaitable[BlockedPartitionsReport]
+    ] = find_blocked_partitions
+    prefetch: Callable[[KafkaAdmin, Iterable[str]], Awaitable[None]] = prefetch_metadata
 
 
-KAFKA = Makers(Admin, PlainProducer, TransactionalProducer, CommittedOffsets, ReaderPool)
+KAFKA_FACTORIES = ClientFactories(
+    KafkaAdmin, PlainProducer, TransactionalProducer, CommittedOffsetReader, ReaderPool
+)
 
 
 class AdminAccess:
-    """The admin client and the retry of its requests: the part of `Clients` that its helpers use.
+    """Provides the Kafka admin client and retries failed requests. Helpers of `KafkaClients` depend
+    only on this base class.
 
     Attributes:
         config: The addresses and options of Kafka.
-        makers: The functions that create clients.
+        factories: The functions that create clients.
     """
 
-    def __init__(self, config: ClientConfig, trouble: Trouble) -> None:
+    def __init__(self, config: ClientConfig, transient_errors: TransientErrorTracker) -> None:
         self.config = config
-        self.makers = KAFKA
-        self._trouble = trouble
-        self._admin: Admin | None = None
+        self.factories = KAFKA_FACTORIES
+        self._transient_errors = transient_errors
+        self._admin: KafkaAdmin | None = None
 
     @property
-    def admin(self) -> Admin:
+    def admin(self) -> KafkaAdmin:
         if self._admin is None:
-            self._admin = self.makers.admin(self.config)
+            self._admin = self.factories.admin(self.config)
         return self._admin
 
     def renew_admin(self) -> None:
-        """Let the next request create another admin client, for a command that has closed it."""
+        """Discard the admin client after a command closed it; the next use creates one."""
         self._admin = None
 
-    async def answered(self, ask: Callable[[], Awaitable[T]], until_s: float = math.inf) -> T:
-        """Repeat a request until Kafka answers; nothing is at risk meanwhile."""
+    async def retry_transient(
+        self, request: Callable[[], Awaitable[T]], until_s: float = math.inf
+    ) -> T:
+        """Run a request, retrying transient errors until the monotonic time ``until_s``."""
         while True:
             try:
-                return await ask()
+                return await request()
             except OnceflowError as error:
-                if env.monotonic() > until_s or not self._trouble.is_transient(error):
+                if env.monotonic() > until_s or not self._transient_errors.is_transient(error):
                     raise
-                self._trouble.note(error)
+                self._transient_errors.record(error)
                 log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
                 await asyncio.sleep(TAKEOVER_RETRY_S)

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 _Component = TypeVar("_Component")
 
 
-class Components(dict[type, object]):
+class ComponentRegistry(dict[type, object]):
     """The components of one app's engine that can be looked up, by their class."""
 
     def register(self, *components: object) -> None:
@@ -27,9 +27,9 @@ class Components(dict[type, object]):
 
 
 class _EngineTransport(Protocol):
-    components: Components
+    components: ComponentRegistry
 
 
-def components_of(app: AppT) -> Components:
+def components_of(app: AppT) -> ComponentRegistry:
     """Return the components of an app whose broker is ``onceflow://``."""
     return cast("_EngineTransport", app.transport).components

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable
 
 
-async def concurrently(*steps: Awaitable[object]) -> None:
+async def run_concurrently(*steps: Awaitable[object]) -> None:
     """Run steps concurrently, but fail as if they had run in order.
 
     The error of a step is raised only after all earlier steps have succeeded, so timing does not

@@ -1,4 +1,4 @@
-"""Settings, metrics, state and errors that all parts of an application in this process share."""
+"""The settings, metrics, state and errors shared by an application's components."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 from mode import Worker
 
 from onceflow.decisions.commit.takeover import ResetPolicy
-from onceflow.decisions.event_time.watermarks import Patience
-from onceflow.decisions.rescale import Growth, Stage
+from onceflow.decisions.event_time.watermarks import IdleTimeout
+from onceflow.decisions.rescale import RescaleStage, RescaleState
 from onceflow.engine.clients.components import components_of
 from onceflow.engine.clients.faust_internals import runs_event_loop
-from onceflow.engine.clients.upgrade_role import Succession
+from onceflow.engine.clients.upgrade_role import UpgradeState
 from onceflow.environment import env
 from onceflow.errors import (
     ApplicationEnded,
@@ -26,16 +26,16 @@ from onceflow.errors import (
     Unreachable,
 )
 from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
-from onceflow.name_suffix import is_elsewhere
+from onceflow.name_suffix import has_name_suffix
 from onceflow.observe import catalogue
-from onceflow.observe.health import Health, WorkerState
+from onceflow.observe.health import WorkerHealth, WorkerState
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerBoard
-from onceflow.safe_text import message_of
-from onceflow.schemas.registry import Registry
-from onceflow.schemas.schema_cache import Schemas
+from onceflow.observe.status_snapshot import WorkerStatusBoard
+from onceflow.safe_text import format_error_message
+from onceflow.schemas.registry import RegistryClient
+from onceflow.schemas.schema_cache import SchemaCache
 from onceflow.settings import Settings
 
 if TYPE_CHECKING:
@@ -45,9 +45,10 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-TROUBLE_S = 60.0
-"""How long an error explains why nothing progresses: a retry fails again within half a minute, the
-longest bound of a call."""
+RECENT_ERROR_S = 60.0
+"""How long the last error is reported as the cause of a stall. A persistent error recurs sooner,
+because the longest call timeout is 30 s.
+"""
 
 DENIAL_S_MAX = 30.0
 """How long a running worker retries a missing ACL or topic: the time that librdkafka allows for
@@ -55,26 +56,26 @@ metadata to reach all brokers (``topic.metadata.propagation.max.ms``)."""
 
 
 def wall_ms() -> int:
-    """Return the Unix time in ms, for values that outlive the process or are shown to people."""
+    """Return the Unix time in ms, for values that are persisted or displayed."""
     return int(env.time() * 1000)
 
 
-def dead_letter_topic(app_id: str) -> str:
-    """Return the topic for records that an application gives up."""
+def dead_letter_topic_name(app_id: str) -> str:
+    """Return the name of an application's dead-letter topic."""
     return f"{app_id}-dead-letter"
 
 
-def positions_topic(app_id: str) -> str:
+def offset_backup_topic_name(app_id: str) -> str:
     return app_id + POSITIONS_SUFFIX
 
 
-def moments_topic(app_id: str) -> str:
-    """Return the name of the topic with what leads back to an application's past."""
+def replay_checkpoint_topic(app_id: str) -> str:
+    """Return the name of the topic that holds an application's replay checkpoints."""
     return f"{app_id}-onceflow-moments"
 
 
-class Trouble:
-    """The last error after which something was retried.
+class TransientErrorTracker:
+    """Decides which Kafka errors are retried, and remembers the most recent one.
 
     Attributes:
         has_committed: whether the worker has committed, which shows that its configuration works.
@@ -86,7 +87,7 @@ class Trouble:
         self._first_denial_s = self._last_denial_s = float("-inf")
 
     def is_transient(self, error: BaseException) -> bool:
-        """Return whether to retry after an error of Kafka; call it each time that one occurs.
+        """Return whether a Kafka error should be retried; call it for every occurrence.
 
         A missing ACL or topic is transient for a worker that has committed, until such errors have
         kept recurring for `DENIAL_S_MAX`.
@@ -99,32 +100,32 @@ class Trouble:
         self._last_denial_s = now_s
         return now_s - self._first_denial_s <= DENIAL_S_MAX
 
-    def note_or_raise(self, error: OnceflowError) -> None:
-        """Remember an error after which the caller retries; raise it if it is not transient."""
+    def record_or_raise(self, error: OnceflowError) -> None:
+        """Record a transient error so that the caller can retry; raise any other error."""
         if not self.is_transient(error):
             raise error
-        self.note(error)
+        self.record(error)
 
-    def note(self, error: BaseException) -> None:
+    def record(self, error: BaseException) -> None:
         """Remember an error. Thread-safe."""
         self._last = error, env.monotonic()
 
-    def last(self) -> BaseException | None:
-        """Return the last error if it is younger than `TROUBLE_S`."""
+    def get_recent_error(self) -> BaseException | None:
+        """Return the last error if it is younger than `RECENT_ERROR_S`."""
         if self._last is None:
             return None
         error, at_s = self._last
-        return error if env.monotonic() - at_s < TROUBLE_S else None
+        return error if env.monotonic() - at_s < RECENT_ERROR_S else None
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class DeclaredJoin:
-    """A join as its user sees it.
+    """Describes a join that the application declares, for display.
 
     Attributes:
-        name: of the join.
+        name: the name of the join.
         left, right: the joined topics or tables, as ``topic:name`` or ``table:name``.
-        how: which rows are passed on without a partner: ``inner`` and so on.
+        how: the join type, which decides whether unmatched rows are emitted: ``inner`` and so on.
         by: the condition of the join, in words.
         parts: its agents, tables and topics, with names of the same form.
     """
@@ -137,44 +138,42 @@ class DeclaredJoin:
     parts: tuple[str, ...]
 
 
-class _Named(Protocol):
+class _HasName(Protocol):
     @property
     def name(self) -> str: ...
 
 
-_NamedT = TypeVar("_NamedT", bound=_Named)
+_NamedT = TypeVar("_NamedT", bound=_HasName)
 
 
-class Context:
-    """Settings, metrics and state that the parts of one app share in this process.
+class WorkerContext:
+    """Settings, metrics and state shared by the components of one app in this process.
 
     Fields:
-        settings: of the worker; always read here, because they may be replaced before it starts.
-        incarnation: random; part of the worker's transactional ids and markers.
-        former_incarnations: those that this process has replaced.
-        partition_counts: of the subscribed topics, pinned when they are subscribed.
-        joins: all joins, to be shown.
-        repartition_topics: topics between parts of the app; records are deleted once they are
-            processed.
-        patience: per topic of which the app says it, how long its silence says nothing of its time.
-        other_names: per topic of `App.group_by` its name in the other form; see
-            `repartition_names`.
-        has_predecessor: whether a command has found out in Kafka that it replaces another version.
-        regrouping: agents that have not begun and may carry records on to a topic that others read.
-            Only after their begin is it known which topics follow others.
-        joined_topics: those that were subscribed when their tasks were running already.
-        placed: topics whose records were seen to be where their keys belong, or not.
-        described: per topic its first description in the application.
-        unpublished: per topic the private fields that sends are known to have left out.
-        has_event_time: whether a table has windows that close for good.
-        succession: its role beside another version of it.
-        growth: how the application's partitions grew last; None if they never did.
-        is_bounded: whether the worker ends once all is read; then no new records wait for it.
-        ended: the error of all that is asked of an application which has ended, while its process
-            goes on; None before.
-        http_url: under which other workers reach the HTTP server of this one; "" without one.
-        leave: ends the worker's process because of an error, with its exit code; in the process of
-            another program, it ends the application.
+        settings: always read them here, because they may be replaced before the worker starts.
+        incarnation: random; part of the worker's transactional ids and commit markers.
+        former_incarnations: the earlier incarnations of this process.
+        partition_counts: the partition count of each topic at the time it was subscribed.
+        joins: all joins, for display.
+        repartition_topics: internal topics whose records are deleted once they are processed.
+        idle_timeouts: the idle timeout of each topic that declares one.
+        other_names: the alternative name of each `App.group_by` topic; see `repartition_names`.
+        has_predecessor: whether a command found in Kafka that this version replaces another.
+        pending_repartitions: agents that have not started and may repartition records. Which topics
+            are downstream of others is known only after they start.
+        joined_topics: topics that were subscribed when their tasks were already running.
+        placement_checked: topics whose partitioning by key has been checked.
+        described: the application's first description of each topic.
+        unpublished: per topic, the private fields that sends are known to have omitted.
+        has_event_time: whether a table has windows that close permanently.
+        upgrade: this version's role in a blue/green upgrade.
+        rescale: the application's most recent rescale; None if there was none.
+        is_bounded: whether the worker exits at the end of its input.
+        ended: the error raised by every call after the application has ended while its host process
+            continues; None before.
+        http_url: where other workers reach this worker's HTTP server; "" without one.
+        exit_with_error: exits the process with the error's exit code; when embedded in another
+            program, it ends only the application.
     """
 
     def __init__(
@@ -185,82 +184,86 @@ class Context:
         *,
         changelog_topics: Callable[[], Iterable[str]],
         schema_topics: Collection[str],
-        leave: Callable[[BaseException, int], None],
+        exit_with_error: Callable[[BaseException, int], None],
     ) -> None:
-        """Create the context; ``schema_topics`` is a live view of those that need the registry."""
+        """Create the context; ``schema_topics`` is a live view of the topics with schemas."""
         self.app = app
         self.settings = settings
         self.incarnation = incarnation
         self.former_incarnations: frozenset[Incarnation] = frozenset()
         self.metrics = WorkerMetrics()
-        self.trouble = Trouble()
-        self.health = Health()
-        self.board = WorkerBoard(self.health)
+        self.transient_errors = TransientErrorTracker()
+        self.health = WorkerHealth()
+        self.status_board = WorkerStatusBoard(self.health)
         self.partition_counts: dict[str, int] = {}
         self.joins: list[DeclaredJoin] = []
         self.repartition_topics: set[str] = set()
-        self.patience: dict[str, Patience] = {}
+        self.idle_timeouts: dict[str, IdleTimeout] = {}
         self.other_names: dict[str, str] = {}
         self.has_predecessor = False
-        self.regrouping: set[str] = set()
+        self.pending_repartitions: set[str] = set()
         self.joined_topics: set[str] = set()
-        self.placed: set[str] = set()
+        self.placement_checked: set[str] = set()
         self.described: dict[str, TopicT] = {}
         self.unpublished: dict[str, set[str]] = {}
         self.has_event_time = False
-        self.succession = Succession(self.repartition_topics)
-        self.growth: Growth | None = None
+        self.upgrade = UpgradeState(self.repartition_topics)
+        self.rescale: RescaleState | None = None
         self.is_bounded = False
         self.is_stopping = False
         self.ended: ApplicationEnded | None = None
-        self.leave = leave
+        self.exit_with_error = exit_with_error
         self.http_url = ""
         self._changelog_topics = changelog_topics
         self._schema_topics = schema_topics
-        self._crash_passings = 0
+        self._crash_point_hits = 0
         self._late = Counter[str]()
 
-    def count_late(self, store: str, records: int) -> None:
+    def count_late_records(self, store: str, records: int) -> None:
         """Count records that are late for a table or aggregate."""
         self.metrics.update(catalogue.LATE_RECORDS, records, store)
         self._late[store] += records
 
-    def take_late(self) -> Counter[str]:
+    def take_late_counts(self) -> Counter[str]:
         """Return how many records were late since the last call, by table or aggregate."""
         late, self._late = self._late, Counter()
         return late
 
     @cached_property
-    def is_guest(self) -> bool:
-        """Whether another program runs this process, such as a web server, and no worker."""
+    def is_embedded(self) -> bool:
+        """Whether the app runs inside another program, such as a web server, not in a worker."""
         root = self.app.beacon.root
         if root is None or not isinstance(root.data, Worker):
             return True
         return not runs_event_loop(root.data)
 
     @property
-    def is_settling(self) -> bool:
-        """Whether topics have partitions that wait until the application's rows have moved."""
-        return self.growth is not None and self.growth.stage is Stage.SETTLING
+    def is_rescale_moving_state(self) -> bool:
+        """Whether a rescale is holding back partitions until the table entries have moved."""
+        return self.rescale is not None and self.rescale.stage is RescaleStage.SETTLING
 
     @property
-    def has_twin(self) -> bool:
-        """Whether another version has agents of the same names, so that topics need its id."""
-        predecessor = self.succession.begun.after or self.settings.predecessor
-        return is_elsewhere() or self.has_predecessor or bool(predecessor)
+    def has_other_version(self) -> bool:
+        """Whether another version of the application may exist. Its agents have the same names, so
+        internal topic names must include the app id.
+        """
+        predecessor = self.upgrade.version_info.after or self.settings.predecessor
+        return has_name_suffix() or self.has_predecessor or bool(predecessor)
 
     @property
-    def stands_still(self) -> bool:
-        """Whether event time stands still."""
-        return self.is_settling or self.succession.stands_still
+    def is_event_time_frozen(self) -> bool:
+        """Whether watermarks must not advance, because of a rescale or an upgrade."""
+        return self.is_rescale_moving_state or self.upgrade.is_event_time_frozen
 
     @cached_property
-    def schemas(self) -> Schemas:
-        """The schemas that this process knows."""
+    def schemas(self) -> SchemaCache:
+        """This process's cache of Schema Registry schemas."""
         settings = self.settings
-        return Schemas(self._registry, settings.schema_subjects, settings.schema_registration)
+        return SchemaCache(
+            self._create_registry, settings.schema_subjects, settings.schema_registration
+        )
 
-    def _registry(self) -> Registry:
+    def _create_registry(self) -> RegistryClient:
         settings = self.settings
         if settings.schema_registry is None:
             topics = ", ".join(sorted(self._schema_topics))
@@ -270,45 +273,47 @@ class Context:
                 'schema_registry="http://registry:8081" on the App. See '
                 "app/docs/schema-registry.md."
             )
-        return Registry(
+        return RegistryClient(
             settings.schema_registry, settings.schema_registry_token, settings.schema_registry_tls
         )
 
     @property
-    def subscribed(self) -> frozenset[Partition]:
+    def subscribed_partitions(self) -> frozenset[Partition]:
         counts = self.partition_counts.items()
         return frozenset(Partition(topic, number) for topic, n in counts for number in range(n))
 
-    def unfrozen(self, sources: list[_NamedT]) -> list[_NamedT]:
-        """Leave out the tables, aggregates and joins that a standby version does not compute."""
-        frozen = self.succession.frozen
+    def exclude_frozen_tables(self, sources: list[_NamedT]) -> list[_NamedT]:
+        """Filter out the tables, aggregates and joins that a standby does not compute."""
+        frozen = self.upgrade.frozen
         return [each for each in sources if each.name not in frozen] if frozen else sources
 
     @property
     def dead_letter_topic(self) -> str:
-        """The topic for records whose attempts are used up."""
-        return dead_letter_topic(self.app.conf.id)
+        """The topic for records whose retries are exhausted."""
+        return dead_letter_topic_name(self.app.conf.id)
 
     @property
     def app_ids(self) -> tuple[str, ...]:
-        """The ids of those applications whose records to themselves this one processes."""
-        return (str(self.app.conf.id), *self.succession.predecessors, "")
+        """App ids whose internal records this version processes: its own and its predecessors'."""
+        return (str(self.app.conf.id), *self.upgrade.predecessors, "")
 
     @property
     def own_topics(self) -> frozenset[str]:
         """The topics that only this application writes to and reads."""
         changelogs = self._changelog_topics()
-        others = self.dead_letter_topic, positions_topic(self.app.conf.id)
-        return frozenset({*self.repartition_topics, *self.succession.own, *changelogs, *others})
+        others = self.dead_letter_topic, offset_backup_topic_name(self.app.conf.id)
+        return frozenset(
+            {*self.repartition_topics, *self.upgrade.private_topics, *changelogs, *others}
+        )
 
     @property
     def reset_policy(self) -> ResetPolicy:
-        """Where a partition without a committed offset starts."""
-        if self.succession.is_silent or is_elsewhere():
+        """The offset reset policy for partitions without a committed offset."""
+        if self.upgrade.is_shadow or has_name_suffix():
             return ResetPolicy.EARLIEST
         return ResetPolicy(self.app.conf.consumer_auto_offset_reset or ResetPolicy.EARLIEST)
 
-    def show(self, state: WorkerState) -> None:
+    def report_state(self, state: WorkerState) -> None:
         """Report the worker's state to health and metrics."""
         if self.ended is not None:
             return
@@ -317,42 +322,48 @@ class Context:
             self.metrics.update(catalogue.WORKER_STATE, each is state, each)
 
     def fail(self, error: BaseException | None) -> None:
-        """End the worker; safe at any moment, because the store is a prefix of the changelog."""
+        """Stop the worker with an error. This is always safe, because a state store is never ahead
+        of its changelog.
+        """
         if error is None or self.ended is not None:
             return
-        self.health.fatal(error)
-        self.show(WorkerState.FAILED)
+        self.health.record_fatal_error(error)
+        self.report_state(WorkerState.FAILED)
         if isinstance(error, InvariantViolation):
             self.metrics.update(catalogue.INVARIANT_VIOLATIONS, 1)
             log.critical(
                 LogEvent.INVARIANT_VIOLATED,
-                error=message_of(error),
+                error=format_error_message(error),
                 meaning="this is a bug in onceflow; the current transaction was not committed",
                 action="keep the log and the data directory, and report the bug",
             )
         known = isinstance(error, (OnceflowError, InvariantViolation))
         exit_code = error.exit_code if known else 1
-        goes_on = {"meaning": "the application has stopped, but the host process keeps running"}
+        embedded_details = {
+            "meaning": "the application has stopped, but the host process keeps running"
+        }
         log.critical(
             LogEvent.WORKER_FAILED,
-            error=message_of(error),
+            error=format_error_message(error),
             exit_code=exit_code,
             exc_info=error,
-            **(goes_on if self.is_guest else {}),
+            **(embedded_details if self.is_embedded else {}),
         )
-        self.leave(error, exit_code)
+        self.exit_with_error(error, exit_code)
 
-    def crash(self, point: CrashPoint) -> None:
-        """Kill this process if the settings name this crash point and this passing of it."""
+    def hit_crash_point(self, point: CrashPoint) -> None:
+        """Kill this process for a crash test, if the settings select this crash point. The settings
+        also specify how often the point must be reached first.
+        """
         env.reach(point)
         wanted = self.settings.crash_at
         if wanted is None or wanted.name is not point:
             return
-        self._crash_passings += 1
-        if self._crash_passings >= wanted.passing:
+        self._crash_point_hits += 1
+        if self._crash_point_hits >= wanted.passing:
             env.signal_self(signal.SIGKILL)
 
 
-def context_of(app: AppT) -> Context:
+def get_context(app: AppT) -> WorkerContext:
     """Return the context of an app whose broker is ``onceflow://``."""
-    return components_of(app)[Context]
+    return components_of(app)[WorkerContext]

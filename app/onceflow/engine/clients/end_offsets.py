@@ -1,7 +1,7 @@
-"""Finds out whether any record is left to read behind a position.
+"""Determines whether any record is left to read after a position.
 
-A position never passes the control records at the end of a log. So it may be before the end even if
-nothing is left. If both stand still, the log itself is read once.
+A position never passes the control records at the end of a log, so it may be before the end even if
+nothing is left. If neither the position nor the end moves, the log itself is read once.
 """
 
 from __future__ import annotations
@@ -16,65 +16,70 @@ from onceflow.ids import Partition
 from onceflow.limits import ADMIN_ATTEMPT_S
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.clients.kafka_clients import KafkaClients
 
 
-class Rest(NamedTuple):
-    """A position, and the end of its partition."""
+class LogTail(NamedTuple):
+    """The range from a read position to the end offset of its partition."""
 
     position: int
     end: int
 
 
 @dataclass(slots=True)
-class _Log:
-    """What was seen of a partition: its last rest, one without a record, and one with records."""
+class _TailHistory:
+    """The unread offset ranges seen in one partition: the latest range, the latest empty range, and
+    the latest range with records.
+    """
 
-    last: Rest | None = None
-    empty: Rest | None = None
-    full: Rest | None = None
+    last: LogTail | None = None
+    empty: LogTail | None = None
+    full: LogTail | None = None
 
 
-class LogEnds:
-    """The ends of partitions as a read_uncommitted client sees them, open transactions included."""
+class EndOffsetTracker:
+    """Tracks the end offsets of partitions, including records of open transactions."""
 
-    def __init__(self, clients: Clients) -> None:
+    def __init__(self, clients: KafkaClients) -> None:
         self._clients = clients
-        self._logs: dict[Partition, _Log] = defaultdict(_Log)
+        self._logs: dict[Partition, _TailHistory] = defaultdict(_TailHistory)
 
-    async def look(self, positions: Mapping[Partition, int]) -> dict[Partition, int]:
-        ends = await self._clients.admin.end_offsets(positions)
-        rests = {partition: Rest(at, ends[partition]) for partition, at in positions.items()}
-        standing: dict[Partition, Rest] = {}
-        for partition, rest in rests.items():
+    async def fetch_end_offsets(self, positions: Mapping[Partition, int]) -> dict[Partition, int]:
+        ends = await self._clients.admin.fetch_end_offsets(positions)
+        tails = {partition: LogTail(at, ends[partition]) for partition, at in positions.items()}
+        stalled: dict[Partition, LogTail] = {}
+        for partition, tail in tails.items():
             log = self._logs[partition]
-            if self.passed(partition, rest.position) < rest.end and log.last == rest != log.full:
-                standing[partition] = rest
-            log.last = rest
-        if standing:
-            await self._search(standing)
+            if (
+                self.skip_empty_tail(partition, tail.position) < tail.end
+                and log.last == tail != log.full
+            ):
+                stalled[partition] = tail
+            log.last = tail
+        if stalled:
+            await self._check_tails_for_records(stalled)
         return ends
 
-    async def _search(self, rests: Mapping[Partition, Rest]) -> None:
+    async def _check_tails_for_records(self, tails: Mapping[Partition, LogTail]) -> None:
         clients = self._clients
-        stable = await clients.admin.last_stable_offsets(rests)
+        stable = await clients.admin.last_stable_offsets(tails)
         # Records of an open transaction may still be committed.
-        decided = {p: rest.position for p, rest in rests.items() if stable[p] >= rest.end}
-        find = clients.makers.next_timestamps
+        decided = {p: tail.position for p, tail in tails.items() if stable[p] >= tail.end}
+        find = clients.factories.next_timestamps
         found = await asyncio.to_thread(find, clients.config, decided, ADMIN_ATTEMPT_S)
-        # Below the beginning of a log no record is found either, whatever is left behind it.
+        # A read below the log start offset also finds nothing, even if records follow.
         empty = [partition for partition, next_ms in found.items() if next_ms is None]
-        marks = await clients.admin.watermarks(empty) if empty else {}
+        marks = await clients.admin.fetch_watermarks(empty) if empty else {}
         for partition in found:
-            is_empty = partition in marks and marks[partition].low <= rests[partition].position
-            if is_empty:  # It stays so.
-                self._logs[partition].empty = rests[partition]
+            is_empty = partition in marks and marks[partition].low <= tails[partition].position
+            if is_empty:  # An empty range stays empty.
+                self._logs[partition].empty = tails[partition]
             else:
-                self._logs[partition].full = rests[partition]
+                self._logs[partition].full = tails[partition]
 
-    def passed(self, partition: Partition, position: int) -> int:
-        """Return the offset up to which a reader at ``position`` has nothing left to read."""
-        rest = self._logs[partition].empty
-        if rest is None or not rest.position <= position < rest.end:
+    def skip_empty_tail(self, partition: Partition, position: int) -> int:
+        """Return ``position``, advanced past any range known to contain no records."""
+        tail = self._logs[partition].empty
+        if tail is None or not tail.position <= position < tail.end:
             return position
-        return rest.end
+        return tail.end

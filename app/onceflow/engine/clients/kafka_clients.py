@@ -1,8 +1,9 @@
-"""The Kafka clients of one process: administration, producers, offsets, and their threads.
+"""The Kafka clients of one process (admin, producers, offset reader) and their threads.
 
-Epochs use two producers in turn, one transaction at a time. With a single one the first send of a
-transaction waits 20 ms and more, until Kafka has written the control records of the last one. With
-two they are written meanwhile, so that epochs of 20 ms are possible.
+Epochs alternate between two producers, one transaction at a time. With a single producer, the first
+send of a transaction waits 20 ms or more until Kafka has written the previous transaction's control
+records. With two, those are written during the other producer's epoch, which allows epochs of 20
+ms.
 """
 
 from __future__ import annotations
@@ -15,22 +16,31 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar, cast
 
-from onceflow.decisions.commit.marker import CommittedOffset, parse
+from onceflow.decisions.commit.marker import CommittedOffset, parse_marker
 from onceflow.engine.clients.client_factories import AdminAccess
-from onceflow.engine.clients.concurrency import concurrently
-from onceflow.engine.clients.hanging_transactions import ForgottenEnds
-from onceflow.engine.clients.upgrade_role import MutedPlain, muted, plainly
+from onceflow.engine.clients.concurrency import run_concurrently
+from onceflow.engine.clients.hanging_transactions import HangingTxnRepairer
+from onceflow.engine.clients.upgrade_role import (
+    ShadowPlainProducer,
+    unwrap_producer,
+    wrap_for_shadow_mode,
+)
 from onceflow.environment import env
 from onceflow.errors import Fenced, OnceflowError, OutcomeUnknown, Unreachable
 from onceflow.ids import Incarnation, Offset, Partition
-from onceflow.kafka.blocking_requests import Watermarks
+from onceflow.kafka.blocking_requests import LogOffsets
 from onceflow.kafka.changelog_reader import ChangelogReader, ReaderPool
-from onceflow.kafka.configuration import ClientConfig, Hooks
-from onceflow.kafka.errors import advice_for
+from onceflow.kafka.configuration import ClientConfig, ClientHooks
+from onceflow.kafka.errors import get_local_broker_hint
 from onceflow.kafka.idempotent_producer import PlainProducer
-from onceflow.kafka.offsets import CommittedOffsets, Pending, Stability, Witness
+from onceflow.kafka.offsets import (
+    CommittedOffsetReader,
+    OffsetsPending,
+    OffsetStability,
+    ProbeOffsetPartition,
+)
 from onceflow.kafka.producer import TransactionalProducer
-from onceflow.kafka.threads import CallThread, CallTimedOut
+from onceflow.kafka.threads import BlockingCallThread, CallTimedOut
 from onceflow.limits import (
     BATCH_BYTES,
     FENCE_S_MAX,
@@ -39,43 +49,44 @@ from onceflow.limits import (
     STOP_IN_OUTAGE_S,
 )
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger, librdkafka_logger
+from onceflow.observe.logs import EventLogger, get_librdkafka_logger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-from onceflow.engine.clients.broker_features import Features
+    from onceflow.engine.clients.context import WorkerContext
+from onceflow.engine.clients.broker_features import OptionalBrokerFeatures
 
 T = TypeVar("T")
 
 log = EventLogger(__name__)
 
 _STATISTICS_MS = 5000
-"""How often a transactional producer reports statistics: some ten kilobytes each time."""
+"""How often a transactional producer reports statistics: about ten kilobytes each time."""
 
-AWAITED_S = 2.0
-"""After so long without an answer at the start, a log line says that the worker waits."""
+STARTUP_WARNING_S = 2.0
+"""How long Kafka may be unreachable at startup before a warning is logged."""
 
 _STUCK_THREADS_MAX = 16
-"""Transaction threads that may be stuck at the same time, each with its producer. An outage leaves
-at most one, which ends when a connection of its producer changes."""
+"""The maximum number of abandoned threads that are blocked in a producer call. An outage leaves at
+most one such thread. The thread exits when a connection of its producer changes state.
+"""
 
 _OVERHEAD_BYTES = 200
-"""Overhead of a batch that does not shrink by compression."""
+"""The size overhead of a producer batch whose records do not compress."""
 
 
 def transactional_id(app_id: str, writer: str) -> str:
-    """Return the transactional id of a writer. All ids of an application begin alike."""
+    """Return the transactional id of a writer. All ids of an application share a prefix."""
     return f"{app_id}.{writer}"
 
 
 def transactional_ids(app_id: str, incarnation: str) -> tuple[str, ...]:
-    """Return the two ids with which a worker writes in turn; a takeover fences both."""
+    """Return the two transactional ids of a worker; a takeover fences both."""
     return tuple(transactional_id(app_id, f"{incarnation}.{number}") for number in (0, 1))
 
 
-def log_pending(context: Context, pending: Pending) -> None:
-    """Report that the worker waits for an open transaction."""
-    context.trouble.note(pending)
+def log_pending_offsets(context: WorkerContext, pending: OffsetsPending) -> None:
+    """Record and log that the worker is waiting for an open transaction."""
+    context.transient_errors.record(pending)
     log.warning(
         LogEvent.OFFSETS_PENDING,
         partitions=sorted(str(each) for each in pending.partitions),
@@ -83,82 +94,86 @@ def log_pending(context: Context, pending: Pending) -> None:
     )
 
 
-class Clients(AdminAccess):
-    """Clients that are created when first needed, or when the worker starts.
+class KafkaClients(AdminAccess):
+    """The worker's Kafka clients, created at startup or on first use.
 
     Fields:
-        transaction: the transactional producer of the present epoch; changed by `take_turns`.
-        transaction_thread: runs blocking transaction calls; a stuck one is replaced.
-        recall: finds the committed offsets that Kafka has deleted; set before any is read.
-        witness: returns the witness for proven reads, see `kafka.offsets`; set before any is made.
-        patience_s: ``until_s`` for requests that must fail only while the worker starts.
-        batch_bytes: largest batch that all topics written to accept.
+        transaction: the transactional producer of the current epoch; see `alternate_producer`.
+        transaction_thread: runs blocking transaction calls; it is replaced if it gets stuck.
+        recover_offsets: finds committed offsets that Kafka has deleted; set before any is read.
+        choose_witness: returns the witness for proven reads (`kafka.offsets`); set before the first
+            such read.
+        retry_until_s: the retry deadline of requests that may fail only during startup.
+        batch_bytes: the largest batch that all output topics accept.
     """
 
-    def __init__(self, context: Context, bootstrap_servers: str) -> None:
+    def __init__(self, context: WorkerContext, bootstrap_servers: str) -> None:
         app = context.app
         config = ClientConfig(
             bootstrap_servers,
             cast("dict[str, str]", dict(context.settings.kafka)),
             client_id=app.conf.broker_client_id,
             group=app.conf.id,
-            logger=librdkafka_logger(),
+            logger=get_librdkafka_logger(),
         )
-        super().__init__(config, context.trouble)
-        self.features = Features(self)
-        self.recall: Callable[
+        super().__init__(config, context.transient_errors)
+        self.features = OptionalBrokerFeatures(self)
+        self.recover_offsets: Callable[
             [frozenset[Partition]], Awaitable[Mapping[Partition, CommittedOffset]]
         ]
-        self.witness: Callable[[], Awaitable[Witness]]
-        self.transaction_thread: CallThread
+        self.choose_witness: Callable[[], Awaitable[ProbeOffsetPartition]]
+        self.transaction_thread: BlockingCallThread
         self.transaction = cast("TransactionalProducer", None)  # until `start` has created it
         self._context = context
         self.batch_bytes = int(self.config.options.get("batch.size", BATCH_BYTES))
-        self._transactions: list[TransactionalProducer] = []
+        self._txn_producers: list[TransactionalProducer] = []
         self._batch_bytes_of: dict[object, int] = {}
-        self._spent: TransactionalProducer | None = None
-        self._stuck: list[CallThread] = []
-        self.patience_s = -math.inf
-        self._turn = 0
+        self._unusable_producer: TransactionalProducer | None = None
+        self._stuck: list[BlockingCallThread] = []
+        self.retry_until_s = -math.inf
+        self._producer_index = 0
         self._plain: list[PlainProducer] = []
         self._plain_of: dict[str, PlainProducer] = {}
-        self._offsets: CommittedOffsets | None = None
+        self._offsets: CommittedOffsetReader | None = None
         self._readers: ReaderPool | None = None
         self._starting: asyncio.Task[None] | None = None
-        self.forgotten = ForgottenEnds(self, context.trouble, transactional_id(app.conf.id, ""))
+        self.hanging_txns = HangingTxnRepairer(
+            self, context.transient_errors, transactional_id(app.conf.id, "")
+        )
 
     @property
-    def offsets(self) -> CommittedOffsets:
+    def offsets(self) -> CommittedOffsetReader:
         if self._offsets is None:
-            self._offsets = self.makers.offsets(self.config)
+            self._offsets = self.factories.offsets(self.config)
         return self._offsets
 
-    def fit_batches(self, most_bytes: int) -> None:
-        """Let no batch be larger than a topic accepts (``max.message.bytes``).
+    def limit_batch_size(self, most_bytes: int) -> None:
+        """Limit producer batches to a topic's ``max.message.bytes``.
 
         A producer has one batch size for all topics, fixed at its start. So a producer whose
         batches are too large is replaced before its next turn.
         """
         self.batch_bytes = min(self.batch_bytes, max(1, most_bytes - _OVERHEAD_BYTES))
 
-    def _is_outgrown(self, producer: object) -> bool:
+    def _has_oversized_batches(self, producer: object) -> bool:
         return self._batch_bytes_of.get(producer, 0) > self.batch_bytes
 
-    def _fitting(self) -> ClientConfig:
+    def _build_producer_config(self) -> ClientConfig:
         options = {**self.config.options, "batch.size": str(self.batch_bytes)}
         return replace(self.config, options=options)
 
-    def plain(self, topic: str) -> PlainProducer:
-        """Return the producer of sends to a topic outside of transactions.
+    def get_plain_producer(self, topic: str) -> PlainProducer:
+        """Return the non-transactional producer for a topic.
 
-        It is always the same one: a second one could overtake records that the first still queues.
+        A topic always uses the same producer: a second one could overtake records that the first
+        has queued.
         """
-        if self._context.succession.is_silent and topic not in self._context.own_topics:
-            return cast("PlainProducer", MutedPlain())
+        if self._context.upgrade.is_shadow and topic not in self._context.own_topics:
+            return cast("PlainProducer", ShadowPlainProducer())
         producer = self._plain_of.get(topic)
         if producer is None:
-            if not self._plain or self._is_outgrown(self._plain[-1]):
-                self._plain.append(self.makers.plain(self._fitting()))
+            if not self._plain or self._has_oversized_batches(self._plain[-1]):
+                self._plain.append(self.factories.plain(self._build_producer_config()))
                 self._batch_bytes_of[self._plain[-1]] = self.batch_bytes
             producer = self._plain_of[topic] = self._plain[-1]
         return producer
@@ -166,70 +181,75 @@ class Clients(AdminAccess):
     def open_reader(
         self,
         positions: Mapping[Partition, int],
-        watermarks: Mapping[Partition, Watermarks] | None = None,
+        watermarks: Mapping[Partition, LogOffsets] | None = None,
     ) -> ChangelogReader:
-        """Open a reader of whole partitions, for one thread. Blocks; raises as the reader does."""
-        readers = self._readers or self.makers.readers(self.config, self.admin.client)
+        """Open a single-threaded reader of whole partitions. Blocks; raises its errors."""
+        readers = self._readers or self.factories.readers(self.config, self.admin.client)
         return readers.open(positions, watermarks)
 
     async def start(self, topics: Iterable[str]) -> None:
         """Connect all clients concurrently; return when Kafka has described these topics.
 
-        The transactional producers take longer: see `producers_ready`.
+        The transactional producers take longer: see `wait_for_producers`.
         """
-        self.admin.bound_s = START_S_MAX
-        self._readers = self.makers.readers(self.config, self.admin.client)
+        self.admin.timeout_s = START_S_MAX
+        self._readers = self.factories.readers(self.config, self.admin.client)
         self._readers.connect()
         self.offsets.connect(self.config.group)
         self._starting = asyncio.ensure_future(self._start_producers())
-        telling = asyncio.get_running_loop().call_later(AWAITED_S, self._tell_awaited)
+        warning = asyncio.get_running_loop().call_later(STARTUP_WARNING_S, self._warn_unreachable)
         try:
-            await self.makers.prefetch(self.admin, topics)
+            await self.factories.prefetch(self.admin, topics)
         finally:
-            telling.cancel()
+            warning.cancel()
 
-    async def producers_ready(self) -> None:
-        """Return when the transactional producers are initialized, or raise why they are not."""
+    async def wait_for_producers(self) -> None:
+        """Wait until the transactional producers are initialized; raise if that fails."""
         if self._starting is not None:
             await asyncio.shield(self._starting)
             self._starting = None
 
     async def _start_producers(self) -> None:
-        made: dict[int, TransactionalProducer] = {}
+        created: dict[int, TransactionalProducer] = {}
         until_s = env.monotonic() + START_S_MAX
 
-        async def make(number: int) -> None:
-            made[number] = await self.answered(partial(self._make_producer, number), until_s)
+        async def create(number: int) -> None:
+            created[number] = await self.retry_transient(
+                partial(self._create_producer, number), until_s
+            )
 
         try:
-            await concurrently(make(0), make(1))
+            await run_concurrently(create(0), create(1))
         finally:
-            if made:  # After a failure, `stop` destroys them.
-                self.transaction_thread = CallThread()
-                self._transactions = [made[number] for number in sorted(made)]
-        self.apply_role()
+            if created:  # After a failure, `stop` destroys them.
+                self.transaction_thread = BlockingCallThread()
+                self._txn_producers = [created[number] for number in sorted(created)]
+        self.select_producer_for_role()
 
-    def _tell_awaited(self) -> None:
+    def _warn_unreachable(self) -> None:
         servers = self.config.bootstrap_servers
         waits = (
             f"Kafka is not reachable at {servers} yet; the worker keeps "
-            f"trying.{advice_for(servers)}"
+            f"trying.{get_local_broker_hint(servers)}"
         )
         log.warning(LogEvent.KAFKA_UNREACHABLE, error=waits)
 
-    async def _make_producer(self, number: int) -> TransactionalProducer:
+    async def _create_producer(self, number: int) -> TransactionalProducer:
         transactional_id = transactional_ids(self._context.app.conf.id, self._context.incarnation)[
             number
         ]
         name = f"producer-{number}"
-        hooks = Hooks(
+        hooks = ClientHooks(
             on_statistics=lambda document: self._context.metrics.statistics.update(name, document),
             statistics_interval_ms=_STATISTICS_MS,
         )
-        producer = self.makers.transactional(
-            self._fitting(), transactional_id, self._context.settings.transaction_timeout_ms, hooks
+        producer = self.factories.transactional(
+            self._build_producer_config(),
+            transactional_id,
+            self._context.settings.transaction_timeout_ms,
+            hooks,
         )
-        batch_bytes, thread = self.batch_bytes, CallThread("onceflow-init")
+        batch_bytes, thread = self.batch_bytes, BlockingCallThread("onceflow-init")
         try:
             await thread.run(producer.init, FENCE_S_MAX, timeout_s=FENCE_S_MAX * 2)
         except (Unreachable, OutcomeUnknown, Fenced) as error:
@@ -245,8 +265,8 @@ class Clients(AdminAccess):
         self._batch_bytes_of[producer] = batch_bytes
         return producer
 
-    async def _destroy(self, producer: TransactionalProducer) -> None:
-        """Give a producer up, even if a call of it blocks; leaves a usable transaction thread."""
+    async def _destroy_producer(self, producer: TransactionalProducer) -> None:
+        """Destroy a producer, replacing the transaction thread if a call is stuck."""
         self._batch_bytes_of.pop(producer, None)
         self._replace_stuck_thread()
         with suppress(CallTimedOut):
@@ -254,7 +274,7 @@ class Clients(AdminAccess):
         self._replace_stuck_thread()
 
     def _replace_stuck_thread(self) -> None:
-        """Abandon a stuck transaction thread. Its call can only reach a producer that is fenced."""
+        """Abandon a stuck transaction thread; its call only affects a fenced producer."""
         if not self.transaction_thread.is_stuck:
             return
         log.warning(
@@ -268,130 +288,132 @@ class Clients(AdminAccess):
                 "restart frees their threads and memory. No data is lost. Restart the worker, and "
                 "report the problem."
             )
-        self.transaction_thread = CallThread()
+        self.transaction_thread = BlockingCallThread()
 
-    def take_turns(self) -> None:
+    def alternate_producer(self) -> None:
         """Use the other producer for the next epoch.
 
         The first produce of a transaction waits until the broker has written the end markers of the
         same producer's last one (20 ms and more); with two producers that happens meanwhile. There
         is still one transaction at a time: an epoch begins after the last one's outcome is known.
         """
-        self._turn = (self._turn + 1) % len(self._transactions)
-        self.apply_role()
+        self._producer_index = (self._producer_index + 1) % len(self._txn_producers)
+        self.select_producer_for_role()
 
-    def apply_role(self) -> None:
-        """Let the producer of this turn drop what a silent application sends to others."""
-        if not self._transactions:
+    def select_producer_for_role(self) -> None:
+        """Select the current producer, and suppress its external output in shadow mode."""
+        if not self._txn_producers:
             return  # It is applied when the producers are ready.
-        self.transaction = self._transactions[self._turn]
-        if self._context.succession.is_silent:
+        self.transaction = self._txn_producers[self._producer_index]
+        if self._context.upgrade.is_shadow:
             context = self._context
-            self.transaction = muted(self.transaction, context.own_topics, context.succession)
+            self.transaction = wrap_for_shadow_mode(
+                self.transaction, context.own_topics, context.upgrade
+            )
 
     async def begin_transaction(self) -> None:
-        """Begin a transaction, on a new producer if topics accept only smaller batches by now."""
-        await self.producers_ready()
-        if self._is_outgrown(plainly(self.transaction)):
+        """Begin a transaction, first replacing the producer if its batch size is now too large."""
+        await self.wait_for_producers()
+        if self._has_oversized_batches(unwrap_producer(self.transaction)):
             await self.replace_producer()
         self.transaction.begin()
 
     async def replace_producer(self) -> None:
-        """Replace the producer of this turn, waiting for Kafka as long as it takes.
+        """Replace the current producer, waiting for Kafka indefinitely.
 
         The new one has the id of the present incarnation, and fences earlier producers of that id.
         """
-        self._spent = self._transactions[self._turn]
-        await self._destroy(self._spent)
-        self._transactions[self._turn] = await self.answered(
-            partial(self._make_producer, self._turn)
+        self._unusable_producer = self._txn_producers[self._producer_index]
+        await self._destroy_producer(self._unusable_producer)
+        self._txn_producers[self._producer_index] = await self.retry_transient(
+            partial(self._create_producer, self._producer_index)
         )
-        self.apply_role()
-        self._spent = None
+        self.select_producer_for_role()
+        self._unusable_producer = None
 
-    def serve(self) -> None:
-        """Handle the reports of the transactional producers; called about once a second.
+    def poll_producers(self) -> None:
+        """Serve the callbacks of the transactional producers; called about once a second.
 
-        Otherwise those of an idle producer would pile up.
+        Otherwise the events of an idle producer would accumulate.
         """
-        for producer in self._transactions:
-            if producer is not self._spent:
+        for producer in self._txn_producers:
+            if producer is not self._unusable_producer:
                 producer.poll()
 
     async def read_offsets(
-        self, partitions: Iterable[Partition], stability: Stability
+        self, partitions: Iterable[Partition], stability: OffsetStability
     ) -> dict[Partition, CommittedOffset]:
         """Read committed offsets and markers of the app's group.
 
-        A stable reading includes offsets that Kafka has deleted, as far as `Positions.recall` finds
-        them. Only a member of the group gets a proven one.
+        A stable read includes offsets that Kafka has deleted, if `OffsetBackup.recover_offsets`
+        finds them. Only a group member can do a proven read.
 
         Raises:
-            Pending: an open transaction may change them (stable readings only).
+            OffsetsPending: an open transaction may change the offsets (stable reads only).
         """
-        if stability is Stability.PROVEN:
-            self.offsets.witness = await self.witness()
-        group, asked = self._context.app.conf.id, frozenset(partitions)
-        reading = self.offsets.committed(group, asked, stability, OFFSETS_S_MAX)
-        if stability is not Stability.LATEST:
-            reading = self.forgotten.unblocking(reading, asked)
+        if stability is OffsetStability.PROVEN:
+            self.offsets.witness = await self.choose_witness()
+        group, requested = self._context.app.conf.id, frozenset(partitions)
+        reading = self.offsets.fetch_committed(group, requested, stability, OFFSETS_S_MAX)
+        if stability is not OffsetStability.LATEST:
+            reading = self.hanging_txns.read_with_repair(reading, requested)
         found = await reading
         committed = {
             partition: CommittedOffset(
-                None if at.offset is None else Offset(at.offset), parse(at.metadata)
+                None if at.offset is None else Offset(at.offset), parse_marker(at.metadata)
             )
             for partition, at in found.items()
         }
-        if stability is not Stability.LATEST:
+        if stability is not OffsetStability.LATEST:
             missing = frozenset(p for p, at in committed.items() if at.offset is None)
-            committed.update(await self.recall(missing) if missing else {})
+            committed.update(await self.recover_offsets(missing) if missing else {})
         return committed
 
-    async def replace_spent(self) -> None:
+    async def replace_unusable_producer(self) -> None:
         """Replace the producer, and complete the transactions that Kafka has left hanging."""
         await self.replace_producer()
-        await self.forgotten.end_own(
+        await self.hanging_txns.repair_own_transactions(
             transactional_ids(self.config.group, self._context.incarnation)
         )
 
-    async def read_stable(
+    async def read_stable_offsets(
         self, partitions: Iterable[Partition], until_s: float = math.inf
     ) -> dict[Partition, CommittedOffset]:
-        """Read offsets and markers as soon as no open transaction can change them.
+        """Read offsets and commit markers as soon as no open transaction can change them.
 
-        They are read at one moment, so that a committed transaction is seen as a whole.
+        All partitions are read at once, so that a committed transaction is seen as a whole.
 
         Raises:
-            Pending, Unreachable: there was no such reading until ``until_s`` (monotonic clock).
+            OffsetsPending, Unreachable: no read succeeded before the monotonic time ``until_s``.
         """
-        asked = frozenset(partitions)
+        requested = frozenset(partitions)
         while True:
             try:
-                return await self.answered(
-                    lambda: self.read_offsets(asked, Stability.STABLE), until_s
+                return await self.retry_transient(
+                    lambda: self.read_offsets(requested, OffsetStability.STABLE), until_s
                 )
-            except Pending as pending:
+            except OffsetsPending as pending:
                 if env.monotonic() > until_s:
                     raise
-                log_pending(self._context, pending)
+                log_pending_offsets(self._context, pending)
 
     @property
     def plain_producers(self) -> tuple[PlainProducer, ...]:
-        """The producers of sends outside of transactions that exist by now."""
+        """The non-transactional producers created so far."""
         return tuple(self._plain)
 
     async def stop(self) -> None:
-        """Close all clients and end their threads."""
+        """Close all clients and stop their threads."""
         if self._starting is not None:
             self._starting.cancel()
             await asyncio.gather(self._starting, return_exceptions=True)
         for plain in self._plain:
             await plain.stop()
-        ending, self._transactions = self._transactions, []
-        for transaction in ending:
+        producers, self._txn_producers = self._txn_producers, []
+        for transaction in producers:
             with suppress(CallTimedOut):
                 await self.transaction_thread.run(transaction.destroy, timeout_s=STOP_IN_OUTAGE_S)
-        if ending:
+        if producers:
             self.transaction_thread.stop()
         if self._offsets is not None:
             # Waits for threads of the client library to end.
@@ -402,19 +424,23 @@ class Clients(AdminAccess):
             self._admin.close()
 
 
-async def read_by_owner(
-    clients: Clients, partitions: Iterable[Partition], until_s: float = math.inf
+async def read_offsets_by_owner(
+    clients: KafkaClients, partitions: Iterable[Partition], until_s: float = math.inf
 ) -> dict[Partition, CommittedOffset]:
-    """Read as `Clients.read_stable`, but each owner's partitions at a different moment.
+    """Read stable offsets with a separate request for each owner's partitions.
 
-    A stable reading needs a moment at which none of its partitions has an open transaction.
-    With tens of workers there is none.
+    A stable read needs an instant at which none of its partitions has an open transaction. With
+    tens of workers, there is no such instant for all partitions together.
     """
-    asked = frozenset(partitions)
-    latest = await clients.answered(lambda: clients.read_offsets(asked, Stability.LATEST), until_s)
+    requested = frozenset(partitions)
+    latest = await clients.retry_transient(
+        lambda: clients.read_offsets(requested, OffsetStability.LATEST), until_s
+    )
     owned: dict[Incarnation | None, set[Partition]] = {}
     for partition, at in latest.items():
         owner = None if at.marker is None else at.marker.incarnation
         owned.setdefault(owner, set()).add(partition)
-    read = await asyncio.gather(*(clients.read_stable(each, until_s) for each in owned.values()))
+    read = await asyncio.gather(
+        *(clients.read_stable_offsets(each, until_s) for each in owned.values())
+    )
     return {partition: at for found in read for partition, at in found.items()}

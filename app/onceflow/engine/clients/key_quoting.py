@@ -5,10 +5,10 @@ was routed. One release, c43723ae, wrote quotes for key types such as `UUID`; al
 The first rule that applies decides:
 
 1. The setting ``typed_keys``.
-2. The note in the offset backup topic, which workers write with their first claim.
-3. The release of the worker that last claimed partitions, which its note shows.
+2. The metadata record in the offset backup topic, which workers write with their first claim.
+3. The release of the worker that last claimed partitions, which its metadata record shows.
 4. For a new version in a blue/green upgrade, the form of its predecessor.
-5. For an application without such a past, the latest records of each topic.
+5. For an application without such a history, the latest records of each topic.
 """
 
 from __future__ import annotations
@@ -19,9 +19,13 @@ from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.commit.marker import KeptPosition
+from onceflow.decisions.commit.marker import OffsetBackupRecord
 from onceflow.engine.clients.components import components_of
-from onceflow.engine.clients.offset_backup import KeysNote, keys_note, last_worker
+from onceflow.engine.clients.offset_backup import (
+    KeyFormatRecord,
+    find_key_format,
+    find_last_claiming_worker,
+)
 from onceflow.environment import env
 from onceflow.errors import ConfigError, TopologyError
 from onceflow.ids import Partition
@@ -30,152 +34,165 @@ from onceflow.limits import RESTORE_POLL_RECORDS, RESTORE_POLL_S
 if TYPE_CHECKING:
     from faust.types import AppT
 
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.clients.offset_backup import Positions
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.offset_backup import OffsetBackup
 
 _SAMPLED_OFFSETS: Final = 32
-"""Offsets at the end of each partition that are read; transaction markers are among them."""
+"""The number of offsets sampled at the end of each partition, control records included."""
 
 _SAMPLING_S: Final = 2.0
-"""How long records are waited for; an open transaction holds them back."""
+"""The timeout for reading the sampled records, which an open transaction can block."""
 
-_CHOOSE: Final = (
+_SETTING_ADVICE: Final = (
     'Set typed_keys="quoted" to continue as release c43723ae did, or typed_keys="plain" to '
     "continue as all other releases do. See app/docs/keys.md."
 )
 
 
-class KeyForms:
-    """The form of the typed keys that this process writes.
+class KeyQuotingResolver:
+    """Decides per topic whether this process writes typed keys with JSON quotes.
 
     Attributes:
-        note: what is known of the application; None before Kafka was asked.
-        is_quoted: per topic whose form is settled, whether its keys have quotes.
+        app_format: the application's key format; None before the offset backup topic is read.
+        is_quoted: whether the keys have quotes, for each topic whose format is resolved.
     """
 
-    def __init__(self, context: Context, clients: Clients, positions: Positions) -> None:
+    def __init__(
+        self, context: WorkerContext, clients: KafkaClients, offset_backup: OffsetBackup
+    ) -> None:
         self._context = context
         self._clients = clients
-        self._positions = positions
-        self.note: KeysNote | None = None
+        self._offset_backup = offset_backup
+        self.app_format: KeyFormatRecord | None = None
         self.is_quoted: dict[str, bool] = {}
-        self._has_notes = False
-        self._settling: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
-        self._other_form: str | None = None
-        """The name of a worker that wrote quotes after the application had settled on none."""
+        self._has_metadata = False
+        self._resolving: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
+        self._conflicting_worker: str | None = None
+        """A worker that wrote quoted keys although the application uses plain keys."""
 
     @property
-    def is_waiting(self) -> bool:
-        """Whether a send waits until the form of its topic is known."""
-        return bool(self._settling)
+    def is_resolving_format(self) -> bool:
+        """Whether a send is waiting for its topic's key format to be resolved."""
+        return bool(self._resolving)
 
-    def has_quotes(self, topic: str) -> bool:
-        """Return whether the keys of a topic are written with quotes, as far as that is known."""
+    def has_quoted_keys(self, topic: str) -> bool:
+        """Return whether a topic's keys are quoted; use the app's format if unresolved."""
         found = self.is_quoted.get(topic)
         if found is not None:
             return found
-        if self.note is None:
+        if self.app_format is None:
             return self._context.settings.typed_keys == "quoted"
-        return self.note.is_quoted
+        return self.app_format.is_quoted
 
-    def look(self, kept: Mapping[Partition, KeptPosition]) -> None:
-        """Take in the offset backup topic.
+    def load_format_from_metadata(self, metadata: Mapping[Partition, OffsetBackupRecord]) -> None:
+        """Determine the application's key format from the contents of the offset backup topic.
 
         Raises:
             TopologyError: workers have written both forms.
         """
-        setting, noted, worker = (
+        setting, recorded, worker = (
             self._context.settings.typed_keys,
-            keys_note(kept),
-            last_worker(kept),
+            find_key_format(metadata),
+            find_last_claiming_worker(metadata),
         )
         was_quoting = worker is not None and worker.writes_quotes
-        note = self.note
-        if note is None:
-            has_past = any(" " not in each.topic for each in kept) or worker is not None
-            note = self._adopt(noted or KeysNote(is_quoted=was_quoting, is_inherited=has_past))
-        if worker is not None and was_quoting and setting == "auto" and not note.is_quoted:
-            self._other_form = worker.name
-        self._check(self.is_quoted)
-
-    def inherit(self, other_notes: Mapping[Partition, KeptPosition]) -> None:
-        """Adopt the form of the predecessor, which has routed the state; at the first start."""
-        worker = last_worker(other_notes)
-        was_quoting = worker is not None and worker.writes_quotes
-        self._adopt(keys_note(other_notes) or KeysNote(is_quoted=was_quoting, is_inherited=True))
-
-    def _adopt(self, note: KeysNote) -> KeysNote:
-        """Go by a note, unless the setting overrides it; the next claim records the result."""
-        setting = self._context.settings.typed_keys
-        self.note = note if setting == "auto" else note._replace(is_quoted=setting == "quoted")
-        self._positions.keys_note = self.note
-        self._has_notes = True
-        return self.note
-
-    def _check(self, topics: Iterable[str]) -> None:
-        names = ", ".join(sorted(topics))
-        if self._other_form is not None and names:
-            error = TopologyError(
-                f"The worker {self._other_form} has run release c43723ae, which writes the keys of "
-                f"{names} with quotes, but this application writes them without. A key then has "
-                "state in two partitions, so this worker is stopping. Stop all workers of that "
-                f"release, and check the results since they started. {_CHOOSE}"
+        key_format = self.app_format
+        if key_format is None:
+            has_history = any(" " not in each.topic for each in metadata) or worker is not None
+            key_format = self._adopt_format(
+                recorded or KeyFormatRecord(is_quoted=was_quoting, is_inherited=has_history)
             )
-            self._stop(error)
+        if worker is not None and was_quoting and setting == "auto" and not key_format.is_quoted:
+            self._conflicting_worker = worker.name
+        self._check_format_conflict(self.is_quoted)
 
-    def _stop(self, error: TopologyError) -> None:
-        """Raise an error; in a worker, it is not the failure of the record that met it."""
-        if self._positions.topics:
+    def inherit_format(self, other_metadata: Mapping[Partition, OffsetBackupRecord]) -> None:
+        """Adopt the key format of the previous application version, on the first start. The
+        existing state is partitioned by that format.
+        """
+        worker = find_last_claiming_worker(other_metadata)
+        was_quoting = worker is not None and worker.writes_quotes
+        self._adopt_format(
+            find_key_format(other_metadata)
+            or KeyFormatRecord(is_quoted=was_quoting, is_inherited=True)
+        )
+
+    def _adopt_format(self, key_format: KeyFormatRecord) -> KeyFormatRecord:
+        """Set the application's key format, unless the ``typed_keys`` setting overrides it. The
+        result is stored when the worker next claims partitions.
+        """
+        setting = self._context.settings.typed_keys
+        self.app_format = (
+            key_format if setting == "auto" else key_format._replace(is_quoted=setting == "quoted")
+        )
+        self._offset_backup.key_format = self.app_format
+        self._has_metadata = True
+        return self.app_format
+
+    def _check_format_conflict(self, topics: Iterable[str]) -> None:
+        names = ", ".join(sorted(topics))
+        if self._conflicting_worker is not None and names:
+            error = TopologyError(
+                f"The worker {self._conflicting_worker} has run release c43723ae, which writes the "
+                f"keys of {names} with quotes, but this application writes them without. A key "
+                "then has state in two partitions, so this worker is stopping. Stop all workers of "
+                f"that release, and check the results since they started. {_SETTING_ADVICE}"
+            )
+            self._raise_fatal(error)
+
+    def _raise_fatal(self, error: TopologyError) -> None:
+        """Raise an error. In a worker, fail the worker instead of blaming the current record."""
+        if self._offset_backup.topics:
             self._context.fail(error)
         raise error
 
-    async def settle(self, topic: str) -> None:
-        """Find out the form of a topic's keys, before the first one is written.
+    async def resolve_format(self, topic: str) -> None:
+        """Determine a topic's key format before the first key is written.
 
-        Concurrent callers share one inquiry, and go on in the order of their calls.
+        Concurrent callers share one lookup, and resume in the order of their calls.
 
         Raises:
-            TopologyError: the form cannot be known.
+            TopologyError: the format cannot be determined.
         """
         if topic in self.is_quoted:
             return
         # Without a worker, each thread may send on a loop of its own.
         key = topic, asyncio.get_running_loop()
-        if key not in self._settling:
+        if key not in self._resolving:
             # The sending record must not see an outage as its own error.
-            finding = self._clients.answered(
-                partial(self._find_form, topic), self._clients.patience_s
+            finding = self._clients.retry_transient(
+                partial(self._detect_format, topic), self._clients.retry_until_s
             )
-            self._settling[key] = asyncio.ensure_future(finding)
-            self._settling[key].add_done_callback(lambda _: self._settling.pop(key))
-        await asyncio.shield(self._settling[key])
+            self._resolving[key] = asyncio.ensure_future(finding)
+            self._resolving[key].add_done_callback(lambda _: self._resolving.pop(key))
+        await asyncio.shield(self._resolving[key])
 
-    async def _find_form(self, topic: str) -> None:
-        if self.note is None and await self._has_backup():
-            self.look(await self._positions.read_ended_notes())
-        self._check([topic])
-        note, is_quoted = self.note, self.has_quotes(topic)
-        is_known = note is not None and (note.is_inherited or note.is_quoted)
+    async def _detect_format(self, topic: str) -> None:
+        if self.app_format is None and await self._has_offset_backup():
+            self.load_format_from_metadata(await self._offset_backup.read_stable_metadata())
+        self._check_format_conflict([topic])
+        key_format, is_quoted = self.app_format, self.has_quoted_keys(topic)
+        is_known = key_format is not None and (key_format.is_inherited or key_format.is_quoted)
         if not is_known and self._context.settings.typed_keys == "auto":
-            is_quoted = await self._is_quoted_in(topic)
+            is_quoted = await self._has_quoted_samples(topic)
         self.is_quoted[topic] = is_quoted
 
-    async def _has_backup(self) -> bool:
-        name = self._positions.topic
+    async def _has_offset_backup(self) -> bool:
+        name = self._offset_backup.topic
         try:
-            return name in await self._clients.admin.topics([name])
+            return name in await self._clients.admin.describe_topics([name])
         except ConfigError:
-            return False  # This process has no right to read it.
+            return False  # This process lacks the ACL to read it.
 
-    async def _is_quoted_in(self, topic: str) -> bool:
+    async def _has_quoted_samples(self, topic: str) -> bool:
         """Return whether the latest keys of a topic all have quotes."""
         admin = self._clients.admin
         try:
-            found = (await admin.topics([topic])).get(topic)
+            found = (await admin.describe_topics([topic])).get(topic)
             if found is None:
                 return False
-            marks = await admin.watermarks(
+            marks = await admin.fetch_watermarks(
                 Partition(topic, n) for n in range(found.partition_count)
             )
             starts = {
@@ -183,32 +200,32 @@ class KeyForms:
                 for partition, at in marks.items()
                 if at.high > at.low
             }
-            keys = await asyncio.to_thread(self._keys_from, starts) if starts else []
+            keys = await asyncio.to_thread(self._read_keys, starts) if starts else []
         except ConfigError:
-            return False  # An application need not have the right to read what it writes.
+            return False  # An application may lack the ACL to read its output topics.
         forms = {key.startswith(b'"') for key in keys}
         was_used = any(at.high for at in marks.values())
         is_own = topic in self._context.repartition_topics
-        if is_own and was_used and len(forms) != 1 and not self._has_notes:
+        if is_own and was_used and len(forms) != 1 and not self._has_metadata:
             error = TopologyError(
                 f"It is not known whether the keys of {topic} were written with quotes, because "
                 "the application has no offset backup topic and the records do not show it. The "
-                f"wrong form would separate keys from their state. {_CHOOSE}"
+                f"wrong form would separate keys from their state. {_SETTING_ADVICE}"
             )
-            self._stop(error)
-        return forms == {True} and not (is_own and self._has_notes)
+            self._raise_fatal(error)
+        return forms == {True} and not (is_own and self._has_metadata)
 
-    def _keys_from(self, starts: Mapping[Partition, int]) -> list[bytes]:
-        """Read the keys from these offsets on. Blocks: use a thread."""
+    def _read_keys(self, starts: Mapping[Partition, int]) -> list[bytes]:
+        """Read the record keys starting at these offsets. Blocks; run it in a thread."""
         keys: list[bytes] = []
         until_s = env.monotonic() + _SAMPLING_S
         with closing(self._clients.open_reader(starts)) as reader:
-            while reader.remaining() and env.monotonic() < until_s:
+            while reader.count_remaining() and env.monotonic() < until_s:
                 for run in reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
                     keys += filter(None, run.keys)
         return keys
 
 
-def key_forms_of(app: AppT) -> KeyForms:
-    """Return the form of the typed keys of an app whose broker is ``onceflow://``."""
-    return components_of(app)[KeyForms]
+def get_key_quoting(app: AppT) -> KeyQuotingResolver:
+    """Return the `KeyQuotingResolver` of an app whose broker is ``onceflow://``."""
+    return components_of(app)[KeyQuotingResolver]

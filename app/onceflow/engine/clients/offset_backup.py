@@ -1,19 +1,19 @@
-"""Keeps an application's positions in a topic, for when Kafka has deleted its committed offsets.
+"""Backs up an application's offsets in a topic, in case Kafka deletes the committed ones.
 
-`decisions.commit.marker` says when a position is written and what it proves. The transaction that
-commits offsets writes their positions, so that both always agree. The topic is read only where a
+`decisions.commit.marker` says when a position is written and what it proves. Positions are written
+in the transaction that commits the offsets, so both always agree. Positions are read only where a
 committed offset is missing (at an application's first start, for a new partition, and after Kafka
-deleted offsets) and where tables follow a topic. If the topic cannot be created or written, a
-warning is logged and the application works without it.
+deleted offsets) and where tables are materialized from a topic. If the topic cannot be created or
+written, a warning is logged and the application works without it.
 
-A position also says how late the data of its partition is, as a marker has no room for that.
-Without it a worker that is started after an hour would take a live topic for a past one.
+A position also stores how far its partition's event time lags, which does not fit in a commit
+marker. Without it, a worker started after an hour would mistake a live topic for historical data.
 
-The topic also has notes. Some help workers to find rows: the addresses of each worker, written with
-each of its claims, and the names of tables whose rows lie elsewhere than their keys would. Others
-say which topics the application has used, see `decisions.topic_identity`, which agents are paused,
-or how typed keys are written. A note has the form of a position in a topic that cannot exist, so
-that earlier versions pass over it.
+The topic also holds metadata records. Some help to route queries: each worker's addresses, written
+with each of its claims, and the names of tables whose entries are not partitioned by their keys.
+Others list the topics that the application has used (see `decisions.topic_identity`), the paused
+agents, or the format of typed keys. A metadata record is encoded as a position in a topic that
+cannot exist, so that earlier versions ignore it.
 """
 
 from __future__ import annotations
@@ -24,44 +24,57 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import orjson
 
-from onceflow.decisions.commit.marker import CommittedOffset, KeptPosition, recall
-from onceflow.decisions.rescale import Growth
+from onceflow.decisions.commit.marker import (
+    CommittedOffset,
+    OffsetBackupRecord,
+    restore_offsets_from_backup,
+)
+from onceflow.decisions.rescale import RescaleState
 from onceflow.decisions.topic_identity import KnownTopic
-from onceflow.engine.clients.context import positions_topic
-from onceflow.engine.clients.rescale_state import GROWTH_PARTITION, read_growth
-from onceflow.engine.clients.state_provenance import first_offset_note
-from onceflow.engine.clients.topic_creation import Declarations, TopicPlan, loses_rows
+from onceflow.engine.clients.context import offset_backup_topic_name
+from onceflow.engine.clients.rescale_state import RESCALE_PARTITION, read_rescale_record
+from onceflow.engine.clients.state_provenance import first_offset_record
+from onceflow.engine.clients.topic_creation import (
+    TopicCreationPlan,
+    TopicCreator,
+    can_retention_delete_live_keys,
+)
 from onceflow.environment import env
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import LOG_START
-from onceflow.kafka.offsets import Pending
-from onceflow.kafka.records import Run
-from onceflow.limits import ADMIN_AGAIN_S, OFFSETS_S_MAX, RESTORE_POLL_RECORDS, RESTORE_POLL_S
+from onceflow.kafka.offsets import OffsetsPending
+from onceflow.kafka.records import RecordRun
+from onceflow.limits import ADMIN_RETRY_S, OFFSETS_S_MAX, RESTORE_POLL_RECORDS, RESTORE_POLL_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.effects import PositionToCommit
-    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.clients.kafka_clients import KafkaClients
 
 log = EventLogger(__name__)
 
-POSITIONS_LOOK_S = 30.0
-"""How often idle partitions are detected, and the positions of the others written: a record for
-each. If a worker is killed after two intervals without records, all its positions are known."""
+IDLE_CHECK_S = 30.0
+"""The interval between checks for idle partitions.
+
+Each check also backs up the positions of the other partitions, one record each. After two intervals
+without input, all of a worker's positions are backed up.
+"""
 
 OFFSETS_RENEWED_S = 3_600.0
-"""After so long without a commit all offsets are committed again. With Kafka's consumer protocol
-their age counts from the last commit, and old ones are deleted when their worker leaves."""
+"""The time without a commit after which all offsets are committed again. Under Kafka's consumer
+protocol, an offset's age counts from its last commit, and old offsets are deleted when their worker
+leaves the group.
+"""
 
-_OPEN_S = 1.0
-"""A transaction that stays open for longer is mostly that of a worker that has died."""
+_OPEN_TXN_WAIT_S = 1.0
+"""A transaction that stays open longer than this usually belongs to a dead worker."""
 
-_ASKED_MAX = 50
-"""How often brokers are asked for a topic that they do not know: for some seconds."""
+_LOOKUP_ATTEMPTS = 50
+"""How often to look up a topic that the brokers do not know; this takes a few seconds."""
 
-POSITIONS_PLAN = TopicPlan(
+OFFSET_BACKUP_PLAN = TopicCreationPlan(
     1,
     None,
     {
@@ -71,19 +84,20 @@ POSITIONS_PLAN = TopicPlan(
     },
     is_internal=True,
 )
-"""One partition, so that all readers see the records of a partition in the same order. Segments of
-four hours, so that outdated records are compacted away and the topic is read in a moment."""
+"""The settings of the offset backup topic. It has one partition, so that all readers see the same
+order, and four-hour segments, so that compaction keeps it quick to read.
+"""
 
 
-class PositionRecord(NamedTuple):
-    """A record of the topic."""
+class BackupRecord(NamedTuple):
+    """A serialized record of the offset backup topic."""
 
     key: bytes
     value: bytes
 
 
-def record_of(partition: Partition, position: KeptPosition) -> PositionRecord:
-    """Return the record that keeps a position."""
+def encode_backup_record(partition: Partition, position: OffsetBackupRecord) -> BackupRecord:
+    """Serialize a position or metadata record for the offset backup topic."""
     value: dict[str, Any] = {
         "topic_id": position.topic_id,
         "offset": position.offset,
@@ -94,11 +108,11 @@ def record_of(partition: Partition, position: KeptPosition) -> PositionRecord:
         value["tables"] = position.tables
     if position.delay_ms is not None:
         value["delay_ms"] = position.delay_ms
-    return PositionRecord(orjson.dumps([partition.topic, partition.number]), orjson.dumps(value))
+    return BackupRecord(orjson.dumps([partition.topic, partition.number]), orjson.dumps(value))
 
 
-def fold_positions(kept: dict[Partition, KeptPosition], run: Run) -> None:
-    """Apply records of the topic to the known positions."""
+def apply_backup_records(positions: dict[Partition, OffsetBackupRecord], run: RecordRun) -> None:
+    """Update ``positions`` with records read from the offset backup topic."""
     for key, value in zip(run.keys, run.values, strict=True):
         if key is None:
             continue
@@ -106,12 +120,12 @@ def fold_positions(kept: dict[Partition, KeptPosition], run: Run) -> None:
         if partition.topic == run.partition.topic:
             continue  # Written by a reset of an earlier version that took a witness for an input.
         if value is None:
-            kept.pop(partition, None)
+            positions.pop(partition, None)
             continue
         at = orjson.loads(value)
         tables = None if at.get("tables") is None else tuple(at["tables"])
-        kept.pop(partition, None)  # The latest record comes last.
-        kept[partition] = KeptPosition(
+        positions.pop(partition, None)  # The latest record comes last.
+        positions[partition] = OffsetBackupRecord(
             at["topic_id"],
             at["offset"],
             at["marker"],
@@ -126,21 +140,24 @@ _TABLE = "table "
 _TOPIC = "topic "
 _KEYS = "typed keys"
 _PAUSED = "paused "
-"""Beginnings of the names of notes. No topic has a blank in its name."""
+"""Name prefixes of metadata records. No topic name contains a space."""
 
 _REVISION = 1
-"""In a worker's note, in the place of an offset: the worker follows the note about typed keys.
-Among the releases that write 0, only c43723ae lists its tables."""
+"""The format revision of a worker's metadata record, stored in its offset field.
+
+Revision 1 means that the worker honors the stored key format. Older releases write 0. Among them,
+only c43723ae lists the worker's tables.
+"""
 
 
-class WorkerPlace(NamedTuple):
-    """Where a worker is reached.
+class WorkerEndpoint(NamedTuple):
+    """The addresses at which a worker can be reached.
 
     Attributes:
-        name: the name that its data directory keeps.
-        incarnation: that its markers name.
-        url: of its HTTP server; "" if it has none.
-        web_url: of the web server for the views of the app.
+        name: the name stored in its data directory.
+        incarnation: the incarnation in its commit markers.
+        url: the URL of its HTTP server; "" if it has none.
+        web_url: the URL of the web server that serves the app's views.
         tables: the changelogs that it writes to; None for a worker of an earlier version.
     """
 
@@ -151,167 +168,179 @@ class WorkerPlace(NamedTuple):
     tables: tuple[str, ...] | None = None
 
 
-def note_of_worker(place: WorkerPlace) -> PositionRecord:
-    """Return the record with the addresses of a worker. It replaces that of its earlier starts."""
-    addresses = f"{place.url} {place.web_url}"
-    note = KeptPosition(place.incarnation, _REVISION, addresses, is_last=False, tables=place.tables)
-    return record_of(Partition(_WORKER + place.name, 0), note)
+def encode_worker_record(endpoint: WorkerEndpoint) -> BackupRecord:
+    """Return the record with a worker's addresses, which replaces that of earlier starts."""
+    addresses = f"{endpoint.url} {endpoint.web_url}"
+    record = OffsetBackupRecord(
+        endpoint.incarnation, _REVISION, addresses, is_last=False, tables=endpoint.tables
+    )
+    return encode_backup_record(Partition(_WORKER + endpoint.name, 0), record)
 
 
-class LastWorker(NamedTuple):
-    """The worker that last claimed partitions, and whether its release always quotes typed keys."""
+class LastClaimingWorker(NamedTuple):
+    """The last worker to claim partitions, and whether its release quotes typed keys."""
 
     name: str
     writes_quotes: bool
 
 
-def last_worker(kept: Mapping[Partition, KeptPosition]) -> LastWorker | None:
-    """Pick the latest note of a worker out of what the topic has."""
+def find_last_claiming_worker(
+    metadata: Mapping[Partition, OffsetBackupRecord],
+) -> LastClaimingWorker | None:
+    """Return the worker that wrote the most recent worker record, if any."""
     found = None
-    for (name, _), at in kept.items():
+    for (name, _), at in metadata.items():
         if name.startswith(_WORKER):
             writes_quotes = at.tables is not None and at.offset < _REVISION
-            found = LastWorker(name.removeprefix(_WORKER), writes_quotes)
+            found = LastClaimingWorker(name.removeprefix(_WORKER), writes_quotes)
     return found
 
 
-class KeysNote(NamedTuple):
-    """How an application writes and reads typed keys; see `key_forms`.
+class KeyFormatRecord(NamedTuple):
+    """How an application writes and reads typed keys; see `key_quoting`.
 
     Attributes:
         is_quoted: whether their text has JSON's quotes.
-        is_inherited: whether the application has run on a release that wrote no such note.
+        is_inherited: whether the application has run on a release that wrote no such record.
     """
 
     is_quoted: bool
     is_inherited: bool
 
 
-def note_of_keys(note: KeysNote) -> PositionRecord:
-    """Return the record that keeps the form of an application's typed keys."""
-    form = "quoted" if note.is_quoted else "plain"
-    at = KeptPosition(form, int(note.is_inherited), "", is_last=False)
-    return record_of(Partition(_KEYS, 0), at)
+def encode_key_format(key_format: KeyFormatRecord) -> BackupRecord:
+    """Return the record that stores the format of an application's typed keys."""
+    form = "quoted" if key_format.is_quoted else "plain"
+    at = OffsetBackupRecord(form, int(key_format.is_inherited), "", is_last=False)
+    return encode_backup_record(Partition(_KEYS, 0), at)
 
 
-def keys_note(kept: Mapping[Partition, KeptPosition]) -> KeysNote | None:
-    """Pick the note about typed keys out of what the topic has."""
-    at = kept.get(Partition(_KEYS, 0))
-    return None if at is None else KeysNote(at.topic_id == "quoted", bool(at.offset))
+def find_key_format(metadata: Mapping[Partition, OffsetBackupRecord]) -> KeyFormatRecord | None:
+    """Return the stored format of typed keys, if any."""
+    at = metadata.get(Partition(_KEYS, 0))
+    return None if at is None else KeyFormatRecord(at.topic_id == "quoted", bool(at.offset))
 
 
-def note_of_table(name: str) -> PositionRecord:
-    """Return the record that says that rows of a table lie elsewhere than their keys would."""
-    return record_of(Partition(_TABLE + name, 0), KeptPosition("", 0, "", is_last=False))
+def encode_scattered_table_record(name: str) -> BackupRecord:
+    """Return the record that marks a table's entries as not partitioned by their keys."""
+    return encode_backup_record(
+        Partition(_TABLE + name, 0), OffsetBackupRecord("", 0, "", is_last=False)
+    )
 
 
-def note_of_topic(name: str, topic: KnownTopic) -> PositionRecord:
-    """Return the record that says which topic the application uses under a name."""
-    note = KeptPosition(topic.topic_id, topic.partition_count, "", is_last=False)
-    return record_of(Partition(_TOPIC + name, 0), note)
+def encode_topic_record(name: str, topic: KnownTopic) -> BackupRecord:
+    """Return the record that stores the id and partition count of a topic in use."""
+    record = OffsetBackupRecord(topic.topic_id, topic.partition_count, "", is_last=False)
+    return encode_backup_record(Partition(_TOPIC + name, 0), record)
 
 
-def note_of_pause(agent: str, by: str) -> PositionRecord:
-    """Return the record that pauses an agent; without its value it lets the agent go on."""
-    return record_of(Partition(_PAUSED + agent, 0), KeptPosition(by, 0, "", is_last=False))
+def encode_pause_record(agent: str, by: str) -> BackupRecord:
+    """Return the record that pauses an agent; a tombstone with its key resumes the agent."""
+    return encode_backup_record(
+        Partition(_PAUSED + agent, 0), OffsetBackupRecord(by, 0, "", is_last=False)
+    )
 
 
-def paused_in(kept: Mapping[Partition, KeptPosition]) -> frozenset[str]:
+def find_paused_agents(metadata: Mapping[Partition, OffsetBackupRecord]) -> frozenset[str]:
     """Return the names of the paused agents."""
-    return frozenset(name.removeprefix(_PAUSED) for name, _ in kept if name.startswith(_PAUSED))
+    return frozenset(name.removeprefix(_PAUSED) for name, _ in metadata if name.startswith(_PAUSED))
 
 
-def known_topics(kept: Mapping[Partition, KeptPosition]) -> dict[str, KnownTopic]:
-    """Pick the notes about topics out of what the topic has."""
+def find_known_topics(metadata: Mapping[Partition, OffsetBackupRecord]) -> dict[str, KnownTopic]:
+    """Return the recorded id and partition count of each topic that the application used."""
     return {
         name.removeprefix(_TOPIC): KnownTopic(at.topic_id, at.offset)
-        for (name, _), at in kept.items()
+        for (name, _), at in metadata.items()
         if name.startswith(_TOPIC)
     }
 
 
-def no_note_of_topic(name: str) -> tuple[bytes, None]:
-    """Return the record that removes such a note, so that the next claim writes it anew."""
-    return note_of_topic(name, KnownTopic("", 0)).key, None
+def encode_topic_tombstone(name: str) -> tuple[bytes, None]:
+    """Return the tombstone that deletes a topic's metadata record. A worker writes the record again
+    when it next claims partitions.
+    """
+    return encode_topic_record(name, KnownTopic("", 0)).key, None
 
 
-class Directory(NamedTuple):
-    """What helps to find rows."""
+class WorkerDirectory(NamedTuple):
+    """The data for routing queries: worker addresses, and tables not partitioned by key."""
 
-    workers: Mapping[str, WorkerPlace]
+    workers: Mapping[str, WorkerEndpoint]
     scattered: frozenset[str]
 
     @classmethod
-    def of(cls, kept: Mapping[Partition, KeptPosition]) -> Directory:
-        """Pick the notes out of what the topic has."""
-        places = [
-            WorkerPlace(
+    def from_metadata(cls, metadata: Mapping[Partition, OffsetBackupRecord]) -> WorkerDirectory:
+        """Build the directory from the contents of the offset backup topic."""
+        endpoints = [
+            WorkerEndpoint(
                 name.removeprefix(_WORKER), at.topic_id, *at.metadata.split(" "), tables=at.tables
             )
-            for (name, _), at in kept.items()
+            for (name, _), at in metadata.items()
             if name.startswith(_WORKER)
         ]
-        tables = (name for name, _ in kept if name.startswith(_TABLE))
+        tables = (name for name, _ in metadata if name.startswith(_TABLE))
         return cls(
-            {each.incarnation: each for each in places},
+            {each.incarnation: each for each in endpoints},
             frozenset(name.removeprefix(_TABLE) for name in tables),
         )
 
 
-class Positions:
-    """Keeps the positions of one application (if ``is_kept``), and recalls them."""
+class OffsetBackup:
+    """Writes and reads one application's offset backup topic; it writes only if ``is_enabled``."""
 
-    def __init__(self, app_id: str, clients: Clients, declarations: Declarations) -> None:
-        self.topic = positions_topic(app_id)
+    def __init__(self, app_id: str, clients: KafkaClients, topic_creator: TopicCreator) -> None:
+        self.topic = offset_backup_topic_name(app_id)
         self._app_id = app_id
         self._clients = clients
-        self._declarations = declarations
-        self.is_kept = self._is_refused = False
+        self._topic_creator = topic_creator
+        self.is_enabled = self._is_denied = False
         self._topic_ids: dict[str, str] = {}
-        self._read: tuple[int, dict[Partition, KeptPosition]] = (LOG_START, {})
-        self._recalled: set[Partition] = set()
+        self._last_read: tuple[int, dict[Partition, OffsetBackupRecord]] = (LOG_START, {})
+        self._recovered: set[Partition] = set()
         self.topics: Mapping[str, KnownTopic] = {}
-        """Those that the application uses, as they are."""
-        self.keys_note: KeysNote | None = None
-        """The form of typed keys, to be noted with a claim."""
+        """The current ids and partition counts of the topics that the application uses."""
+        self.key_format: KeyFormatRecord | None = None
+        """The format of typed keys. It is stored when the worker claims partitions."""
         self.first_offsets: dict[Partition, int | None] = {}
-        """Where partitions begin that this worker is the first to claim; None for the others."""
-        self.report: PositionRecord | None = None
-        """How far this worker is, to be noted with the present transaction."""
-        self._told = self._telling = frozenset[PositionRecord]()
-        """Notes that the topic has already, and those of the present transaction."""
-        self._looked_s = self._renewed_s = env.monotonic()
+        """The start offset of each partition that no worker has claimed before. The value is None
+        for partitions with an earlier owner.
+        """
+        self.report: BackupRecord | None = None
+        """This worker's upgrade progress, to be recorded in the current transaction."""
+        self._committed_records = self._pending_records = frozenset[BackupRecord]()
+        """Metadata records that are already committed, and those of the current transaction."""
+        self._idle_checked_s = self._renewed_s = env.monotonic()
 
     @property
-    def has_read(self) -> bool:
-        return self._read[0] != LOG_START
+    def has_read_topic(self) -> bool:
+        return self._last_read[0] != LOG_START
 
     @property
-    def seen(self) -> Mapping[Partition, KeptPosition]:
-        """What the topic has, as far as this process has read it."""
-        return self._read[1]
+    def cached_records(self) -> Mapping[Partition, OffsetBackupRecord]:
+        """The topic's contents as of the last read."""
+        return self._last_read[1]
 
     @property
     def known_topics(self) -> dict[str, KnownTopic]:
-        """The topics that the application used, as this process has read it."""
-        return known_topics(self._read[1])
+        """The topics that the application used, as of the last read."""
+        return find_known_topics(self._last_read[1])
 
     @property
-    def paused(self) -> frozenset[str]:
-        """The agents that somebody has paused, as this process has read it."""
-        return paused_in(self._read[1])
+    def paused_agents(self) -> frozenset[str]:
+        """The paused agents, as of the last read."""
+        return find_paused_agents(self._last_read[1])
 
     @property
-    def end(self) -> int:
-        """Where the topic ended when it was last read."""
-        return max(0, self._read[0])
+    def end_offset(self) -> int:
+        """The topic's end offset as of the last read."""
+        return max(0, self._last_read[0])
 
-    async def declare(self) -> None:
-        """Create the topic, or log why positions are not kept."""
-        problem = await self._problem()
-        was_refused = self._is_refused
-        self.is_kept, self._is_refused = problem is None, problem is not None
-        if problem is not None and not was_refused:
+    async def declare_topic(self) -> None:
+        """Create the topic, or log why the offset backup is disabled."""
+        problem = await self._find_topic_problem()
+        was_denied = self._is_denied
+        self.is_enabled, self._is_denied = problem is None, problem is not None
+        if problem is not None and not was_denied:
             log.warning(
                 LogEvent.POSITIONS_NOT_KEPT,
                 topic=self.topic,
@@ -322,123 +351,127 @@ class Positions:
                 "ACLs that it requires",
             )
 
-    async def _problem(self) -> str | None:
-        """Return why positions cannot be kept, or None."""
-        declarations, admin = self._declarations, self._clients.admin
-        declarations.plans[self.topic] = POSITIONS_PLAN
+    async def _find_topic_problem(self) -> str | None:
+        """Create the topic if necessary; return why it is unusable, or None."""
+        topic_creator, admin = self._topic_creator, self._clients.admin
+        topic_creator.plans[self.topic] = OFFSET_BACKUP_PLAN
         try:
-            await declarations.require([self.topic])
-            if not (await admin.topics([self.topic]))[self.topic].is_writable:
+            await topic_creator.require_topics([self.topic])
+            if not (await admin.describe_topics([self.topic]))[self.topic].is_writable:
                 return "the WRITE ACL on the topic is missing"
         except ConfigError as error:
             return str(error)
-        configs = await self._clients.features.topic_configs([self.topic])
-        if loses_rows(configs.get(self.topic, {})):
+        configs = await self._clients.features.fetch_topic_configs([self.topic])
+        if can_retention_delete_live_keys(configs.get(self.topic, {})):
             return "the topic deletes records by age or size: set its cleanup.policy to compact"
         return None
 
-    async def growth(self) -> Growth | None:
-        """Return how the application's partitions grew last; None if they never did."""
-        found = (await self._clients.admin.topics([self.topic])).get(self.topic)
-        if found is None or found.partition_count <= GROWTH_PARTITION:
+    async def read_rescale_state(self) -> RescaleState | None:
+        """Return the application's most recent rescale; None if there was none."""
+        found = (await self._clients.admin.describe_topics([self.topic])).get(self.topic)
+        if found is None or found.partition_count <= RESCALE_PARTITION:
             return None
-        return await asyncio.to_thread(read_growth, self._clients.open_reader, self.topic)
+        return await asyncio.to_thread(read_rescale_record, self._clients.open_reader, self.topic)
 
-    async def subscribed(self, topics: Iterable[str]) -> None:
-        self._topic_ids.update(await self._ids_of(set(topics)))
+    async def load_topic_ids(self, topics: Iterable[str]) -> None:
+        self._topic_ids.update(await self._fetch_topic_ids(set(topics)))
 
-    async def _ids_of(self, topics: set[str]) -> dict[str, str]:
-        """Return the ids of existing topics; raise Unreachable if the brokers do not know one."""
-        for _ in range(_ASKED_MAX):
-            found = await self._clients.admin.topics(topics)
+    async def _fetch_topic_ids(self, topics: set[str]) -> dict[str, str]:
+        """Return the ids of these topics; raise `Unreachable` if any remains unknown."""
+        for _ in range(_LOOKUP_ATTEMPTS):
+            found = await self._clients.admin.describe_topics(topics)
             if found.keys() >= topics:
                 return {name: each.topic_id for name, each in found.items()}
             # The broker has just started, or the topic was just created.
-            await asyncio.sleep(ADMIN_AGAIN_S)
+            await asyncio.sleep(ADMIN_RETRY_S)
         raise Unreachable(
             f"The brokers no longer report all of these topics: {', '.join(sorted(topics))}. No "
             "records were processed. Check whether the topics are being deleted"
         )
 
-    def is_look_due(self) -> bool:
-        """Return whether idle partitions are to be detected now; true once per interval."""
-        is_due = self.is_kept and env.monotonic() - self._looked_s > POSITIONS_LOOK_S
+    def is_idle_check_due(self) -> bool:
+        """Return whether to check for idle partitions now; true once per interval."""
+        is_due = self.is_enabled and env.monotonic() - self._idle_checked_s > IDLE_CHECK_S
         if is_due:
-            self._looked_s = env.monotonic()
+            self._idle_checked_s = env.monotonic()
         return is_due
 
-    def is_renewal_due(self) -> bool:
+    def is_offset_recommit_due(self) -> bool:
         """Return whether offsets must be committed again, before Kafka deletes them."""
         return env.monotonic() - self._renewed_s > OFFSETS_RENEWED_S
 
-    def records(
+    def build_position_records(
         self,
         offsets: Mapping[Partition, PositionToCommit],
         tables_of: Callable[[Partition], tuple[str, ...]],
         delay_of: Callable[[Partition], int | None],
-    ) -> Iterator[PositionRecord]:
-        """Yield the records that a transaction with these offsets writes into the topic."""
+    ) -> Iterator[BackupRecord]:
+        """Yield the backup records to write in the transaction that commits ``offsets``."""
         self._renewed_s = env.monotonic()
-        if not self.is_kept:
+        if not self.is_enabled:
             return
         for partition, at in offsets.items():
-            if at.kept is not None:
-                position = KeptPosition(
+            if at.backup is not None:
+                position = OffsetBackupRecord(
                     self._topic_ids[partition.topic],
                     at.offset,
                     at.metadata,
-                    at.kept.is_last,
+                    at.backup.is_last,
                     tables_of(partition),
                     delay_of(partition),
                 )
-                yield record_of(partition, position)
+                yield encode_backup_record(partition, position)
                 if self.first_offsets.get(partition) == at.offset:
-                    yield record_of(*first_offset_note(partition, at.offset))
+                    yield encode_backup_record(*first_offset_record(partition, at.offset))
 
-    def notes(
-        self, scattered: Iterable[str], place: WorkerPlace | None
-    ) -> Iterator[PositionRecord]:
-        """Yield the notes that a transaction writes."""
-        if not self.is_kept:
+    def build_metadata_records(
+        self, scattered: Iterable[str], endpoint: WorkerEndpoint | None
+    ) -> Iterator[BackupRecord]:
+        """Yield the metadata records that the current transaction must write."""
+        if not self.is_enabled:
             return
-        due = {*map(note_of_table, scattered)}
+        due = {*map(encode_scattered_table_record, scattered)}
         if self.report is not None:
             yield self.report
-        if place is not None:
-            yield note_of_worker(place)
-            if self.keys_note not in {None, keys_note(self._read[1])}:
-                due.add(note_of_keys(cast("KeysNote", self.keys_note)))
+        if endpoint is not None:
+            yield encode_worker_record(endpoint)
+            if self.key_format not in {None, find_key_format(self._last_read[1])}:
+                due.add(encode_key_format(cast("KeyFormatRecord", self.key_format)))
             known = self.known_topics
-            due |= {note_of_topic(*each) for each in self.topics.items() - known.items()}
-        self._telling = frozenset(due - self._told)
-        yield from sorted(self._telling)
+            due |= {encode_topic_record(*each) for each in self.topics.items() - known.items()}
+        self._pending_records = frozenset(due - self._committed_records)
+        yield from sorted(self._pending_records)
 
-    def committed(self) -> None:
-        """Remember that the notes of the last transaction are committed."""
-        self._told |= self._telling
+    def mark_metadata_committed(self) -> None:
+        """Remember that the last transaction's metadata records are committed."""
+        self._committed_records |= self._pending_records
 
-    async def recall(self, missing: frozenset[Partition]) -> dict[Partition, CommittedOffset]:
-        """Return the committed offsets that Kafka has deleted, of partitions for which it has none.
+    async def recover_offsets(
+        self, missing: frozenset[Partition]
+    ) -> dict[Partition, CommittedOffset]:
+        """Return the backed-up offsets of partitions whose committed offsets Kafka has deleted.
 
         Partitions that were never claimed are left out. `decisions.commit.marker` says which data
         of the others may be missing.
 
         Raises:
-            Pending: an open transaction holds the records back.
+            OffsetsPending: an open transaction blocks the read.
         """
         admin = self._clients.admin
-        if self._is_refused:
-            return {}  # Without the right to write to the topic, it may be outdated.
+        if self._is_denied:
+            return {}  # The topic may be outdated, because this worker cannot write to it.
         try:
-            exists = self.is_kept or self.topic in await admin.topics([self.topic])
+            exists = self.is_enabled or self.topic in await admin.describe_topics([self.topic])
         except ConfigError:
-            exists = False  # This is a command with fewer rights than workers.
+            exists = False  # This is a command with fewer ACLs than workers.
         if not exists:
             return {}
-        kept = await self._kept(missing)
-        found = recall(kept, await self._ids_of({each.topic for each in kept}))
-        if found.keys() - self._recalled:
-            self._recalled |= found.keys()
+        positions = await self._read_positions(missing)
+        found = restore_offsets_from_backup(
+            positions, await self._fetch_topic_ids({each.topic for each in positions})
+        )
+        if found.keys() - self._recovered:
+            self._recovered |= found.keys()
             log.warning(
                 LogEvent.POSITIONS_RECALLED,
                 partitions={f"{p.topic}-{p.number}": at.offset for p, at in found.items()},
@@ -449,71 +482,79 @@ class Positions:
             )
         return found
 
-    async def last(self, partitions: frozenset[Partition]) -> dict[Partition, KeptPosition]:
-        """Return the last kept positions of these partitions, as far as there are any."""
-        if not self.is_kept:
+    async def read_last_positions(
+        self, partitions: frozenset[Partition]
+    ) -> dict[Partition, OffsetBackupRecord]:
+        """Return the last backed-up position of each of these partitions that has one."""
+        if not self.is_enabled:
             return {}
         return {
             partition: at
-            for partition, at in (await self._kept(partitions)).items()
+            for partition, at in (await self._read_positions(partitions)).items()
             if is_same_topic(at.topic_id, self._topic_ids[partition.topic])
         }
 
-    async def read_notes(self) -> Mapping[Partition, KeptPosition]:
-        """Return all that the topic has at this moment; it has to exist. Raises as `last`."""
-        await self._kept(frozenset())
-        return self._read[1]
+    async def read_metadata(self) -> Mapping[Partition, OffsetBackupRecord]:
+        """Read the topic to its end and return its contents. The topic must exist."""
+        await self._read_positions(frozenset())
+        return self._last_read[1]
 
-    async def read_ended_notes(self) -> Mapping[Partition, KeptPosition]:
-        """Return the same, without what lies behind the transaction of a worker that has died."""
+    async def read_stable_metadata(self) -> Mapping[Partition, OffsetBackupRecord]:
+        """Like `read_metadata`, but stop at a transaction that a dead worker has left open."""
         partition = Partition(self.topic, 0)
         while True:
-            position, kept, is_complete = await asyncio.to_thread(self._read_on, None, *self._read)
-            self._read = position, kept
+            position, contents, is_complete = await asyncio.to_thread(
+                self._read_to_end, None, *self._last_read
+            )
+            self._last_read = position, contents
             if is_complete:
-                return kept
-            # A slow broker is silent too. Notes that are missing would change the version's role.
+                return contents
+            # A slow broker also delivers nothing. Missing records would change the version's role.
             stable = await self._clients.admin.last_stable_offsets([partition])
             if position >= stable[partition]:
-                return kept
+                return contents
 
-    async def directory(self) -> Directory:
-        """Return the notes that the topic has at this moment; raises as `last`."""
-        return Directory.of(await self.read_notes() if self.is_kept else self._read[1])
+    async def read_worker_directory(self) -> WorkerDirectory:
+        """Return the worker directory; raises `OffsetsPending` if the read is blocked."""
+        return WorkerDirectory.from_metadata(
+            await self.read_metadata() if self.is_enabled else self._last_read[1]
+        )
 
-    async def _kept(self, partitions: frozenset[Partition]) -> dict[Partition, KeptPosition]:
-        """Read the topic to its end; return what it has of these partitions."""
-        reading = asyncio.to_thread(self._read_on, partitions, *self._read)
+    async def _read_positions(
+        self, partitions: frozenset[Partition]
+    ) -> dict[Partition, OffsetBackupRecord]:
+        """Read the topic to its end, and return the positions of these partitions."""
+        reading = asyncio.to_thread(self._read_to_end, partitions, *self._last_read)
         if self._app_id == self._clients.config.group:
-            reading = self._clients.forgotten.unblocking(reading, Partition(self.topic, 0))
-        position, kept, _ = await reading
-        self._read = position, kept
-        return {each: kept[each] for each in partitions & kept.keys()}
+            reading = self._clients.hanging_txns.read_with_repair(reading, Partition(self.topic, 0))
+        position, contents, _ = await reading
+        self._last_read = position, contents
+        return {each: contents[each] for each in partitions & contents.keys()}
 
-    def _read_on(
+    def _read_to_end(
         self,
         missing: frozenset[Partition] | None,
         position: int,
-        known: dict[Partition, KeptPosition],
-    ) -> tuple[int, dict[Partition, KeptPosition], bool]:
+        known: dict[Partition, OffsetBackupRecord],
+    ) -> tuple[int, dict[Partition, OffsetBackupRecord], bool]:
         """Read the topic from ``position`` to its present end. Blocks: use a thread.
 
         With ``missing`` None, it stops early if nothing arrives. Returns the new position, the
-        notes, and whether the end was reached.
+        contents, and whether the end was reached.
         """
-        partition, kept = Partition(self.topic, 0), dict(known)
+        partition, contents = Partition(self.topic, 0), dict(known)
         reader = self._clients.open_reader({partition: position})
         try:
-            heard_s = env.monotonic()
-            while left := reader.remaining():
+            progress_s = env.monotonic()
+            while left := reader.count_remaining():
                 for run in reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
-                    fold_positions(kept, run)
-                if reader.remaining() < left:
-                    heard_s = env.monotonic()
-                elif missing is None and env.monotonic() - heard_s > _OPEN_S:
+                    apply_backup_records(contents, run)
+                if reader.count_remaining() < left:
+                    progress_s = env.monotonic()
+                elif missing is None and env.monotonic() - progress_s > _OPEN_TXN_WAIT_S:
                     break
-                elif env.monotonic() - heard_s > OFFSETS_S_MAX:
-                    raise Pending(self._app_id, missing or frozenset(), OFFSETS_S_MAX)
-            return reader.position(partition), kept, not reader.remaining()
+                elif env.monotonic() - progress_s > OFFSETS_S_MAX:
+                    raise OffsetsPending(self._app_id, missing or frozenset(), OFFSETS_S_MAX)
+            return reader.position(partition), contents, not reader.count_remaining()
         finally:
             reader.close()

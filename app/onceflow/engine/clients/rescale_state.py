@@ -1,7 +1,7 @@
-"""Keeps how an application's partitions grew, beside its positions.
+"""Stores the state of an application's last rescale in the offset backup topic.
 
-The topic of positions gets a second partition when an application first gets more partitions. So
-workers see at no cost that there is nothing to read, and earlier versions do not read it.
+That topic gets a second partition at the first rescale. So workers see at no cost when there is
+nothing to read, and earlier versions do not read the record.
 """
 
 from __future__ import annotations
@@ -13,38 +13,40 @@ from typing import Any, Final
 
 import orjson
 
-from onceflow.decisions.rescale import Copied, Grown, Growth, Stage
+from onceflow.decisions.rescale import CopyProgress, RescaledTopic, RescaleStage, RescaleState
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
-from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader, poll_on
+from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader, poll_until_end
 
-GROWTH_PARTITION: Final = 1
-"""The partition of the topic of positions that has the record."""
+RESCALE_PARTITION: Final = 1
+"""The partition of the offset backup topic that holds the rescale record."""
 
-GROWTH_KEY: Final = b'"growth"'
+RESCALE_KEY: Final = b'"growth"'
 
 _FORMAT: Final = 1
 
 _FORMAT_RETURNING: Final = 2
-"""While rows are on their way back. Earlier versions do not know that, and do not start."""
+"""The record format while a rescale moves table entries back. Earlier releases reject this format
+and do not start.
+"""
 
 
-def encode_growth(growth: Growth) -> bytes:
+def encode_rescale_state(rescale: RescaleState) -> bytes:
     return orjson.dumps(
         {
-            "format": _FORMAT_RETURNING if growth.stage is Stage.RETURNING else _FORMAT,
-            "stage": growth.stage,
-            "since_ms": growth.since_ms,
-            "topics": growth.topics,
-            "forms": growth.forms,
-            "copied": [[*partition, *copied] for partition, copied in growth.copied.items()],
-            "earlier": growth.earlier,
-            "owners": growth.owners,
+            "format": _FORMAT_RETURNING if rescale.stage is RescaleStage.RETURNING else _FORMAT,
+            "stage": rescale.stage,
+            "since_ms": rescale.since_ms,
+            "topics": rescale.topics,
+            "forms": rescale.forms,
+            "copied": [[*partition, *copied] for partition, copied in rescale.copied.items()],
+            "earlier": rescale.earlier,
+            "owners": rescale.owners,
         }
     )
 
 
-def decode_growth(value: bytes) -> Growth:
+def decode_rescale_state(value: bytes) -> RescaleState:
     content: dict[str, Any] = orjson.loads(value)
     if content["format"] not in (_FORMAT, _FORMAT_RETURNING):
         raise DataAtRisk(
@@ -52,25 +54,25 @@ def decode_growth(value: bytes) -> Growth:
             "that this version does not support. No records were processed. Run the newer version. "
             "See app/docs/upgrading.md."
         )
-    return Growth(
-        Stage(content["stage"]),
+    return RescaleState(
+        RescaleStage(content["stage"]),
         content["since_ms"],
-        {name: Grown(**each) for name, each in content["topics"].items()},
+        {name: RescaledTopic(**each) for name, each in content["topics"].items()},
         content["forms"],
-        {Partition(topic, number): Copied(*at) for topic, number, *at in content["copied"]},
-        {name: Grown(**each) for name, each in content["earlier"].items()},
+        {Partition(topic, number): CopyProgress(*at) for topic, number, *at in content["copied"]},
+        {name: RescaledTopic(**each) for name, each in content["earlier"].items()},
         content.get("owners", ()),  # earlier versions do not write them
     )
 
 
-def read_growth(
+def read_rescale_record(
     open_reader: Callable[[Mapping[Partition, int]], ChangelogReader], topic: str
-) -> Growth | None:
-    """Return the last record in the topic of positions; None if there is none. Blocks."""
-    known: Growth | None = None
-    with closing(open_reader({Partition(topic, GROWTH_PARTITION): LOG_START})) as reader:
-        for run in chain.from_iterable(poll_on(reader)):
+) -> RescaleState | None:
+    """Return the last rescale state in the offset backup topic, or None. Blocks."""
+    known: RescaleState | None = None
+    with closing(open_reader({Partition(topic, RESCALE_PARTITION): LOG_START})) as reader:
+        for run in chain.from_iterable(poll_until_end(reader)):
             for key, value in zip(run.keys, run.values, strict=True):
-                if key == GROWTH_KEY and value is not None:
-                    known = decode_growth(value)
+                if key == RESCALE_KEY and value is not None:
+                    known = decode_rescale_state(value)
     return known

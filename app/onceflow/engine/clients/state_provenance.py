@@ -1,6 +1,7 @@
-"""Notes on where an application's state comes from, apart from the input that Kafka still has.
+"""Metadata on where an application's state comes from, besides the input that Kafka retains.
 
-An upgrade that rebuilds a table needs them to tell whether the input can reproduce that table:
+An upgrade that rebuilds a table needs this metadata to determine whether the input can reproduce
+that table:
 
 - The *first offset* of a partition is where the application began to read it. The first claim of
   the partition records it. It is unknown if that claim was made by an earlier release.
@@ -15,22 +16,26 @@ from typing import Final
 
 import msgspec
 
-from onceflow.decisions.commit.marker import KeptPosition
+from onceflow.decisions.commit.marker import OffsetBackupRecord
 from onceflow.decisions.upgrade.manifest import StandbyPlan
-from onceflow.engine.clients.upgrade_metadata import Note, Notes, json_note
+from onceflow.engine.clients.upgrade_metadata import (
+    MetadataRecord,
+    MetadataRecords,
+    build_json_record,
+)
 from onceflow.ids import Partition
 
 _FIRST_OFFSET: Final = "first offset "
 _CORRECTION: Final = "correction "
 
 
-class Correction(msgspec.Struct, frozen=True):
+class StateCorrection(msgspec.Struct, frozen=True):
     """The last manual change of an entry.
 
     Attributes:
         key: the store key of the entry.
         at_ms: the Unix time of the change.
-        role_number: the `Role.number` that the application had then.
+        role_number: the `UpgradeRole.number` that the application had then.
     """
 
     key: bytes
@@ -38,42 +43,48 @@ class Correction(msgspec.Struct, frozen=True):
     role_number: int = 0
 
 
-def first_offset_note(partition: Partition, offset: int) -> Note:
+def first_offset_record(partition: Partition, offset: int) -> MetadataRecord:
     key = Partition(_FIRST_OFFSET + partition.topic, partition.number)
-    return key, KeptPosition("", offset, "", is_last=False)
+    return key, OffsetBackupRecord("", offset, "", is_last=False)
 
 
-def first_offset_in(notes: Notes, partition: Partition) -> int | None:
+def find_first_offset(metadata: MetadataRecords, partition: Partition) -> int | None:
     """Return the offset at which the application began to read a partition; None if unknown."""
-    note = notes.get(Partition(_FIRST_OFFSET + partition.topic, partition.number))
-    return None if note is None else note.offset
+    record = metadata.get(Partition(_FIRST_OFFSET + partition.topic, partition.number))
+    return None if record is None else record.offset
 
 
-def first_offset_keys(notes: Notes) -> Iterator[Partition]:
-    """Yield the keys of the notes with first offsets; every reset must delete them."""
-    return (key for key in notes if key.topic.startswith(_FIRST_OFFSET))
+def iter_first_offset_keys(metadata: MetadataRecords) -> Iterator[Partition]:
+    """Yield the keys of the first-offset records; every reset must delete them."""
+    return (key for key in metadata if key.topic.startswith(_FIRST_OFFSET))
 
 
-def correction_note(table: str, correction: Correction) -> Note:
-    return json_note(Partition(f"{_CORRECTION}{correction.key.hex()} {table}", 0), correction)
+def build_correction_record(table: str, correction: StateCorrection) -> MetadataRecord:
+    return build_json_record(
+        Partition(f"{_CORRECTION}{correction.key.hex()} {table}", 0), correction
+    )
 
 
-def correction_keys(notes: Notes) -> Iterator[Partition]:
-    """Yield the keys of the notes with corrections; a reset that empties tables deletes them."""
-    return (key for key in notes if key.topic.startswith(_CORRECTION))
+def iter_correction_keys(metadata: MetadataRecords) -> Iterator[Partition]:
+    """Yield the keys of the correction records; a reset that empties tables deletes them."""
+    return (key for key in metadata if key.topic.startswith(_CORRECTION))
 
 
-def corrections_in(notes: Notes, table: str) -> list[Correction]:
-    """Return the corrections that have gone into a table, also in earlier versions."""
+def find_corrections(metadata: MetadataRecords, table: str) -> list[StateCorrection]:
+    """Return the corrections applied to a table, including those of earlier versions."""
     return [
-        msgspec.json.decode(notes[key].metadata, type=Correction)
-        for key in correction_keys(notes)
+        msgspec.json.decode(metadata[key].metadata, type=StateCorrection)
+        for key in iter_correction_keys(metadata)
         if key.topic.split(" ", 2)[2] == table
     ]
 
 
-def inherited_corrections(active: Notes, plan: StandbyPlan) -> Iterator[Note]:
-    """Yield the notes that a cutover writes for the standby, whose carried tables contain them."""
+def iter_inherited_corrections(
+    active: MetadataRecords, plan: StandbyPlan
+) -> Iterator[MetadataRecord]:
+    """Yield the records of manual table edits that a cutover copies to the standby. They concern
+    only the tables whose state the standby copies.
+    """
     for name, table in plan.carried.items():
-        for correction in corrections_in(active, table.source):
-            yield correction_note(name, correction)
+        for correction in find_corrections(active, table.source):
+            yield build_correction_record(name, correction)

@@ -1,12 +1,11 @@
-"""Creates the topics that the application writes to, before the first record goes there.
+"""Creates the topics that the application writes to, before the first record is sent.
 
-A record for a missing topic blocks its whole transaction, and brokers that create topics by
-themselves choose the partition count. So every topic that the app names is created when the worker
-starts, and a name first seen in a send at that send, with a log line. With
-``topic_allow_declare=False`` none is created: a missing topic is then an error that names it.
+A record for a missing topic blocks its whole transaction, and brokers that auto-create topics
+choose the partition count themselves. So every declared topic is created at worker startup, and an
+undeclared topic is created, and logged, on its first send. With ``topic_allow_declare=False`` no
+topic is created, and a missing topic raises an error that names it.
 
-The names and settings of an application's own topics are here as well. Changelogs have the names
-that Faust gives them.
+This module also defines the names and settings of internal topics. Changelogs keep Faust's names.
 """
 
 from __future__ import annotations
@@ -19,13 +18,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from onceflow.decisions.commit.copartition import (
-    check_joins,
-    check_tables,
-    count_for_table,
-    counts_for_tables,
+    check_joins_copartitioned,
+    check_tables_copartitioned,
+    infer_table_partitions,
+    infer_topic_partitions,
 )
 from onceflow.errors import ConfigError, NameRefused, SerializationError, TopologyError, Unreachable
-from onceflow.kafka.blocking_requests import is_made_on_demand
+from onceflow.kafka.blocking_requests import is_topic_auto_created
 from onceflow.limits import TIMESTAMP_AHEAD_MAX_MS
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -33,7 +32,7 @@ from onceflow.observe.logs import EventLogger
 if TYPE_CHECKING:
     from faust.types import AppT
 
-    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.kafka.admin import TopicDescription
 
 log = EventLogger(__name__)
@@ -43,39 +42,42 @@ T = TypeVar("T")
 REPARTITION_SUFFIX = "-repartition"
 PAIRS_SUFFIX = "-pairs"
 ROWS_SUFFIX = "-rows"
-_KEPT = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
-"""Set because brokers may have other defaults, which delete records that are still needed."""
+_RETAIN_FOREVER = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
+"""Unlimited retention, set explicitly because broker defaults may delete needed records."""
 
 _ANY_MS = str(2**63 - 1)
 REPARTITION_CONFIG = {
-    **_KEPT,
+    **_RETAIN_FOREVER,
     "message.timestamp.type": "CreateTime",
     "message.timestamp.before.max.ms": _ANY_MS,
     "message.timestamp.after.max.ms": _ANY_MS,
 }
 """Repartition topics carry event time; records are deleted by offset once they are processed."""
 
-OUTBOX_CONFIG = _KEPT
-"""Only the applier deletes records, after it has applied them."""
+OUTBOX_CONFIG = _RETAIN_FOREVER
+"""The config of outbox topics. Only the applier deletes records, once it applied them."""
 
 _AFTER_MAX = "message.timestamp.after.max.ms"
 _BEFORE_MAX = "message.timestamp.before.max.ms"
-_NO_BOUND = 2**63 - 1
-_DISPENSABLE = frozenset({"message.timestamp.type", _BEFORE_MAX, _AFTER_MAX, "segment.ms"})
-"""Settings of the engine's own topics that some services refuse. Without them changelogs have the
-workers' times, repartition topics refuse records far from the clock, and positions are compacted
-late."""
+_NO_LIMIT = 2**63 - 1
+_OPTIONAL_CONFIGS = frozenset({"message.timestamp.type", _BEFORE_MAX, _AFTER_MAX, "segment.ms"})
+"""Configs of internal topics that some managed services reject. Without them, changelogs carry the
+workers' timestamps, repartition topics reject timestamps far from the wall clock, and the offset
+backup is compacted late.
+"""
 
 _CLOCK_SKEW_MS = 60_000
 
 _TIME_TO_READ_MS = 3_600_000
-"""A record that retention leaves less than this, or a tenth of the retention, counts as lost."""
+"""The time that consumers need to read a record, capped at a tenth of the retention. A record that
+expires sooner counts as lost.
+"""
 
 
-class TopicPlan(NamedTuple):
-    """How a missing topic is created; None stands for the app's settings.
+class TopicCreationPlan(NamedTuple):
+    """The settings with which a missing topic is created; None selects the app's default.
 
-    ``like`` names another topic with the partition count that it must have.
+    ``like`` names another topic whose partition count this one must match.
     """
 
     partitions: int | None
@@ -85,53 +87,59 @@ class TopicPlan(NamedTuple):
     like: str = ""
 
 
-_plans: WeakKeyDictionary[Any, dict[str, TopicPlan]] = WeakKeyDictionary()
+_plans: WeakKeyDictionary[Any, dict[str, TopicCreationPlan]] = WeakKeyDictionary()
 
 
-def plans_of(app: AppT) -> dict[str, TopicPlan]:
-    """Return the topics that an app names, which it does at import, before it has a runtime."""
+def get_topic_plans(app: AppT) -> dict[str, TopicCreationPlan]:
+    """Return the topics that an app declares, by name. Topics are declared at import time, before
+    the app has a runtime.
+    """
     return _plans.setdefault(app, {})
 
 
-def plan_partitions(app: AppT, names: Iterable[Any], like: str = "") -> None:
-    """Let planned topics have any partition count, or that of another topic."""
-    plans = plans_of(app)
+def unpin_partition_counts(app: AppT, names: Iterable[Any], like: str = "") -> None:
+    """Remove the declared partition counts of these topics. If ``like`` names a topic, they get
+    that topic's count instead.
+    """
+    plans = get_topic_plans(app)
     for name in map(str, names):
         plans[name] = plans[name]._replace(partitions=None, like=like)
 
 
-DEAD_LETTERS = TopicPlan(1, None, _KEPT)
+DEAD_LETTER_PLAN = TopicCreationPlan(1, None, _RETAIN_FOREVER)
 
 
-def outbox_topic(app_id: str, sink: str) -> str:
+def outbox_topic_name(app_id: str, sink: str) -> str:
     """Return the name of the topic through which an outbox sink gets its rows."""
     return f"{app_id}-{sink}-outbox"
 
 
-def loses_rows(config: Mapping[str, str]) -> bool:
+def can_retention_delete_live_keys(config: Mapping[str, str]) -> bool:
     """Return whether a topic deletes records by age or size that compaction would keep."""
-    return "delete" in config.get("cleanup.policy", "") and cuts_off(config)
+    return "delete" in config.get("cleanup.policy", "") and has_finite_retention(config)
 
 
-def cuts_off(config: Mapping[str, str]) -> bool:
+def has_finite_retention(config: Mapping[str, str]) -> bool:
     """Return whether a topic with the policy "delete" loses records by age or size."""
     return any(config.get(name, "-1") != "-1" for name in ("retention.ms", "retention.bytes"))
 
 
-def retention_ms_of(config: Mapping[str, str]) -> int:
-    """Return the age of a given timestamp at which a topic deletes the record; huge for never."""
+def get_retention_ms(config: Mapping[str, str]) -> int:
+    """Return the age at which a topic deletes a record, by the producer's timestamp. The result is
+    the largest int64 if no such limit applies.
+    """
     if config.get("message.timestamp.type") == "LogAppendTime":
-        return _NO_BOUND
+        return _NO_LIMIT
     retention_ms = int(config.get("retention.ms", "-1"))
     deletes = retention_ms >= 0 and "delete" in config.get("cleanup.policy", "delete")
-    return retention_ms if deletes else _NO_BOUND
+    return retention_ms if deletes else _NO_LIMIT
 
 
-def oldest_ms_of(config: Mapping[str, str]) -> int | None:
-    """Return the age of timestamps beyond which a topic may refuse a record or lose it unread."""
-    behind_ms, retention_ms = int(config.get(_BEFORE_MAX, _NO_BOUND)), retention_ms_of(config)
+def max_safe_age_ms(config: Mapping[str, str]) -> int | None:
+    """Return the record age above which a topic may reject a record or delete it unread."""
+    behind_ms, retention_ms = int(config.get(_BEFORE_MAX, _NO_LIMIT)), get_retention_ms(config)
     is_appended = config.get("message.timestamp.type") == "LogAppendTime"
-    if is_appended or min(behind_ms, retention_ms) >= _NO_BOUND:
+    if is_appended or min(behind_ms, retention_ms) >= _NO_LIMIT:
         return None
     return min(
         max(behind_ms - _CLOCK_SKEW_MS, behind_ms // 2),
@@ -139,104 +147,106 @@ def oldest_ms_of(config: Mapping[str, str]) -> int | None:
     )
 
 
-class Declarations:
-    """Which topics exist, and which records they accept.
+class TopicCreator:
+    """Creates missing topics, and caches which topics exist and which records they accept.
 
-    Methods that ask Kafka raise Unreachable if it does not answer, except `reread_bounds`.
+    Methods that call Kafka raise Unreachable if it does not respond, except `refresh_topic_limits`.
 
     Fields:
-        replication_factor: returns that of a new topic from the declared one.
+        replication_factor: maps a declared replication factor to that of a new topic.
         existing: topics known to exist; checked by every send.
-        refused: why missing topics could not be created. The next send raises it, once: the first
-            send may have gone into a transaction that can never commit.
-        impossible: why topics that the app names cannot exist.
-        compacted: topics that refuse records without a key.
-        ahead_max_ms: how far ahead of the clock a topic's timestamps may be.
-        behind_max_ms: how far behind it, for the topics that have such a bound.
-        retention_ms: of the topics that delete by the age of the records' own timestamps.
-        oldest_ms: `oldest_ms_of` the topics that have such an age.
-        kept_ms: half of the age at which a topic deletes or refuses records; younger ones are
+        creation_errors: why missing topics could not be created. The next send raises the error,
+            once: the first send may have gone into a transaction that can never commit.
+        invalid_names: the declared topics whose names Kafka rejects, with the errors.
+        compacted: topics that reject records without a key.
+        ahead_max_ms: how far ahead of the wall clock a topic's timestamps may be.
+        behind_max_ms: how far behind the wall clock they may be, for topics with such a limit.
+        retention_ms: the retention of each topic that deletes by the records' own timestamps.
+        oldest_ms: the `max_safe_age_ms` of the topics that have one.
+        safe_age_ms: half of the age at which a topic deletes or rejects records; younger ones are
             certainly read in time. It is 0 where the broker sets the timestamps.
     """
 
     def __init__(
-        self, app: AppT, clients: Clients, replication_factor: Callable[[int | None], int]
+        self, app: AppT, clients: KafkaClients, replication_factor: Callable[[int | None], int]
     ) -> None:
         self.replication_factor = replication_factor
         self.partition_counts: dict[str, int] = {}
         self._app = app
         self._clients = clients
         self.existing: set[str] = set()
-        self.refused: dict[str, ConfigError] = {}
-        self.impossible: dict[str, NameRefused] = {}
+        self.creation_errors: dict[str, ConfigError] = {}
+        self.invalid_names: dict[str, NameRefused] = {}
         self.compacted: set[str] = set()
         self.ahead_max_ms: dict[str, int] = {}
         self.behind_max_ms: dict[str, int] = {}
         self.retention_ms: dict[str, int] = {}
         self.oldest_ms: dict[str, int] = {}
-        self.kept_ms: dict[str, int] = {}
-        self._under_way: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
+        self.safe_age_ms: dict[str, int] = {}
+        self._pending: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
         self._declared: set[str] = set()
         self.inherited_counts: Mapping[str, int] = {}
-        """Partition counts of the previous version's internal topics, by the names here."""
+        """The predecessor's internal partition counts, by this version's topic names."""
         self._needed: dict[str, int] = {}
-        """Partition counts that tables need of topics for which the app names none."""
+        """The partition counts that tables require of topics without a declared count."""
 
     @property
-    def plans(self) -> dict[str, TopicPlan]:
-        """The topics that the app names."""
-        return plans_of(self._app)
+    def plans(self) -> dict[str, TopicCreationPlan]:
+        """The app's declared topics, by name."""
+        return get_topic_plans(self._app)
 
-    async def declare_named(self) -> None:
-        """Create the missing topics that the app names, before records flow; see `impossible`.
+    async def create_declared_topics(self) -> None:
+        """Create the app's missing declared topics before records flow; see `invalid_names`.
 
         Internal topics (changelogs, repartition topics) are left out: their owners create them.
         """
         plans = self.plans
-        await self._look([name for name, plan in plans.items() if not plan.is_internal])
+        await self._describe_or_create(
+            [name for name, plan in plans.items() if not plan.is_internal]
+        )
 
-    async def ensure(self, name: str) -> None:
-        """Return when ``name`` exists; create it on its first use. Raises as `require`."""
+    async def ensure_topic(self, name: str) -> None:
+        """Create a topic if it is missing; raises the same errors as `require_topics`."""
         if name in self.existing:
             return
-        await asyncio.shield(self.ensure_soon(name))
+        await asyncio.shield(self.ensure_in_background(name))
 
-    def ensure_soon(self, name: str) -> asyncio.Task[None]:
+    def ensure_in_background(self, name: str) -> asyncio.Task[None]:
         """Start to create ``name`` if it is missing, for callers that cannot await."""
         # Without a worker, each thread may send on a loop of its own.
         key = name, asyncio.get_running_loop()
-        task = self._under_way.get(key)
+        task = self._pending.get(key)
         if task is None:
-            task = self._under_way[key] = asyncio.ensure_future(
-                self._answered(partial(self.require, [name]))
+            task = self._pending[key] = asyncio.ensure_future(
+                self._retry_transient(partial(self.require_topics, [name]))
             )
-            task.add_done_callback(lambda done: self._ensured(name, done))
+            task.add_done_callback(lambda done: self._on_ensure_done(name, done))
         return task
 
     @property
-    def is_waiting(self) -> bool:
+    def is_ensuring_topic(self) -> bool:
         """Whether a topic is being looked up or created for its first use."""
-        return bool(self._under_way)
+        return bool(self._pending)
 
-    async def _answered(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Make a request for the application's code, which must not see an outage as its error."""
-        return await self._clients.answered(ask, self._clients.patience_s)
+    async def _retry_transient(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Retry a request made for user code, so that an outage does not fail a record."""
+        return await self._clients.retry_transient(request, self._clients.retry_until_s)
 
-    def _ensured(self, name: str, task: asyncio.Task[None]) -> None:
-        del self._under_way[name, task.get_loop()]
+    def _on_ensure_done(self, name: str, task: asyncio.Task[None]) -> None:
+        del self._pending[name, task.get_loop()]
         error = None if task.cancelled() else task.exception()
         if error is not None:
             log.error(LogEvent.TOPIC_MISSING, topic=name, error=str(error))
         if isinstance(error, ConfigError):
-            self.refused[name] = error
+            self.creation_errors[name] = error
 
-    async def require(self, names: Iterable[str]) -> None:
-        """Return when all of ``names`` exist; create missing topics."""
-        await self._look(names)
+    async def require_topics(self, names: Iterable[str]) -> None:
+        """Create any missing topics, and raise if one still does not exist."""
+        await self._describe_or_create(names)
         missing = [name for name in names if name not in self.existing]
         for name in missing:
-            if name in self.impossible:
-                raise self.impossible[name]
+            if name in self.invalid_names:
+                raise self.invalid_names[name]
         if missing:
             raise TopologyError(
                 f"Topic {', '.join(missing)} does not exist and was not created, because "
@@ -245,34 +255,33 @@ class Declarations:
             )
 
     async def require_partition(self, name: str, number: int) -> None:
-        """Return if a topic has a partition; -1 is any in Kafka's clients.
+        """Check that a topic has a partition; -1 means any partition, as in Kafka's clients.
 
         Raises:
-            SerializationError: it has no such partition; the code that chose the number is to
-                blame.
+            SerializationError: the partition does not exist; the error is attributed to the sender.
         """
         if -1 <= number < self.partition_counts.get(name, 0):
             return
-        # It may have got more partitions since.
-        describe = partial(self._clients.admin.topics, [name])
-        for found, description in (await self._answered(describe)).items():
-            self.seen(found, description)
+        # Partitions may have been added since the last lookup.
+        describe = partial(self._clients.admin.describe_topics, [name])
+        for found, description in (await self._retry_transient(describe)).items():
+            self.mark_existing(found, description)
         if not -1 <= number < self.partition_counts.get(name, 0):
-            refused = SerializationError(
+            error = SerializationError(
                 f"A record was sent to partition {number} of {name}, but the topic's partition "
                 f"count is {self.partition_counts.get(name, 0)} (partitions are numbered from 0). "
                 "The record was not sent. Fix the partition number, or omit it to partition by key."
             )
-            refused.is_lasting = True
-            raise refused
+            error.is_lasting = True
+            raise error
 
-    async def require_dead_letters(self, name: str) -> None:
-        """Return when the topic of dead letters exists, or can be created for the first one."""
+    async def require_dead_letter_topic(self, name: str) -> None:
+        """Check that the dead-letter topic exists or can be created on first use."""
         if name in self.existing or self._app.conf.topic_allow_declare:
             return
-        if not await self._clients.admin.ask(
+        if not await self._clients.admin.run_request(
             f"look up the topic {name}",
-            lambda client, seconds: is_made_on_demand(client, name, seconds),
+            lambda client, seconds: is_topic_auto_created(client, name, seconds),
         ):
             raise TopologyError(
                 f"The dead-letter topic {name} does not exist and was not created, because "
@@ -283,23 +292,23 @@ class Declarations:
                 "See app/docs/error-handling.md."
             )
 
-    async def _look(self, names: Iterable[str]) -> None:
+    async def _describe_or_create(self, names: Iterable[str]) -> None:
         """Describe topics, create missing ones if that is allowed, and read their limits."""
         wanted = [name for name in names if name not in self.existing]
         if not wanted:
             return
-        found = await self._clients.admin.topics(wanted)
+        found = await self._clients.admin.describe_topics(wanted)
         for name, description in found.items():
-            self.seen(name, description)
+            self.mark_existing(name, description)
         missing = [name for name in wanted if name not in found]
         if self._app.conf.topic_allow_declare:
-            made = await asyncio.gather(
+            results = await asyncio.gather(
                 *(self._create_missing(name) for name in missing), return_exceptions=True
             )
-            _check_made(dict(zip(missing, made, strict=True)))
+            _raise_creation_errors(dict(zip(missing, results, strict=True)))
         elif missing:
             log.warning(LogEvent.TOPIC_MISSING, topics=missing, action="create these topics")
-        await self._read_bounds([name for name in wanted if name in self.existing])
+        await self._fetch_topic_limits([name for name in wanted if name in self.existing])
 
     async def check_table_topics(
         self,
@@ -308,7 +317,7 @@ class Declarations:
         global_tables: Collection[str] = (),
         joins: Collection[str] = (),
     ) -> None:
-        """Check changelogs against their sources before one is created: it could not be changed."""
+        """Check partition counts against the source topics before creating changelogs."""
         changelogs: dict[str, Any] = {}
         for each in tables:
             if changelogs.setdefault(str(each.changelog_topic_name), each) is not each:
@@ -320,35 +329,41 @@ class Declarations:
             return
         wanted = {*changelogs, *chain.from_iterable(sources.values())}
         known = self.partition_counts
-        for name, description in (await self._clients.admin.topics(wanted)).items():
+        for name, description in (await self._clients.admin.describe_topics(wanted)).items():
             known[name] = description.partition_count
             if name in changelogs:
                 self.existing.add(name)  # The limits of the others are not read yet.
-        self.follow_tables(changelogs.values(), sources)
+        self.infer_partition_counts(changelogs.values(), sources)
         missing = [name for name in changelogs if name not in self.existing]
         if not self._app.conf.topic_allow_declare:
-            await self.require(missing)
+            await self.require_topics(missing)
         counts = {
-            table: {topic: known.get(topic) or self.partitions(topic) for topic in topics}
+            table: {
+                topic: known.get(topic) or self.planned_partition_count(topic) for topic in topics
+            }
             for table, topics in sources.items()
         }
-        check_joins(
+        check_joins_copartitioned(
             {each.name: each.partition_count for each in changelogs.values() if each.name in joins},
             counts,
         )
         checked = {
             each.name: each.partition_count
             for name, each in changelogs.items()
-            if name in missing or self._is_as_found(name)
+            if name in missing or self._has_inferred_partition_count(name)
         }
-        check_tables({n: c for n, c in checked.items() if n not in global_tables}, counts)
+        check_tables_copartitioned(
+            {n: c for n, c in checked.items() if n not in global_tables}, counts
+        )
 
-    def follow_tables(self, tables: Iterable[Any], sources: Mapping[str, Collection[str]]) -> None:
-        """Choose partition counts that the app does not name, so that tables can be written.
+    def infer_partition_counts(
+        self, tables: Iterable[Any], sources: Mapping[str, Collection[str]]
+    ) -> None:
+        """Choose a partition count for each table and topic that declares none.
 
         A new table gets the count of its topics, and a missing topic that of its tables.
 
-        Args: as of `check_table_topics`.
+        The arguments are those of `check_table_topics`.
         """
         plans, known = self.plans, self.partition_counts
         default = self._app.conf.topic_partitions
@@ -358,36 +373,38 @@ class Declarations:
         }
         listed = list(tables)
         self._needed = {
-            str(each.changelog_topic_name): count_for_table(counts.get(each.name, {}), default)
+            str(each.changelog_topic_name): infer_table_partitions(
+                counts.get(each.name, {}), default
+            )
             for each in listed
         }
-        self._needed |= counts_for_tables(
+        self._needed |= infer_topic_partitions(
             {each.name: each.partition_count for each in listed}, counts, default
         )
         self._needed |= {name: each.partition_count for each in listed for name in each.alike}
 
-    def _is_as_found(self, name: str) -> bool:
-        """Return whether a topic has partitions that neither the app nor its settings name."""
+    def _has_inferred_partition_count(self, name: str) -> bool:
+        """Return whether a topic's partition count comes from neither the app nor its settings."""
         plan = self.plans[name]
         return (
             plan.partitions is None
             and not plan.like
-            and self.partitions(name) != self._app.conf.topic_partitions
+            and self.planned_partition_count(name) != self._app.conf.topic_partitions
         )
 
-    async def declare_own(self, name: str) -> None:
-        """Create a topic that belongs to the app, such as a changelog, or check its partitions.
+    async def declare_internal_topic(self, name: str) -> None:
+        """Create an internal topic, such as a changelog, or check its partition count.
 
         Only the first call sends requests. An agent with `group_by` declares its topic whenever it
         restarts after an abort, which is often while Kafka is unavailable.
         """
         if name not in self.existing:
-            found = await self._clients.admin.topics([name])
+            found = await self._clients.admin.describe_topics([name])
             if name in found:
-                self.seen(name, found[name])
-        count, wanted = self.partition_counts.get(name), self.partitions(name)
+                self.mark_existing(name, found[name])
+        count, wanted = self.partition_counts.get(name), self.planned_partition_count(name)
         if count is None:
-            await self._create(name)
+            await self._create_topic(name)
         elif count != wanted:
             raise TopologyError(
                 f"The topic {name} belongs to the application and has {count} partitions, but "
@@ -400,17 +417,17 @@ class Declarations:
         is_compacted = plan is not None and "compact" in plan.config.get("cleanup.policy", "")
         if not is_compacted and name not in self._declared:
             # It may have been created by others, or without the settings that were asked for.
-            await self._read_bounds([name])
+            await self._fetch_topic_limits([name])
         self._declared.add(name)
 
-    def partitions(self, name: str) -> int:
-        """Return how many partitions a topic must have, or gets if the app names no number.
+    def planned_partition_count(self, name: str) -> int:
+        """Return the partition count that a topic must have or will be created with.
 
-        In the latter case an existing topic keeps its count.
+        If the app declares no count, an existing topic keeps its own.
         """
         plan = self.plans.get(name)
         if plan and plan.like:
-            return self.partitions(plan.like)
+            return self.planned_partition_count(plan.like)
         return int(
             (plan.partitions if plan else None)
             or self.partition_counts.get(name)
@@ -421,20 +438,20 @@ class Declarations:
 
     async def _create_missing(self, name: str) -> None:
         try:
-            await self._create(name)
+            await self._create_topic(name)
         except NameRefused as refused:
-            self.impossible[name] = refused
+            self.invalid_names[name] = refused
         except TopologyError:
             # Another process has created it meanwhile, with its own number of partitions.
-            found = await self._clients.admin.topics([name])
+            found = await self._clients.admin.describe_topics([name])
             if name not in found:
                 raise
-            self.seen(name, found[name])
+            self.mark_existing(name, found[name])
 
-    async def _create(self, name: str) -> None:
-        """Create a topic, if necessary without dispensable settings that the brokers refuse."""
+    async def _create_topic(self, name: str) -> None:
+        """Create a topic; if that is rejected, retry without the optional settings."""
         plan, create = self.plans.get(name), self._clients.admin.create_topic
-        partitions = self.partitions(name)
+        partitions = self.planned_partition_count(name)
         replicas = self.replication_factor(plan.replicas if plan else None)
         config = plan.config if plan else {}
         adapted: dict[str, Any] = {}
@@ -444,7 +461,7 @@ class Declarations:
             # A service may impose its own number of replicas, which is at least one.
             enough = -1 if replicas == 1 else replicas
             own = plan is not None and plan.is_internal
-            needed = {n: v for n, v in config.items() if not (own and n in _DISPENSABLE)}
+            needed = {n: v for n, v in config.items() if not (own and n in _OPTIONAL_CONFIGS)}
             if (enough, needed) == (replicas, config):
                 raise
             description = await create(name, partitions, replication_factor=enough, config=needed)
@@ -454,66 +471,69 @@ class Declarations:
                 "refused": str(refused),
             }
         log.info(LogEvent.TOPIC_CREATED, topic=name, partitions=partitions, **adapted)
-        self.seen(name, description)
+        self.mark_existing(name, description)
 
-    def seen(self, name: str, description: TopicDescription) -> None:
-        """Note that a topic exists."""
+    def mark_existing(self, name: str, description: TopicDescription) -> None:
+        """Record that a topic exists, and its partition count."""
         self.existing.add(name)
         self.partition_counts[name] = description.partition_count
 
-    async def _read_bounds(self, names: list[str]) -> None:
+    async def _fetch_topic_limits(self, names: list[str]) -> None:
         if names:
-            self.note_bounds(await self._clients.features.topic_configs(names))
+            self.cache_topic_limits(await self._clients.features.fetch_topic_configs(names))
 
-    async def reread_bounds(self, names: Iterable[str]) -> None:
-        """Read the limits of topics again, after a broker refused a record for one of them."""
+    async def refresh_topic_limits(self, names: Iterable[str]) -> None:
+        """Fetch the limits of topics again, after a broker has rejected a record."""
         try:
-            await self._read_bounds([name for name in names if name in self.existing])
+            await self._fetch_topic_limits([name for name in names if name in self.existing])
         except Unreachable as error:
             log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
 
-    def note_bounds(self, configs: Mapping[str, Mapping[str, str]]) -> None:
-        """Note which records topics accept; brokers of other vendors omit some settings."""
+    def cache_topic_limits(self, configs: Mapping[str, Mapping[str, str]]) -> None:
+        """Cache which records topics accept. Brokers of other vendors omit some configs."""
         for name, config in configs.items():
             self.compacted.discard(name)
-            for bounds in (self.ahead_max_ms, self.behind_max_ms, self.kept_ms):
+            for bounds in (self.ahead_max_ms, self.behind_max_ms, self.safe_age_ms):
                 bounds.pop(name, None)
             for bounds in (self.retention_ms, self.oldest_ms):
                 bounds.pop(name, None)
             if "compact" in config.get("cleanup.policy", ""):
                 self.compacted.add(name)
             if "max.message.bytes" in config:
-                self._clients.fit_batches(int(config["max.message.bytes"]))
+                self._clients.limit_batch_size(int(config["max.message.bytes"]))
             if config.get("message.timestamp.type") == "LogAppendTime":
-                self.ahead_max_ms[name], self.kept_ms[name] = _NO_BOUND, 0
+                self.ahead_max_ms[name], self.safe_age_ms[name] = _NO_LIMIT, 0
             else:
-                self._note_timestamps(name, config)
+                self._store_timestamp_limits(name, config)
 
-    def _note_timestamps(self, name: str, config: Mapping[str, str]) -> None:
+    def _store_timestamp_limits(self, name: str, config: Mapping[str, str]) -> None:
         if _AFTER_MAX in config:
             self.ahead_max_ms[name] = int(config[_AFTER_MAX])
-        behind_ms, retention_ms = int(config.get(_BEFORE_MAX, _NO_BOUND)), retention_ms_of(config)
-        if behind_ms < _NO_BOUND:
-            # The broker's clock decides: refuse here only what the broker refuses for certain.
+        behind_ms, retention_ms = int(config.get(_BEFORE_MAX, _NO_LIMIT)), get_retention_ms(config)
+        if behind_ms < _NO_LIMIT:
+            # The broker's clock decides: reject only timestamps that it is certain to reject.
             self.behind_max_ms[name] = behind_ms + _CLOCK_SKEW_MS
-        if retention_ms < _NO_BOUND:
+        if retention_ms < _NO_LIMIT:
             self.retention_ms[name] = retention_ms
-        oldest_ms = oldest_ms_of(config)
+        oldest_ms = max_safe_age_ms(config)
         if oldest_ms is not None:
-            self.oldest_ms[name], self.kept_ms[name] = oldest_ms, min(behind_ms, retention_ms) // 2
+            self.oldest_ms[name], self.safe_age_ms[name] = (
+                oldest_ms,
+                min(behind_ms, retention_ms) // 2,
+            )
 
     def timestamp_ahead_ms(self, name: str) -> int:
         """Return how far ahead of the clock a record's timestamp may be, in milliseconds."""
-        bound_ms = self.ahead_max_ms.get(name)
-        if bound_ms is None:
+        limit_ms = self.ahead_max_ms.get(name)
+        if limit_ms is None:
             return TIMESTAMP_AHEAD_MAX_MS
         # The broker's clock decides; a minute covers the difference between the clocks.
-        return max(bound_ms - _CLOCK_SKEW_MS, bound_ms // 2)
+        return max(limit_ms - _CLOCK_SKEW_MS, limit_ms // 2)
 
 
-def _check_made(made: Mapping[str, BaseException | None]) -> None:
-    """Raise why topics could not be created: ConfigErrors as a single one that names them all."""
-    failed = {name: error for name, error in made.items() if error is not None}
+def _raise_creation_errors(results: Mapping[str, BaseException | None]) -> None:
+    """Raise any topic creation error; several ConfigErrors are combined into one."""
+    failed = {name: error for name, error in results.items() if error is not None}
     for error in failed.values():
         if not isinstance(error, ConfigError):
             raise error

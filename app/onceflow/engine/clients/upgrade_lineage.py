@@ -1,4 +1,4 @@
-"""What a version of an application knows of the versions that were active before it.
+"""Tracks the versions of an application that were active before this one.
 
 Dead letters outlive a cutover. These rules make each record count once in any chain of versions:
 
@@ -8,9 +8,9 @@ Dead letters outlive a cutover. These rules make each record count once in any c
   Its replayed copy is a *repair*: only that standby processes it, and only in shadow mode.
 - A dead letter is *obsolete* once a reset has made the application read the original again.
 
-The facts are notes in the offset backup topic. A standby records the former versions before it
-becomes active, so an active worker needs no other topic than its own. `upgrade finish` moves the
-notes of the version that it deletes to the active one.
+These facts are metadata records in the offset backup topic. A standby records the former versions
+before it becomes active, so an active worker needs no other topic than its own. `upgrade finish`
+moves the records of the version that it deletes to the active one.
 """
 
 from __future__ import annotations
@@ -22,12 +22,17 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct
 
-from onceflow.decisions.commit.marker import KeptPosition
-from onceflow.engine.clients.upgrade_metadata import Note, Notes, json_note, read_json_note
+from onceflow.decisions.commit.marker import OffsetBackupRecord
+from onceflow.engine.clients.upgrade_metadata import (
+    MetadataRecord,
+    MetadataRecords,
+    build_json_record,
+    read_json_record,
+)
 from onceflow.ids import Partition
 
 AgentNames: TypeAlias = Mapping[str, str]
-"""The agents of another version, each with the name that it has in this one."""
+"""Maps the agent names of another version to their names in this version."""
 
 _FORMER: Final = "former version "
 _RETIRED: Final = "retired "
@@ -35,21 +40,21 @@ _FAILURES: Final = "left out "
 _OBSOLETE: Final = "obsolete "
 _RESETS: Final = Partition("standby resets ", 0)
 
-_FAILURES_PER_NOTE: Final = 1_000
-"""Keeps a note far below Kafka's default limit of 1 MB for a record."""
+_FAILURES_PER_RECORD: Final = 1_000
+"""The number of dead letters per metadata record; far below Kafka's 1 MB size limit."""
 
 
-class Failure(Struct, frozen=True, array_like=True):
-    """A dead letter of an agent, without the content of its record.
+class DeadLetterLocation(Struct, frozen=True, array_like=True):
+    """A reference to a dead letter, without the content of its record.
 
     Attributes:
-        version: the application id whose dead-letter queue has it.
+        version: the id of the application whose dead-letter queue holds it.
         queue_id: the topic id of that queue.
-        place: its partition number and offset there.
-        source, offset: where the original record is.
-        agents: those that failed, by their names in ``version``.
-        is_shadow: whether they failed in shadow mode.
-        was_replayed: whether a copy exists; only commands find that out.
+        place: its partition number and offset in that queue.
+        source, offset: the partition and offset of the original record.
+        agents: the agents that failed, by their names in ``version``.
+        is_shadow: whether the agents failed in shadow mode.
+        was_replayed: whether a replayed copy exists; only commands determine this.
     """
 
     version: str
@@ -62,12 +67,12 @@ class Failure(Struct, frozen=True, array_like=True):
     was_replayed: bool = False
 
 
-class Lineage:
+class VersionLineage:
     """The former versions of the application that this worker runs.
 
     Attributes:
         former: the other versions that are active or have been.
-        repair_id: the address of the repairs for this version.
+        repair_id: the app id to which this version's repairs are addressed.
     """
 
     def __init__(self) -> None:
@@ -76,21 +81,21 @@ class Lineage:
         self._app_id = ""
         self._agents = frozenset[str]()
 
-    def identify(self, app_id: str, agents: Iterable[str], notes: Notes) -> None:
-        """Set the id and the agents of this version; ``notes`` are its own."""
+    def set_identity(self, app_id: str, agents: Iterable[str], metadata: MetadataRecords) -> None:
+        """Set the id and the agents of this version, given its own metadata records."""
         self._app_id, self._agents = app_id, frozenset(agents)
-        self.repair_id = repair_id_in(app_id, notes)
+        self.repair_id = get_shadow_replay_id(app_id, metadata)
 
-    def learn(self, versions: Mapping[str, AgentNames]) -> None:
-        """Add versions that are active or have been."""
+    def add_former_versions(self, versions: Mapping[str, AgentNames]) -> None:
+        """Add other versions that are or were active."""
         self.former |= {name: each for name, each in versions.items() if name != self._app_id}
 
-    def notes(self) -> Iterator[Note]:
-        """Yield the notes that record the former versions."""
-        return (former_note(*each) for each in self.former.items())
+    def build_records(self) -> Iterator[MetadataRecord]:
+        """Yield the metadata records that list the former versions."""
+        return (build_former_version_record(*each) for each in self.former.items())
 
-    def heirs(self, version: str | None, agents: Collection[str]) -> frozenset[str]:
-        """Return the agents that take the place of agents of a version; None if that is unknown.
+    def find_successor_agents(self, version: str | None, agents: Collection[str]) -> frozenset[str]:
+        """Return the agents that replace ``agents`` of ``version``, which is None if unknown.
 
         An agent that no longer exists may have been renamed without ``renamed=``. The agents that
         its version did not have take its place; all others have already processed its records.
@@ -105,83 +110,91 @@ class Lineage:
         return found | (self._agents - {*names.values()})
 
 
-def former_note(version: str, agents: AgentNames) -> Note:
-    return json_note(Partition(_FORMER + version, 0), agents)
+def build_former_version_record(version: str, agents: AgentNames) -> MetadataRecord:
+    return build_json_record(Partition(_FORMER + version, 0), agents)
 
 
-def former_versions_in(notes: Notes) -> dict[str, AgentNames]:
+def find_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
     """Return the former versions that a version has recorded; release c43723ae records none."""
     return {
-        key.topic.removeprefix(_FORMER): read_json_note(notes, key, dict[str, str]) or {}
-        for key in notes
+        key.topic.removeprefix(_FORMER): read_json_record(metadata, key, dict[str, str]) or {}
+        for key in metadata
         if key.topic.startswith(_FORMER)
     }
 
 
-def repair_id_in(app_id: str, notes: Notes) -> str:
-    """Return the address of a version's repairs. A reset changes it, which voids earlier ones."""
-    return f"{app_id} in shadow mode {_resets_in(notes)}"
+def get_shadow_replay_id(app_id: str, metadata: MetadataRecords) -> str:
+    """Return the id that addresses replayed dead letters to this version in shadow mode. A reset
+    changes the id, so earlier replays are ignored.
+    """
+    return f"{app_id} in shadow mode {_get_reset_count(metadata)}"
 
 
-def standby_reset_note(notes: Notes) -> Note:
-    """Return the note that gives a version with these notes another `repair_id_in`."""
-    return json_note(_RESETS, _resets_in(notes) + 1)
+def build_standby_reset_record(metadata: MetadataRecords) -> MetadataRecord:
+    """Return the metadata record that counts one more reset of a standby. The new count changes the
+    result of `get_shadow_replay_id`.
+    """
+    return build_json_record(_RESETS, _get_reset_count(metadata) + 1)
 
 
-def _resets_in(notes: Notes) -> int:
-    return read_json_note(notes, _RESETS, int) or 0
+def _get_reset_count(metadata: MetadataRecords) -> int:
+    return read_json_record(metadata, _RESETS, int) or 0
 
 
-def retired_note(version: str, active: str) -> Note:
-    """Return the note that `upgrade finish` has removed a version in favour of ``active``."""
-    return json_note(Partition(_RETIRED + version, 0), active)
+def build_retired_version_record(version: str, active: str) -> MetadataRecord:
+    """Return the record stating that `upgrade finish` removed a version in favour of ``active``."""
+    return build_json_record(Partition(_RETIRED + version, 0), active)
 
 
-def retired_in(notes: Notes) -> dict[str, str]:
-    """Return the ids of the retired versions, each with the version that was active then."""
+def find_retired_versions(metadata: MetadataRecords) -> dict[str, str]:
+    """Map each retired version to the version that was active when it was retired."""
     return {
-        key.topic.removeprefix(_RETIRED): read_json_note(notes, key, str) or ""
-        for key in notes
+        key.topic.removeprefix(_RETIRED): read_json_record(metadata, key, str) or ""
+        for key in metadata
         if key.topic.startswith(_RETIRED)
     }
 
 
-def failure_notes(version: str, failures: Sequence[Failure]) -> Iterator[Note]:
-    """Yield the notes that stand in for the dead-letter queue of a retired version."""
-    for number, first in enumerate(range(0, len(failures), _FAILURES_PER_NOTE)):
-        part = failures[first : first + _FAILURES_PER_NOTE]
-        yield json_note(Partition(_FAILURES + version, number), part)
+def build_dead_letter_records(
+    version: str, failures: Sequence[DeadLetterLocation]
+) -> Iterator[MetadataRecord]:
+    """Yield the metadata records that replace the dead-letter queue of a retired version."""
+    for number, first in enumerate(range(0, len(failures), _FAILURES_PER_RECORD)):
+        part = failures[first : first + _FAILURES_PER_RECORD]
+        yield build_json_record(Partition(_FAILURES + version, number), part)
 
 
-def failures_in(notes: Notes) -> Iterator[Failure]:
+def iter_retired_dead_letters(metadata: MetadataRecords) -> Iterator[DeadLetterLocation]:
     """Yield the dead letters of retired versions."""
-    for key in notes:
+    for key in metadata:
         if key.topic.startswith(_FAILURES):
-            yield from read_json_note(notes, key, list[Failure]) or ()
+            yield from read_json_record(metadata, key, list[DeadLetterLocation]) or ()
 
 
-def bequest_in(notes: Notes) -> dict[Partition, KeptPosition]:
-    """Return the notes that remain valid when the version that has them is retired."""
-    lasting = _RETIRED, _FAILURES, _OBSOLETE
-    return {key: note for key, note in notes.items() if key.topic.startswith(lasting)}
+def select_inheritable_records(metadata: MetadataRecords) -> dict[Partition, OffsetBackupRecord]:
+    """Return the metadata records that remain valid after their version is retired."""
+    prefixes = _RETIRED, _FAILURES, _OBSOLETE
+    return {key: record for key, record in metadata.items() if key.topic.startswith(prefixes)}
 
 
-def obsolete_notes(failures: Iterable[Failure], obsolete: Collection[Failure]) -> Iterator[Note]:
-    """Yield a note for each range of obsolete ones among ``failures``, which are in queue order."""
+def build_obsolete_dead_letter_records(
+    failures: Iterable[DeadLetterLocation], obsolete: Collection[DeadLetterLocation]
+) -> Iterator[MetadataRecord]:
+    """Yield a record for each range of obsolete dead letters; ``failures`` are in queue order."""
     ranges = groupby(failures, lambda f: (f.version, f.queue_id, f.place[0], f in obsolete))
     for (version, queue_id, number, is_obsolete), members in ranges:
         if is_obsolete:
             offsets = [each.place[1] for each in members]
             key = Partition(f"{_OBSOLETE}{version} {queue_id} {offsets[0]}-{offsets[-1]}", number)
-            yield key, KeptPosition("", 0, "", is_last=False)
+            yield key, OffsetBackupRecord("", 0, "", is_last=False)
 
 
-class ObsoleteLetters:
+class ObsoleteDeadLetters:
     """The dead letters whose original records were processed again after a reset."""
 
-    def __init__(self, notes: Notes) -> None:
+    def __init__(self, metadata: MetadataRecords) -> None:
         self._ranges: dict[tuple[str, str, int], list[tuple[int, int]]] = {}
-        for name, number in notes:
+        for name, number in metadata:
             if name.startswith(_OBSOLETE):
                 version, queue_id, span = name.removeprefix(_OBSOLETE).split(" ")
                 first, last = map(int, span.split("-"))
@@ -189,13 +202,13 @@ class ObsoleteLetters:
         for ranges in self._ranges.values():
             ranges.sort()
 
-    def has(self, version: str, queue_id: str, place: tuple[int, int]) -> bool:
-        """Return whether the dead letter at a place in the queue of a version is obsolete."""
-        number, offset = place
+    def is_obsolete(self, version: str, queue_id: str, position: tuple[int, int]) -> bool:
+        """Return whether the dead letter at this position of a queue is obsolete."""
+        number, offset = position
         ranges = self._ranges.get((version, queue_id, number), [])
         # The ranges do not overlap: a reset leaves out the dead letters that are already obsolete.
         index = bisect_right(ranges, offset, key=lambda each: each[0])
         return index > 0 and offset <= ranges[index - 1][1]
 
-    def __contains__(self, failure: Failure) -> bool:
-        return self.has(failure.version, failure.queue_id, failure.place)
+    def __contains__(self, failure: DeadLetterLocation) -> bool:
+        return self.is_obsolete(failure.version, failure.queue_id, failure.place)

@@ -1,7 +1,8 @@
 """The records of a blue/green upgrade that carries state, in a version's offset backup topic.
 
-`decisions.upgrade.manifest` defines their contents, which are stored as JSON. Like all notes, they
-have the form of a position in a topic that cannot exist, so earlier releases ignore them.
+`decisions.upgrade.manifest` defines their contents, which are stored as JSON. Like all metadata
+records, they have the form of a position in a topic that cannot exist, so earlier releases ignore
+them.
 """
 
 from __future__ import annotations
@@ -11,12 +12,17 @@ from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 
-from onceflow.decisions.commit.marker import KeptPosition
-from onceflow.decisions.upgrade.manifest import CopyPosition, Deactivation, Manifest, StandbyPlan
+from onceflow.decisions.commit.marker import OffsetBackupRecord
+from onceflow.decisions.upgrade.manifest import (
+    ChangelogCopyPosition,
+    Deactivation,
+    Manifest,
+    StandbyPlan,
+)
 from onceflow.ids import Partition
 
-Notes: TypeAlias = Mapping[Partition, KeptPosition]
-Note: TypeAlias = tuple[Partition, KeptPosition]
+MetadataRecords: TypeAlias = Mapping[Partition, OffsetBackupRecord]
+MetadataRecord: TypeAlias = tuple[Partition, OffsetBackupRecord]
 
 T = TypeVar("T")
 
@@ -26,60 +32,68 @@ _DEACTIVATION: Final = Partition("deactivation ", 0)
 _COPY: Final = "copy "
 
 
-def json_note(key: Partition, content: object) -> Note:
-    """Return a note with JSON content; the topic name of ``key`` must contain a space."""
+def build_json_record(key: Partition, content: object) -> MetadataRecord:
+    """Return a JSON metadata record; the topic name of ``key`` must contain a space."""
     text = msgspec.json.encode(content, order="deterministic").decode()
-    return key, KeptPosition("", 0, text, is_last=False)
+    return key, OffsetBackupRecord("", 0, text, is_last=False)
 
 
-def read_json_note(notes: Notes, key: Partition, kind: type[T]) -> T | None:
-    """Return the content of a `json_note`, or None if there is no such note."""
-    note = notes.get(key)
-    return None if note is None else msgspec.json.decode(note.metadata, type=kind)
+def read_json_record(metadata: MetadataRecords, key: Partition, kind: type[T]) -> T | None:
+    """Return the content of a `build_json_record` record, or None if it does not exist."""
+    record = metadata.get(key)
+    return None if record is None else msgspec.json.decode(record.metadata, type=kind)
 
 
-def manifest_note(manifest: Manifest) -> Note:
-    return json_note(_MANIFEST, manifest)
+def build_manifest_record(manifest: Manifest) -> MetadataRecord:
+    return build_json_record(_MANIFEST, manifest)
 
 
-def manifest_in(notes: Notes) -> Manifest | None:
+def find_manifest(metadata: MetadataRecords) -> Manifest | None:
     """Return the manifest of a version; None if it has only run on earlier releases."""
-    return read_json_note(notes, _MANIFEST, Manifest)
+    return read_json_record(metadata, _MANIFEST, Manifest)
 
 
-def deactivation_note(deactivation: Deactivation) -> Note:
-    return json_note(_DEACTIVATION, deactivation)
+def build_deactivation_record(deactivation: Deactivation) -> MetadataRecord:
+    return build_json_record(_DEACTIVATION, deactivation)
 
 
-def deactivation_in(notes: Notes) -> Deactivation:
+def find_deactivation(metadata: MetadataRecords) -> Deactivation:
     """Return the last deactivation of a version; its period is 0 if there was none."""
-    return read_json_note(notes, _DEACTIVATION, Deactivation) or Deactivation(0)
+    return read_json_record(metadata, _DEACTIVATION, Deactivation) or Deactivation(0)
 
 
-def plan_note(plan: StandbyPlan) -> Note:
-    return json_note(_PLAN, plan)
+def build_standby_plan_record(plan: StandbyPlan) -> MetadataRecord:
+    return build_json_record(_PLAN, plan)
 
 
-def plan_in(notes: Notes) -> StandbyPlan | None:
+def find_standby_plan(metadata: MetadataRecords) -> StandbyPlan | None:
     """Return the plan that a version has published since it was last deactivated, if any."""
-    plan = read_json_note(notes, _PLAN, StandbyPlan)
-    return plan if plan is not None and plan.period == deactivation_in(notes).period else None
+    plan = read_json_record(metadata, _PLAN, StandbyPlan)
+    return plan if plan is not None and plan.period == find_deactivation(metadata).period else None
 
 
-def copy_note(source: Partition, position: CopyPosition) -> Note:
-    """Return the note with the position in ``source``, a partition of the other's changelog."""
-    return json_note(Partition(_COPY + source.topic, source.number), position)
+def build_copy_position_record(
+    source: Partition, position: ChangelogCopyPosition
+) -> MetadataRecord:
+    """Return the metadata record that stores how far ``source`` has been copied. ``source`` is a
+    changelog partition of the other version.
+    """
+    return build_json_record(Partition(_COPY + source.topic, source.number), position)
 
 
-def copy_position_in(notes: Notes, source: Partition, period: int) -> CopyPosition | None:
-    """Return how far ``source`` has been copied in a period; None if copying has not begun."""
+def find_copy_position(
+    metadata: MetadataRecords, source: Partition, period: int
+) -> ChangelogCopyPosition | None:
+    """Return how far the changelog partition ``source`` has been copied. Return None if copying has
+    not begun in this standby period.
+    """
     key = Partition(_COPY + source.topic, source.number)
-    position = read_json_note(notes, key, CopyPosition)
+    position = read_json_record(metadata, key, ChangelogCopyPosition)
     return position if position is not None and position.period == period else None
 
 
-def standby_keys(notes: Notes) -> Iterator[Partition]:
-    """Yield the keys of the notes that describe a standby's tables; a reset must delete them."""
-    for key in notes:
+def iter_standby_metadata_keys(metadata: MetadataRecords) -> Iterator[Partition]:
+    """Yield the keys of the records that describe a standby's tables; a reset must delete them."""
+    for key in metadata:
         if key in {_PLAN, _DEACTIVATION} or key.topic.startswith(_COPY):
             yield key

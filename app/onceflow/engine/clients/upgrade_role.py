@@ -1,7 +1,7 @@
-"""What this worker may read and send, while one version of the application succeeds another.
+"""Decides what this worker may read and send during a blue/green upgrade.
 
-`decisions.upgrade.cutover` has the rules. Both versions note in their topics of positions which
-role they have, and their workers how far they are. `runtime.upgrade_watcher` reads that.
+`decisions.upgrade.cutover` has the rules. Each version records its role, and the progress of its
+workers, in its offset backup topic. `runtime.upgrade_watcher` reads these records.
 """
 
 from __future__ import annotations
@@ -12,49 +12,57 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import orjson
 
-from onceflow.decisions.commit.marker import KeptPosition
-from onceflow.decisions.event_time.watermarks import latest_known
-from onceflow.decisions.upgrade.cutover import ALONE, SILENT, STANDING, Closed, Role, Stage, Windows
-from onceflow.decisions.upgrade.manifest import ActivePosition, Manifest, StandbyPlan
-from onceflow.engine.clients.upgrade_lineage import Lineage
+from onceflow.decisions.commit.marker import OffsetBackupRecord
+from onceflow.decisions.event_time.watermarks import max_ignoring_none
+from onceflow.decisions.upgrade.cutover import (
+    FROZEN_TIME_STAGES,
+    SHADOW_STAGES,
+    STANDALONE_ROLE,
+    UpgradeRole,
+    UpgradeStage,
+    WindowClosingProgress,
+    Windows,
+)
+from onceflow.decisions.upgrade.manifest import ActiveVersionPosition, Manifest, StandbyPlan
+from onceflow.engine.clients.upgrade_lineage import VersionLineage
 from onceflow.ids import LEADER_SUFFIX, Partition
-from onceflow.kafka.idempotent_producer import Delivery
+from onceflow.kafka.idempotent_producer import DeliveryReport
 
 if TYPE_CHECKING:
     from onceflow.kafka.producer import TransactionalProducer
-    from onceflow.kafka.records import Run
+    from onceflow.kafka.records import RecordRun
 
 _ROLE = Partition("role ", 0)
-_BEGUN = Partition("after ", 0)
+_VERSION_INFO = Partition("after ", 0)
 _REPORT = "report "
-"""Names of notes in the topic of positions, see `positions`."""
+"""Names of metadata records in the offset backup topic; see `offset_backup`."""
 
 
-class Report(NamedTuple):
-    """How far a worker is.
+class WorkerUpgradeReport(NamedTuple):
+    """A worker's progress in an upgrade.
 
     Fields:
-        incarnation: of the worker.
-        number: of the role that it goes by.
-        is_done: whether it has done what that role asks for.
-        between: the topics of its application through which only itself sends records.
-        closed: what it has closed, by table.
+        incarnation: the worker's incarnation.
+        number: the number of the role that the worker has adopted.
+        is_done: whether the worker has completed the work that this role requires.
+        between: the topics through which the application sends records only to itself.
+        closed: how far windows are closed, by table.
     """
 
     incarnation: str
     number: int
     is_done: bool
     between: tuple[str, ...] = ()
-    closed: Mapping[str, Closed] = {}
+    closed: Mapping[str, WindowClosingProgress] = {}
 
 
-class Begun(NamedTuple):
-    """What an application says of itself with each claim.
+class AppVersionInfo(NamedTuple):
+    """Describes an application version. Workers publish it whenever they claim partitions.
 
     Fields:
-        after: the application whose next version it has begun as; "" if it has not.
+        after: the id of the predecessor that it started after; "" if there is none.
         sends: the topics to which its code sends.
-        renamed: its tables and agents that have another name there, with that name.
+        renamed: maps its renamed tables and agents to their names in the predecessor.
     """
 
     after: str = ""
@@ -62,147 +70,155 @@ class Begun(NamedTuple):
     renamed: Mapping[str, str] = {}
 
 
-def role_note(role: Role) -> tuple[Partition, KeptPosition]:
-    """Return the note that gives an application a role."""
-    return _ROLE, KeptPosition(role.other, role.number, role.stage, is_last=False)
+def build_role_record(role: UpgradeRole) -> tuple[Partition, OffsetBackupRecord]:
+    """Return the metadata record that assigns a role to a version."""
+    return _ROLE, OffsetBackupRecord(role.other, role.number, role.stage, is_last=False)
 
 
-def begun_note(begun: Begun) -> tuple[Partition, KeptPosition]:
-    """Return the note with what an application says of itself.
+def build_version_info_record(info: AppVersionInfo) -> tuple[Partition, OffsetBackupRecord]:
+    """Return the metadata record with a version's description.
 
-    Each claim repeats it, so it never stands for a role that somebody may have changed.
+    Each claim rewrites it, so it is separate from the role, which a command may have changed.
     """
-    text = orjson.dumps([sorted(begun.sends), begun.renamed]).decode()
-    return _BEGUN, KeptPosition(begun.after, 0, text, is_last=False)
+    text = orjson.dumps([sorted(info.sends), info.renamed]).decode()
+    return _VERSION_INFO, OffsetBackupRecord(info.after, 0, text, is_last=False)
 
 
-def begun_in(kept: Mapping[Partition, KeptPosition]) -> Begun:
-    """Return what an application has said of itself."""
-    if _BEGUN not in kept:
-        return Begun()
-    sends, renamed = orjson.loads(kept[_BEGUN].metadata or "[[],{}]")
-    return Begun(kept[_BEGUN].topic_id, frozenset(sends), renamed)
+def find_version_info(metadata: Mapping[Partition, OffsetBackupRecord]) -> AppVersionInfo:
+    """Return the description that a version has published."""
+    if _VERSION_INFO not in metadata:
+        return AppVersionInfo()
+    sends, renamed = orjson.loads(metadata[_VERSION_INFO].metadata or "[[],{}]")
+    return AppVersionInfo(metadata[_VERSION_INFO].topic_id, frozenset(sends), renamed)
 
 
-def names_of(other: Begun, app_id: str, own: Begun) -> dict[str, str]:
+def map_renamed_names(other: AppVersionInfo, app_id: str, own: AppVersionInfo) -> dict[str, str]:
     """Return the names that tables and agents of another version have here, if they differ.
 
     Args:
-        other: that version.
-        app_id: of this one.
-        own: this one.
+        other: the other version's description.
+        app_id: this version's id.
+        own: this version's description.
     """
     if other.after == app_id:
         return dict(other.renamed)
     return {former: name for name, former in own.renamed.items()}
 
 
-def role_in(kept: Mapping[Partition, KeptPosition]) -> Role:
-    """Return the role that an application has by its notes."""
-    at, after = kept.get(_ROLE), begun_in(kept).after
+def find_role(metadata: Mapping[Partition, OffsetBackupRecord]) -> UpgradeRole:
+    """Return a version's role according to its metadata records."""
+    at, after = metadata.get(_ROLE), find_version_info(metadata).after
     if at is not None:
-        return Role(Stage(at.metadata), at.topic_id, at.offset)
-    return Role(Stage.FOLLOWS, after) if after else ALONE
+        return UpgradeRole(UpgradeStage(at.metadata), at.topic_id, at.offset)
+    return UpgradeRole(UpgradeStage.SHADOW, after) if after else STANDALONE_ROLE
 
 
-def report_note(name: str, report: Report) -> tuple[Partition, KeptPosition]:
-    """Return the note with the report of a worker, which replaces its earlier ones."""
+def build_report_record(
+    name: str, report: WorkerUpgradeReport
+) -> tuple[Partition, OffsetBackupRecord]:
+    """Return the metadata record with a worker's report, which replaces its earlier ones."""
     closed = {
         table: [[*each.windows], each.partitions, [*each.clocks_ms.items()]]
         for table, each in report.closed.items()
     }
     text = orjson.dumps([report.is_done, report.between, closed]).decode()
-    note = KeptPosition(report.incarnation, report.number, text, is_last=False)
-    return Partition(_REPORT + name, 0), note
+    record = OffsetBackupRecord(report.incarnation, report.number, text, is_last=False)
+    return Partition(_REPORT + name, 0), record
 
 
-def reports_in(kept: Mapping[Partition, KeptPosition]) -> dict[str, Report]:
+def find_worker_reports(
+    metadata: Mapping[Partition, OffsetBackupRecord],
+) -> dict[str, WorkerUpgradeReport]:
     """Return the last report of each worker, by incarnation."""
-    found: dict[str, Report] = {}
-    for partition, at in kept.items():
+    found: dict[str, WorkerUpgradeReport] = {}
+    for partition, at in metadata.items():
         if partition.topic.startswith(_REPORT):
             is_done, between, tables = orjson.loads(at.metadata)
             closed = {
-                name: Closed(Windows(*windows), count, dict(clocks_ms))
+                name: WindowClosingProgress(Windows(*windows), count, dict(clocks_ms))
                 for name, (windows, count, clocks_ms) in tables.items()
             }
-            found[at.topic_id] = Report(at.topic_id, at.offset, is_done, tuple(between), closed)
+            found[at.topic_id] = WorkerUpgradeReport(
+                at.topic_id, at.offset, is_done, tuple(between), closed
+            )
     return found
 
 
-def closed_in(reports: Iterable[Report], names: Mapping[str, str]) -> dict[str, Closed]:
-    """Return what an application has closed, by table; ``names`` has those to show instead."""
-    together: dict[str, Closed] = {}
+def merge_closed_windows(
+    reports: Iterable[WorkerUpgradeReport], names: Mapping[str, str]
+) -> dict[str, WindowClosingProgress]:
+    """Return how far a version has closed windows, by table; ``names`` renames the tables."""
+    together: dict[str, WindowClosingProgress] = {}
     for own_name, closed in [each for report in reports for each in report.closed.items()]:
         name = names.get(own_name, own_name)
         known = together.get(name)
-        together[name] = (
-            closed if known is None or known[:2] != closed[:2] else known.with_others(closed)
-        )
+        together[name] = closed if known is None or known[:2] != closed[:2] else known.merge(closed)
     return together
 
 
-class Succession:
-    """The role of this worker's application.
+class UpgradeState:
+    """This version's role in a blue/green upgrade, as this worker knows it.
 
     Fields:
-        heard: the role that the application has now.
-        role: the role by which the open epoch goes.
-        is_sure: whether the role was looked up since this worker claimed its partitions. Somebody
-            may have changed it just before that, and counts on it.
+        latest_role: the most recently read role.
+        role: the role that applies to the open epoch.
+        is_role_verified: whether the role was read since this worker claimed its partitions. A
+            command may have changed it just before, and relies on that change.
         is_delivered: whether sinks have all rows of committed epochs; known only while draining.
-        begun: what this application says of itself. If it has begun as the next version of another
-            one, its topics between agents have its id in their names.
-        gives_back: whether agents have to give back the input that waits for them, because the
-            other version takes over. It may be a lot, and nobody speaks until it is processed.
-        reported: the number of the role and the ``is_done`` of this worker's last report.
+        version_info: this version's description. If it started after a predecessor, the names of
+            its internal topics contain its id.
+        must_return_input: whether agents must hand back their queued input, because the other
+            version takes over. The queue may be long, and no version is active until it is
+            processed.
+        reported: the role number and ``is_done`` of this worker's last report.
         ready_limits: the end offsets of its internal topics before the role was last seen to be
             READY. Later records may come from a worker that is already active, and need output.
-        limits: per partition the offset up to which agents may read in shadow mode. Partitions
+        limits: per partition, the offset up to which agents may read in shadow mode. Partitions
             that the other version does not read have none.
-        closed: what the other version has closed, by table; None before it has said so.
-        names: of tables and agents that the other version calls otherwise, by their names there.
-        between: the topics that this application reads and sends to, and the other version does
-            not read. It has to read them to their end before it may rest.
-        own: those of these to which the other version does not send either. So their records have
-            to come from this one, also while it is silent.
+        closed: how far the other version has closed windows, by table; None until it reports that.
+        names: maps the other version's names of renamed tables and agents to this version's.
+        intermediate_topics: the topics that this version both reads and writes, and the other
+            version does not read. They must be read to the end before this version becomes
+            inactive.
+        private_topics: the intermediate topics that the other version does not write either. So
+            this version must produce their records even in shadow mode.
         ancestors: as in the `Manifest`.
         allows_calls: whether the upgrade permits external calls in shadow mode although this
             version's own setting does not: the new version permits them, or the rollback does.
-        manifest: what this version publishes with its next claim.
+        manifest: published with the next claim.
         plan: what this version does while it is not active.
         frozen: the tables that the open epoch must not change, except by copying.
-        active_positions: how far the active version is in the partitions that both read, and the
-            log start of the other partitions that the plan passes over.
+        active_positions: the active version's positions in the partitions that both read, and the
+            log start of the other partitions that the plan skips.
         outputs_while_draining: counts the commits that make a check of ``is_delivered`` obsolete.
-        waiting_for: what kept this worker's last report from being done.
-        on_adopted: functions that are called when ``role`` has changed.
-        lineage: the versions that were active before, whose dead letters concern this one.
-        left_out: records that agents of the other version have given up, with these agents. They
-            are left out here as well, until they are sent back.
+        waiting_for: the reasons why this worker's last report was not done.
+        on_adopted: callbacks for changes of ``role``.
+        lineage: the formerly active versions, whose dead letters concern this one.
+        left_out: the records that agents of the other version dead-lettered, with these agents.
+            They are skipped here too, until they are replayed from the dead-letter queue.
     """
 
     def __init__(self, repartition_topics: Collection[str]) -> None:
-        self.heard = self.role = ALONE
-        self.is_sure = self.is_delivered = True
+        self.latest_role = self.role = STANDALONE_ROLE
+        self.is_role_verified = self.is_delivered = True
         self.reported: tuple[int, bool] = (0, False)
-        self.begun = Begun()
+        self.version_info = AppVersionInfo()
         self.limits: Mapping[Partition, int] = {}
         self.ready_limits: Mapping[Partition, int] = {}
-        self.closed: Mapping[str, Closed] | None = None
+        self.closed: Mapping[str, WindowClosingProgress] | None = None
         self.names: Mapping[str, str] = {}
-        self.between = self.own = frozenset[str]()
-        self.gives_back = False
+        self.intermediate_topics = self.private_topics = frozenset[str]()
+        self.must_return_input = False
         self.ancestors: tuple[str, ...] = ()
         self.allows_calls = False
         self.manifest = Manifest()
         self.frozen = frozenset[str]()
         self._plan = StandbyPlan()
-        self.active_positions: Mapping[Partition, ActivePosition] = {}
+        self.active_positions: Mapping[Partition, ActiveVersionPosition] = {}
         self.waiting_for: list[str] = []
         self.outputs_while_draining = 0
         self.on_adopted: list[Callable[[], None]] = []
-        self.lineage = Lineage()
+        self.lineage = VersionLineage()
         self.left_out: dict[Partition, dict[int, set[str]]] = {}
         self._repartition_topics = repartition_topics
 
@@ -213,159 +229,170 @@ class Succession:
     @plan.setter
     def plan(self, plan: StandbyPlan) -> None:
         self._plan = plan
-        self._freeze()
+        self._update_frozen_tables()
 
-    def _freeze(self) -> None:
-        tables = self._plan.tables if self.is_silent else {}
+    def _update_frozen_tables(self) -> None:
+        tables = self._plan.tables if self.is_shadow else {}
         self.frozen = frozenset(name for name, table in tables.items() if not table.is_computed)
 
     @property
-    def is_silent(self) -> bool:
-        """Whether what the application sends to others is dropped."""
-        return self.role.stage in SILENT
+    def is_shadow(self) -> bool:
+        """Whether this version's external output is suppressed."""
+        return self.role.stage in SHADOW_STAGES
 
     @property
     def predecessors(self) -> tuple[str, ...]:
-        """The addresses of the replayed records that this version processes, besides its id."""
+        """The other app ids whose replayed dead letters this version processes."""
         # Release c43723ae records no lineage, only the version that it began after.
-        former = *self.lineage.former, self.begun.after
-        return (*former, self.role.other, self.lineage.repair_id) if self.is_silent else former
+        former = *self.lineage.former, self.version_info.after
+        return (*former, self.role.other, self.lineage.repair_id) if self.is_shadow else former
 
     @property
-    def stands_still(self) -> bool:
-        """Whether event time stands still."""
-        return self.role.stage in STANDING
+    def is_event_time_frozen(self) -> bool:
+        """Whether the current role prevents watermarks from advancing."""
+        return self.role.stage in FROZEN_TIME_STAGES
 
     @property
     def is_changing(self) -> bool:
-        """Whether the other version waits for this one."""
-        return self.role.stage in {Stage.FINISHES, Stage.READY} or self.heard is not self.role
+        """Whether a role change is in progress, so the other version is waiting."""
+        return (
+            self.role.stage in {UpgradeStage.DRAINING, UpgradeStage.READY}
+            or self.latest_role is not self.role
+        )
 
-    def adopt(self) -> None:
-        """Go by the role that the application has now; only between two epochs."""
-        finishes = self.heard.stage is Stage.FINISHES
-        self.gives_back = finishes and (self.gives_back or self.role.stage is not Stage.FINISHES)
-        self.is_delivered &= not self.gives_back
-        if self.role is not self.heard:
-            self.role = self.heard
-            self._freeze()
+    def adopt_latest_role(self) -> None:
+        """Switch to the most recently read role; call it only between epochs."""
+        is_draining = self.latest_role.stage is UpgradeStage.DRAINING
+        self.must_return_input = is_draining and (
+            self.must_return_input or self.role.stage is not UpgradeStage.DRAINING
+        )
+        self.is_delivered &= not self.must_return_input
+        if self.role is not self.latest_role:
+            self.role = self.latest_role
+            self._update_frozen_tables()
             for notify in self.on_adopted:
                 notify()
 
     def is_report_due(self, *, is_done: bool) -> bool:
-        """Return whether an epoch has to be committed for the sake of the role."""
-        return self.heard is not self.role or (
+        """Return whether a commit is needed to adopt a new role or report progress."""
+        return self.latest_role is not self.role or (
             bool(self.role.other) and self.reported != (self.role.number, is_done)
         )
 
-    def forget_report(self) -> None:
-        """Make the next report due, because the last one has the name of a former incarnation."""
+    def force_new_report(self) -> None:
+        """Force a new upgrade progress report. The last report names a former incarnation of this
+        worker.
+        """
         self.reported = (0, False)
 
-    def is_fetched(self, topic: str) -> bool:
-        """Return whether the role of the open epoch reads a topic at all."""
+    def should_consume_topic(self, topic: str) -> bool:
+        """Return whether this version consumes a topic in its current upgrade role."""
         stage = self.role.stage
-        if stage is Stage.SPEAKS or topic.endswith(LEADER_SUFFIX):
+        if stage is UpgradeStage.ACTIVE or topic.endswith(LEADER_SUFFIX):
             return True
-        if stage is Stage.FOLLOWS:
+        if stage is UpgradeStage.SHADOW:
             return topic not in self._plan.skipped and topic not in self._plan.deferred
-        return stage is not Stage.RESTS and self._is_between(topic)
+        return stage is not UpgradeStage.INACTIVE and self._is_intermediate_topic(topic)
 
-    def readable(self, run: Run) -> int:
-        """Return how many records of a run may be processed now."""
-        if self.heard is not self.role or not self.is_sure or not self.is_fetched(run.topic):
+    def count_processable_records(self, run: RecordRun) -> int:
+        """Return how many of these polled records the upgrade role allows to be processed now."""
+        if (
+            self.latest_role is not self.role
+            or not self.is_role_verified
+            or not self.should_consume_topic(run.topic)
+        ):
             return 0
-        limit = self._limit(run.partition)
+        limit = self._get_offset_limit(run.partition)
         return len(run) if limit is None else bisect_left(run.offsets, limit)
 
-    def may_go_on(self, partition: Partition, position: int) -> bool:
+    def can_process(self, partition: Partition, position: int) -> bool:
         """Return whether a record at this position may be processed now."""
-        limit = self._limit(partition)
-        return self.is_fetched(partition.topic) and (limit is None or position < limit)
+        limit = self._get_offset_limit(partition)
+        return self.should_consume_topic(partition.topic) and (limit is None or position < limit)
 
-    def _limit(self, partition: Partition) -> int | None:
-        if self.role.stage is Stage.READY:
+    def _get_offset_limit(self, partition: Partition) -> int | None:
+        if self.role.stage is UpgradeStage.READY:
             return self.ready_limits.get(partition, 0)
-        return self.limits.get(partition) if self.role.stage is Stage.FOLLOWS else None
+        return self.limits.get(partition) if self.role.stage is UpgradeStage.SHADOW else None
 
-    def is_own(self, topic: str) -> bool:
-        """Return whether a topic has only records of this application, by what is known now."""
-        return topic in self._repartition_topics or topic in self.own
+    def is_private_topic(self, topic: str) -> bool:
+        """Return whether only this application is known to write to a topic."""
+        return topic in self._repartition_topics or topic in self.private_topics
 
-    def _is_between(self, topic: str) -> bool:
-        return topic in self._repartition_topics or topic in self.between
+    def _is_intermediate_topic(self, topic: str) -> bool:
+        return topic in self._repartition_topics or topic in self.intermediate_topics
 
-    def bounded_ms(
-        self, table: str, place: tuple[int, int], windows: Windows, clock_ms: int | None
+    def cap_watermark_ms(
+        self, table: str, place: tuple[int, int], windows: Windows, watermark_ms: int | None
     ) -> int | None:
-        """Return how far a partition of a table may be, if its records have come to a clock.
+        """Limit a table partition's watermark so that a standby does not pass the active version.
 
         Args:
-            table: its name.
-            place: number of the partition, and how many the table has.
-            windows: of the table.
-            clock_ms: None if it is not known.
+            table: the table's name.
+            place: the partition number and the table's partition count.
+            windows: the table's window definition.
+            watermark_ms: the watermark of its input; None if unknown.
         """
         stage = self.role.stage
-        if stage not in SILENT:
-            return clock_ms
-        if stage is Stage.RESTS or self.closed is None or table in self.frozen:
+        if stage not in SHADOW_STAGES:
+            return watermark_ms
+        if stage is UpgradeStage.INACTIVE or self.closed is None or table in self.frozen:
             return None
         if table not in self.closed:
-            return clock_ms
-        bound_ms = self.closed[table].bound_ms(*place, windows)
-        if stage is Stage.READY:  # no record comes that would still be in time
-            return latest_known(bound_ms)
-        return None if clock_ms is None or bound_ms is None else min(clock_ms, bound_ms)
+            return watermark_ms
+        limit_ms = self.closed[table].watermark_limit_ms(*place, windows)
+        if stage is UpgradeStage.READY:  # no on-time record can still arrive
+            return max_ignoring_none(limit_ms)
+        return None if watermark_ms is None or limit_ms is None else min(watermark_ms, limit_ms)
 
 
-class Muted:
-    """A transactional producer that drops what goes to others than the application itself.
+class ShadowProducer:
+    """Wraps a transactional producer and drops all records except those to internal topics.
 
-    Which topics are its own may be learnt after its transaction has begun.
+    The set of internal topics may still grow after the transaction has begun.
     """
 
     def __init__(
-        self, producer: TransactionalProducer, own: Collection[str], succession: Succession
+        self, producer: TransactionalProducer, own: Collection[str], upgrade: UpgradeState
     ) -> None:
-        self.behind = producer
+        self.wrapped = producer
         self._own = own
-        self._succession = succession
+        self._upgrade = upgrade
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.behind, name)
+        return getattr(self.wrapped, name)
 
     def produce(self, topic: str, *arguments: Any, **options: Any) -> None:
-        """Add a record to the transaction, or drop it."""
-        if topic in self._own or self._succession.is_own(topic):
-            self.behind.produce(topic, *arguments, **options)
+        """Produce a record if its topic is internal; otherwise drop it."""
+        if topic in self._own or self._upgrade.is_private_topic(topic):
+            self.wrapped.produce(topic, *arguments, **options)
 
     def produce_many(
         self, topic: str, partition: int | None, keys: Any, values: Any, *rest: Any
     ) -> int:
-        """Add records to the transaction, or drop them; return how many were taken."""
-        if topic in self._own or self._succession.is_own(topic):
-            return self.behind.produce_many(topic, partition, keys, values, *rest)
+        """Produce records if their topic is internal; return how many were accepted."""
+        if topic in self._own or self._upgrade.is_private_topic(topic):
+            return self.wrapped.produce_many(topic, partition, keys, values, *rest)
         return len(values)
 
 
-class MutedPlain:
-    """The producer of sends outside of transactions, for what a silent application drops."""
+class ShadowPlainProducer:
+    """A non-transactional producer that drops every record, for shadow mode."""
 
     queued = 0
 
-    async def send(self, topic: str, *_: Any) -> Delivery:
+    async def send(self, topic: str, *_: Any) -> DeliveryReport:
         """Drop a record."""
-        return Delivery(topic, -1, -1, 0)
+        return DeliveryReport(topic, -1, -1, 0)
 
 
-def muted(
-    producer: TransactionalProducer, own: Collection[str], succession: Succession
+def wrap_for_shadow_mode(
+    producer: TransactionalProducer, own: Collection[str], upgrade: UpgradeState
 ) -> TransactionalProducer:
-    """Return the producer for a silent epoch."""
-    return cast("TransactionalProducer", Muted(producer, own, succession))
+    """Wrap a producer for an epoch in shadow mode."""
+    return cast("TransactionalProducer", ShadowProducer(producer, own, upgrade))
 
 
-def plainly(producer: object) -> object:
-    """Return the producer behind what `muted` has returned, or the producer itself."""
-    return producer.behind if isinstance(producer, Muted) else producer
+def unwrap_producer(producer: object) -> object:
+    """Return the producer inside a `ShadowProducer`, or the argument itself."""
+    return producer.wrapped if isinstance(producer, ShadowProducer) else producer

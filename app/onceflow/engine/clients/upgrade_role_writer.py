@@ -10,63 +10,68 @@ from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from typing import Final
 
-from onceflow.decisions.upgrade.cutover import Role, Stage
+from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
 from onceflow.decisions.upgrade.manifest import Manifest
-from onceflow.engine.clients.context import positions_topic
-from onceflow.engine.clients.offset_backup import record_of
-from onceflow.engine.clients.upgrade_metadata import Note
-from onceflow.engine.clients.upgrade_role import role_note
+from onceflow.engine.clients.context import offset_backup_topic_name
+from onceflow.engine.clients.offset_backup import encode_backup_record
+from onceflow.engine.clients.upgrade_metadata import MetadataRecord
+from onceflow.engine.clients.upgrade_role import build_role_record
+from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.producer import Outgoing, ToolWriter
 
 _TIMEOUT_MS: Final = 10_000
-"""Transaction timeout. A command that is killed in a step hides later notes for this long."""
+"""The transaction timeout; a killed command blocks readers of later records this long."""
 
 
-def roles_id(version: str) -> str:
+def role_writer_txn_id(version: str) -> str:
     """Return the transactional id with which roles are changed while a version is active."""
     return f"{version}.succession"
 
 
-def take_roles(
+def acquire_role_writer(
     config: ClientConfig, active: str, standby: str, manifest: Manifest | None
-) -> ToolWriter:
-    """Fence all other writers of roles, and return the new one. Blocks; read the roles afterwards.
+) -> CommandTxnWriter:
+    """Fence all other role writers and return a new one. Blocks; read the roles afterwards.
 
     Release c43723ae uses the id of the version whose name sorts first. That id is always fenced,
-    and it is the one to hold if the active version has no ``manifest``, as on that release.
+    and the writer uses it if the active version has no ``manifest``, as on that release.
     """
     former = min(active, standby)
     holder = former if manifest is None else active
     if holder != former:
-        with ToolWriter(config, roles_id(former)) as fence:
+        with CommandTxnWriter(config, role_writer_txn_id(former)) as fence:
             fence.take_over()
     with ExitStack() as undo:
-        writer = undo.enter_context(ToolWriter(config, roles_id(holder), timeout_ms=_TIMEOUT_MS))
+        writer = undo.enter_context(
+            CommandTxnWriter(config, role_writer_txn_id(holder), timeout_ms=_TIMEOUT_MS)
+        )
         writer.take_over()
         undo.pop_all()
     return writer
 
 
-def give_roles(
-    writer: ToolWriter,
-    roles: Mapping[str, Role],
-    stages: Mapping[str, Stage],
-    notes: Mapping[str, Iterable[Note]] | None = None,
+def write_roles(
+    writer: CommandTxnWriter,
+    roles: Mapping[str, UpgradeRole],
+    stages: Mapping[str, UpgradeStage],
+    metadata: Mapping[str, Iterable[MetadataRecord]] | None = None,
 ) -> None:
-    """Change the stages of both versions. Blocks; raises as `ToolWriter.write`.
+    """Change the stages of both versions. Blocks; raises as `CommandTxnWriter.write`.
 
     Args:
-        writer: as `take_roles` returned it.
+        writer: the writer from `acquire_role_writer`.
         roles: the current roles, by application id. The new ones get a higher number.
         stages: the new stages.
-        notes: further notes for each version. They precede its role, so that a reader that sees
-            the role also sees them.
+        metadata: further metadata records for each version. They precede its role, so that a reader
+            that sees the role also sees them.
     """
     number = max(role.number for role in roles.values()) + 1
     names = sorted(stages)
     writer.write(
-        Outgoing(positions_topic(name), 0, *record_of(*note))
+        OutgoingRecord(offset_backup_topic_name(name), 0, *encode_backup_record(*record))
         for name, other in zip(names, reversed(names), strict=True)
-        for note in (*(notes or {}).get(name, ()), role_note(Role(stages[name], other, number)))
+        for record in (
+            *(metadata or {}).get(name, ()),
+            build_role_record(UpgradeRole(stages[name], other, number)),
+        )
     )

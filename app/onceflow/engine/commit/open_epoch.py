@@ -6,28 +6,32 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.engine.clients.context import Context
-from onceflow.engine.event_time.callbacks import Callbacks
-from onceflow.engine.event_time.window_closing import close_due, is_wall_due, wall_timers
+from onceflow.engine.clients.context import WorkerContext
+from onceflow.engine.event_time.callbacks import CallbackRunner
+from onceflow.engine.event_time.window_closing import (
+    close_due_entries,
+    get_wall_clock_timers,
+    is_wall_clock_timer_due,
+)
 from onceflow.engine.output.sender import Sender
-from onceflow.engine.stores.epoch_seal import Sealed, seal
-from onceflow.engine.stores.table_partition import keep_cells
-from onceflow.ids import Offset, Partition, Stamp
+from onceflow.engine.stores.epoch_seal import SealedEpoch, seal_epoch
+from onceflow.engine.stores.table_partition import trim_cell_caches
+from onceflow.ids import AttemptId, Offset, Partition
 from onceflow.observe import catalogue
 from onceflow.observe.health import WorkerState
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.commit.membership import Membership
-    from onceflow.engine.commit.upgrade_listener import StandbyEpochs
-    from onceflow.engine.delivery.participants import Participants
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.commit.membership import GroupMembership
+    from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
+    from onceflow.engine.delivery.participants import TwoPhaseSinkSet
     from onceflow.engine.event_time.punctuation import Punctuator
-    from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
-    from onceflow.engine.intake.record_intake import Intake
+    from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
+    from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.stores.stored_table import StoredTable
     from onceflow.engine.tables.aggregate import WindowedAggregate
     from onceflow.engine.tables.state_registry import StateRegistry
-    from onceflow.engine.tasks.task_manager import Tasks
+    from onceflow.engine.tasks.task_manager import TaskManager
 
 
 @dataclass(eq=False)
@@ -35,165 +39,173 @@ class OpenEpoch:
     """Seals, applies or drops the effects of one worker's open epoch.
 
     Fields:
-        parts: whatever else ends with the epoch, in this order.
+        listeners: the components to notify when the epoch ends, in this order.
         sealed: changes of the epoch from its seal until they are applied or dropped.
     """
 
-    context: Context
+    context: WorkerContext
     state_registry: StateRegistry
-    clients: Clients
+    clients: KafkaClients
     sender: Sender
-    inflow: Intake
-    tasks: Tasks
-    membership: Membership
-    participants: Participants
+    intake: RecordIntake
+    tasks: TaskManager
+    membership: GroupMembership
+    participants: TwoPhaseSinkSet
     punctuator: Punctuator
-    standby: StandbyEpochs
-    parts: Sequence[EndsWithEpoch]
+    standby: StandbyEpochListener
+    listeners: Sequence[EpochListener]
 
     def __post_init__(self) -> None:
         self.gate = self.sender.gate
-        self.sealed: Sealed | None = None
+        self.sealed: SealedEpoch | None = None
 
-    def opened(self) -> None:
+    def on_gate_opened(self) -> None:
         """Update states and metrics when the gate opens."""
-        has_begun = self.tasks.begin()
+        has_begun = self.tasks.start_claimed_tasks()
         if self.membership.hooks.end_rebalance() or has_begun:
-            self.context.show(WorkerState.RUNNING)
-        self.tasks.clocks.opened()
+            self.context.report_state(WorkerState.RUNNING)
+        self.tasks.watermarks.opened()
         self.punctuator.reset()
-        self.membership.opened()
-        self.inflow.opened()
+        self.membership.on_gate_opened()
+        self.intake.on_epoch_opened()
 
     def has_effects(self) -> bool:
         """Return whether the epoch changed state, sent anything or has rows for sinks."""
         return (
             self.sender.has_effects
-            or self.participants.rows.exist()
-            or self.tasks.clocks.is_due
-            or is_wall_due(
-                wall_timers(self.context, self.state_registry), self.tasks.clocks.wall_ms()
+            or self.participants.rows.has_rows()
+            or self.tasks.watermarks.is_due
+            or is_wall_clock_timer_due(
+                get_wall_clock_timers(self.context, self.state_registry),
+                self.tasks.watermarks.wall_ms(),
             )
-            or any(s.is_dirty() for s in self._sources())
+            or any(s.is_dirty() for s in self._get_writable_sources())
             or self.standby.has_effects()
         )
 
-    def _sources(self) -> list[StoredTable | WindowedAggregate]:
-        """Return the tables and aggregates whose changes count; see `Context.unfrozen`."""
-        return self.context.unfrozen(self.state_registry.sources())
+    def _get_writable_sources(self) -> list[StoredTable | WindowedAggregate]:
+        """Return the tables and aggregates whose changes are committed.
+
+        See `WorkerContext.exclude_frozen_tables` for those that are left out.
+        """
+        return self.context.exclude_frozen_tables(self.state_registry.list_state_sources())
 
     def has_due_work(self) -> bool:
-        """Return whether the last epoch left work that is due already: windows, timers or joins."""
+        """Return whether the last epoch left due windows, timers or join work unfinished."""
         context = self.context
         if self.standby.has_backlog():
             return True
-        return not context.stands_still and (
+        return not context.is_event_time_frozen and (
             any(task.has_due_left for task in self.tasks.open.values())
-            or bool(self.state_registry.names_with_backlog(self.standby.frozen))
+            or bool(self.state_registry.list_state_with_pending_work(self.standby.frozen))
         )
 
-    def held_bytes(self) -> int:
-        """Return about what the epoch's records, sends, rows, writes and calls' results take."""
+    def estimate_memory_bytes(self) -> int:
+        """Estimate the memory of the epoch's records, sends, writes and async call results."""
         changed_bytes = sum(
             part.changed_bytes
-            for table in self.state_registry.tables()
+            for table in self.state_registry.list_tables()
             for part in table.parts.values()
         )
         rows_bytes = self.participants.rows.size_bytes
-        given_bytes = self.inflow.calls.given_bytes
-        read_bytes = self.inflow.size_bytes
+        given_bytes = self.intake.calls.delivered_bytes
+        read_bytes = self.intake.size_bytes
         return self.sender.sent_bytes + rows_bytes + changed_bytes + given_bytes + read_bytes
 
     def runs_callbacks(self) -> bool:
-        """Return whether the seal may call the app, for windows or timers."""
+        """Return whether ending the epoch may run the app's window or timer callbacks."""
         return any(
-            table.kind.clock is not None and table.closes_windows()
-            for table in self.state_registry.tables()
+            table.kind.time_source is not None and table.closes_windows()
+            for table in self.state_registry.list_tables()
         )
 
-    async def close_due(self) -> bool:
-        """Close windows, and let timers fire; return whether the epoch can be committed.
+    async def close_due_windows_and_timers(self) -> bool:
+        """Close due windows and fire due timers. Return whether the epoch can be committed.
 
-        If not, it has to be repeated without callbacks that failed.
+        If a callback failed, the epoch has to be repeated without that callback.
         """
-        callbacks = Callbacks(
+        callbacks = CallbackRunner(
             self.context,
             self.state_registry,
             self.sender,
             self.tasks.open,
-            self.punctuator.given_up,
+            self.punctuator.skipped,
         )
-        await close_due(callbacks, self.tasks.clocks)
+        await close_due_entries(callbacks, self.tasks.watermarks)
         return not callbacks.has_failed()
 
     async def seal(self) -> Collection[str]:
-        """Produce results per commit and changelogs; return the changelogs."""
-        update, unfrozen = self.context.metrics.update, self.context.unfrozen
+        """Produce the per-commit results and changelog records. Return the changelog topics."""
+        update, unfrozen = self.context.metrics.update, self.context.exclude_frozen_tables
         for source in unfrozen([*self.state_registry.table_joins, *self.state_registry.aggregates]):
-            produced = await source.emit(self.clients.transaction, self.tasks.clocks)
+            produced = await source.emit(self.clients.transaction, self.tasks.watermarks)
             for topic, records in produced.items():
                 self.sender.produced[topic] = self.sender.produced.get(topic, 0) + records
         for aggregate in self.state_registry.aggregates:
             update(catalogue.WINDOWS_CLOSED, aggregate.windows_closed, aggregate.name)
         copied = await self.standby.seal(self.clients.transaction)
-        self.sealed = await seal([*self._sources(), *copied], self.clients.transaction)
-        by_name = {source.name: source for source in self.state_registry.sources()}
+        self.sealed = await seal_epoch(
+            [*self._get_writable_sources(), *copied], self.clients.transaction
+        )
+        by_name = {source.name: source for source in self.state_registry.list_state_sources()}
         for (name, number), change in self.sealed.changes.items():
             written = (store_key for store_key, row in change.rows if row is not None)
-            self.tasks.look_at_keys(by_name[name], number, written)
+            self.tasks.check_key_partitioning(by_name[name], number, written)
         return self.sealed.records
 
     def apply(self, held: frozenset[Partition]) -> int:
         """Write the committed changes to the stores; return how many rows agents have changed."""
         sealed, self.sealed = self.sealed, None
         if sealed is not None:
-            sealed.placed()
+            sealed.attach_positions()
             self.tasks.apply(sealed, held)
             for topic, records in sealed.records.items():
                 self.context.metrics.update(catalogue.RECORDS_PRODUCED, records, topic)
         self.standby.before_settle()
-        parts = [part for table in self.state_registry.tables() for part in table.parts.values()]
+        parts = [
+            part for table in self.state_registry.list_tables() for part in table.parts.values()
+        ]
         rows = sum(len(part.dirty) for part in parts)
-        for source in (*self._sources(), *self.state_registry.table_joins):
+        for source in (*self._get_writable_sources(), *self.state_registry.table_joins):
             source.settle()
-        keep_cells(parts, int(self.context.settings.state_memory_bytes) // 2)
+        trim_cell_caches(parts, int(self.context.settings.state_memory_bytes) // 2)
         return rows
 
-    def committed(self, ended: EpochEnded) -> None:
-        """Let all parts know that the epoch is committed and applied."""
-        for part in self.parts:
-            part.committed(ended)
+    def notify_committed(self, ended: EpochEnded) -> None:
+        """Notify all listeners that the epoch is committed and applied."""
+        for listener in self.listeners:
+            listener.on_commit(ended)
 
-    async def drop_attempt(self, stamp: Stamp, ended: EpochEnded) -> None:
+    async def drop_attempt(self, attempt_id: AttemptId, ended: EpochEnded) -> None:
         """Drop all table writes, sends, sink rows and buffered records; start new actors."""
         # No limits: those of the aborted epoch would let replayed records through before the next
         # transaction has begun.
         self.gate.close(())
-        self.gate.stamp, self.gate.rejected, self.gate.is_punctuating = stamp, None, False
+        self.gate.attempt_id, self.gate.rejected, self.gate.is_punctuating = attempt_id, None, False
         self.sealed = None
-        for source in self.state_registry.sources():
+        for source in self.state_registry.list_state_sources():
             source.drop()
-        for part in self.parts:
-            part.aborted(ended)
+        for listener in self.listeners:
+            listener.on_abort(ended)
         for cursor in self.gate.cursors:
             cursor.reset()
-        self.inflow.set_back()
-        await self.tasks.earlier.write()
+        self.intake.requeue_uncommitted()
+        await self.tasks.backfill.write_to_tables()
         await self.membership.hooks.replace_actors()
 
-    def position(
+    def rewind_cursors(
         self, offsets: Mapping[Partition, Offset], held: frozenset[Partition]
     ) -> dict[Partition, Offset]:
-        """Set the cursors to the offsets; return those of partitions that no sink holds back."""
+        """Set the cursors to these offsets. Return the offsets of partitions not in ``held``."""
         for partition, offset in offsets.items():
-            for cursor in self.inflow.cursors(partition):
+            for cursor in self.intake.get_cursors(partition):
                 cursor.done[partition] = offset
         return {partition: offset for partition, offset in offsets.items() if partition not in held}
 
-    async def leave(self, partitions: frozenset[Partition]) -> None:
+    async def drop_partitions(self, partitions: frozenset[Partition]) -> None:
         """Close the tasks of revoked partitions and drop their buffered records."""
-        self.inflow.leave(partitions)
-        self.inflow.isolation.policy.forget(partitions)
+        self.intake.drop_partitions(partitions)
+        self.intake.isolation.policy.forget_partitions(partitions)
         for cursor in self.gate.cursors:
-            cursor.leave(partitions)
+            cursor.drop_partitions(partitions)
         await self.tasks.close(partitions)

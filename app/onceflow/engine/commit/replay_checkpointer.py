@@ -1,11 +1,11 @@
-"""Notes what leads back to each moment, if the setting ``keep_past`` asks for it.
+"""Writes the replay checkpoints for point-in-time replay, if ``keep_past`` is set.
 
-`decisions.replay_checkpoints` says what a note has. The next transaction writes the note about an
-epoch, because only then it is known where the changelogs end. A worker that gets other partitions
-writes one at once, so that little is missing when they change their owner.
+`decisions.replay_checkpoints` defines a checkpoint's content. The checkpoint of an epoch is written
+by the next transaction, because only then are the changelog end offsets known. A worker writes one
+immediately when its partitions change, so that a rebalance leaves only a small gap.
 
-Kafka keeps what leads on from a note: compaction leaves the changelogs alone for ``keep_past``, and
-of repartition topics only what is behind the oldest note is deleted.
+Kafka retains the data that a replay needs: changelogs are not compacted for ``keep_past``, and
+repartition topics are truncated only up to the oldest checkpoint.
 """
 
 from __future__ import annotations
@@ -18,82 +18,101 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from onceflow.decisions.replay_checkpoints import Note, Step, decode, encode, oldest_offsets
-from onceflow.engine.clients.context import moments_topic, wall_ms
-from onceflow.engine.clients.topic_creation import TopicPlan
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
+from onceflow.decisions.replay_checkpoints import (
+    ReplayCheckpoint,
+    ReplayStep,
+    decode_checkpoint,
+    encode_checkpoint,
+    oldest_checkpointed_offsets,
+)
+from onceflow.engine.clients.context import replay_checkpoint_topic, wall_ms
+from onceflow.engine.clients.topic_creation import TopicCreationPlan
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.admin import set_topic_configs
-from onceflow.kafka.changelog_reader import LOG_START, poll_on
-from onceflow.kafka.features import Feature
-from onceflow.limits import TOPICS_LOOK_S
+from onceflow.kafka.changelog_reader import LOG_START, poll_until_end
+from onceflow.kafka.features import BrokerFeature
+from onceflow.limits import TOPICS_CHECK_INTERVAL_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.clients.offset_backup import Positions
-    from onceflow.engine.clients.topic_creation import Declarations
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.clients.topic_creation import TopicCreator
     from onceflow.engine.tables.state_registry import StateRegistry
-    from onceflow.engine.tasks.task_manager import Tasks
+    from onceflow.engine.tasks.task_manager import TaskManager
 
 log = EventLogger(__name__)
 
-NOTE_MS: Final = 30_000
-"""How often a worker notes where it is. A replay begins at a note, and after a kill it may lack the
-epochs since the last one."""
+CHECKPOINT_INTERVAL_MS: Final = 30_000
+"""The interval between checkpoints. A replay starts at a checkpoint, and after a kill it may lack
+the epochs since the last one.
+"""
 
 _MOVES_MAX: Final = 20_000
-"""So many moved offsets make a note of about 100 kB; then it is written earlier."""
+"""The number of offset changes (about 100 kB) after which a checkpoint is written early."""
 
-_OLDEST_S: Final = 600.0
-"""How often the oldest note is looked up, before records behind it are deleted."""
+_OLDEST_LOOKUP_S: Final = 600.0
+"""The interval between lookups of the oldest replay checkpoint.
 
-LAG: Final = "min.compaction.lag.ms"
+Repartition records are deleted only up to that checkpoint.
+"""
+
+COMPACTION_LAG_CONFIG: Final = "min.compaction.lag.ms"
 
 
-def moments_plan(keep_past_ms: int) -> TopicPlan:
-    """Return how the topic of notes is made; they are kept a bit longer than they are needed."""
+def plan_checkpoint_topic(keep_past_ms: int) -> TopicCreationPlan:
+    """Return the checkpoint topic's plan. Its retention is ``keep_past`` plus an hour."""
     config = {
         "cleanup.policy": "delete",
         "message.timestamp.type": "LogAppendTime",
         "retention.ms": str(keep_past_ms + 3_600_000),
         "segment.ms": str(max(60_000, keep_past_ms // 10)),
     }
-    return TopicPlan(1, None, config, is_internal=True)
+    return TopicCreationPlan(1, None, config, is_internal=True)
 
 
-def compaction_lags_ms(configs: Mapping[str, Mapping[str, str]]) -> dict[str, int]:
+def get_compaction_lags_ms(configs: Mapping[str, Mapping[str, str]]) -> dict[str, int]:
     """Return how long each of the compacted topics keeps a record that has been overwritten."""
     return {
-        name: int(config.get(LAG, "0"))
+        name: int(config.get(COMPACTION_LAG_CONFIG, "0"))
         for name, config in sorted(configs.items())
         if "compact" in config.get("cleanup.policy", "")
     }
 
 
-def lag_problem(configs: Mapping[str, Mapping[str, str]], keep_ms: int) -> str:
-    """Return which changelogs may be compacted too early, as a clause; empty if there are none."""
-    short = [f"{ms} on {name}" for name, ms in compaction_lags_ms(configs).items() if ms < keep_ms]
-    return f"keep_past needs {LAG}={keep_ms}, but it is {', '.join(short)}" if short else ""
+def describe_compaction_lag_problem(configs: Mapping[str, Mapping[str, str]], keep_ms: int) -> str:
+    """Describe the changelogs that may be compacted too early, or return "" if none may."""
+    short = [
+        f"{ms} on {name}" for name, ms in get_compaction_lags_ms(configs).items() if ms < keep_ms
+    ]
+    return (
+        f"keep_past needs {COMPACTION_LAG_CONFIG}={keep_ms}, but it is {', '.join(short)}"
+        if short
+        else ""
+    )
 
 
-def program_of(app: Any) -> str:
-    """Return a text that changes with the modules of the application.
+def hash_app_source(app: Any) -> str:
+    """Return a hash of the application's source files.
 
-    They are those in the packages of its agents, and those beside these packages. What is installed
-    belongs to the environment, and so does onceflow, which loads some of its modules late.
+    It covers the packages of the agents and the modules next to these packages. Other installed
+    packages belong to the environment and are excluded, as is onceflow, which loads some of its
+    modules late.
     """
     agents = {agent.fun.__module__ for agent in app.agents.values()}
     packages = {name.partition(".")[0] for name in agents} - {"onceflow"}
     loaded = [(name, vars(each).get("__file__")) for name, each in sys.modules.copy().items()]
     files = {name: Path(file) for name, file in loaded if isinstance(file, str)}
-    places = {_place_of(files[name]) for name in packages & files.keys()}
-    places = {each for each in places if each.name not in _INSTALLED}
-    packages |= {n for n, file in files.items() if "." not in n and _place_of(file) in places}
+    places = {_get_import_root(files[name]) for name in packages & files.keys()}
+    places = {each for each in places if each.name not in _SITE_DIRECTORIES}
+    packages |= {
+        n for n, file in files.items() if "." not in n and _get_import_root(file) in places
+    }
     own = {f for n, f in files.items() if n in agents or n.partition(".")[0] in packages}
     found = blake2b(digest_size=6)
     for path in sorted(each for each in own if each.is_file()):
@@ -101,57 +120,58 @@ def program_of(app: Any) -> str:
     return found.hexdigest()
 
 
-_INSTALLED: Final = ("site-packages", "dist-packages")
+_SITE_DIRECTORIES: Final = ("site-packages", "dist-packages")
 
 
-def _place_of(file: Path) -> Path:
-    """Return the directory of a module, or the one that its package lies in."""
+def _get_import_root(file: Path) -> Path:
+    """Return the directory that contains a module or package."""
     return file.parents[1] if file.stem == "__init__" else file.parent
 
 
-class Moments(EndsWithEpoch):
-    """The notes of one worker."""
+class ReplayCheckpointer(EpochListener):
+    """Records the committed epochs of one worker and encodes them as replay checkpoints."""
 
     def __init__(
         self,
-        context: Context,
+        context: WorkerContext,
         state_registry: StateRegistry,
-        clients: Clients,
-        declarations: Declarations,
-        positions: Positions,
-        tasks: Tasks,
+        clients: KafkaClients,
+        topic_creator: TopicCreator,
+        offset_backup: OffsetBackup,
+        tasks: TaskManager,
     ) -> None:
-        self.topic = moments_topic(context.app.conf.id)
+        self.topic = replay_checkpoint_topic(context.app.conf.id)
         self._context = context
         self._state_registry = state_registry
         self._clients = clients
-        self._declarations = declarations
-        self._positions = positions
+        self._topic_creator = topic_creator
+        self._offset_backup = offset_backup
         self._tasks = tasks
-        self._has_begun = self._is_kept = False
+        self._has_begun = self._is_enabled = False
         self._raised_s = 0.0
-        self._program = self._lag_problem = ""
-        self._steps: list[Step] = []
+        self._source_hash = self._lag_problem = ""
+        self._steps: list[ReplayStep] = []
         self._moves = 0
-        self._last: tuple[int, Mapping[Partition, int]] = (0, {})
-        """When the last epoch was committed, and its offsets."""
-        self._noted: tuple[int, Mapping[Partition, int]] = (0, {})
-        """The same of the last note."""
+        self._last_commit: tuple[int, Mapping[Partition, int]] = (0, {})
+        """The time and offsets of the last committed epoch."""
+        self._last_checkpoint: tuple[int, Mapping[Partition, int]] = (0, {})
+        """The time and offsets of the last checkpoint."""
         self._taken: int | None = None
-        """How many steps the open transaction has in a note."""
+        """The number of replay steps in the checkpoint that the open transaction writes, or None.
+        """
         self._oldest: tuple[float, Mapping[Partition, int]] = (float("-inf"), {})
 
-    async def begin(self) -> None:
-        """Let Kafka keep what is needed, before the first partitions are claimed."""
+    async def enable_history(self) -> None:
+        """Configure topic retention for the state history, before any partition is claimed."""
         keep_ms = self._context.settings.keep_past_ms
         if self._has_begun or not keep_ms:
             return
         try:
-            await self._let_keep(keep_ms)
+            await self._configure_retention(keep_ms)
         except Unreachable:
             raise
         except OnceflowError as error:
-            feature = Feature.ALTER_CONFIGS
+            feature = BrokerFeature.ALTER_CONFIGS
             log.warning(
                 LogEvent.PAST_NOT_KEPT,
                 topic=self.topic,
@@ -160,31 +180,37 @@ class Moments(EndsWithEpoch):
                 action=feature.action,
             )
         else:
-            self._is_kept, self._raised_s = True, env.monotonic()
-        self._has_begun, self._program = True, program_of(self._context.app)
+            self._is_enabled, self._raised_s = True, env.monotonic()
+        self._has_begun, self._source_hash = True, hash_app_source(self._context.app)
 
-    async def _let_keep(self, keep_ms: int) -> None:
-        admin, plan = self._clients.admin, moments_plan(keep_ms)
-        self._declarations.plans[self.topic] = plan
-        await self._declarations.require([self.topic])
-        changelogs = {str(each.changelog_topic_name) for each in self._state_registry.sources()}
-        configs = await admin.topic_configs([self.topic, *changelogs])
+    async def _configure_retention(self, keep_ms: int) -> None:
+        admin, plan = self._clients.admin, plan_checkpoint_topic(keep_ms)
+        self._topic_creator.plans[self.topic] = plan
+        await self._topic_creator.require_topics([self.topic])
+        changelogs = {
+            str(each.changelog_topic_name) for each in self._state_registry.list_state_sources()
+        }
+        configs = await admin.fetch_topic_configs([self.topic, *changelogs])
         retention_ms = int(configs.pop(self.topic).get("retention.ms", "-1"))
-        lags_ms = compaction_lags_ms(configs)
-        wanted = {name: {LAG: str(keep_ms)} for name in lags_ms if lags_ms[name] < keep_ms}
+        lags_ms = get_compaction_lags_ms(configs)
+        wanted = {
+            name: {COMPACTION_LAG_CONFIG: str(keep_ms)}
+            for name in lags_ms
+            if lags_ms[name] < keep_ms
+        }
         if 0 <= retention_ms < keep_ms:
             wanted[self.topic] = {"retention.ms": plan.config["retention.ms"]}
         if wanted:
             await set_topic_configs(admin, wanted)
 
-    def check_lags(self, configs: Mapping[str, Mapping[str, str]]) -> None:
-        """Warn if the changelogs, which have these settings now, no longer keep the history.
+    def check_compaction_lags(self, configs: Mapping[str, Mapping[str, str]]) -> None:
+        """Warn if the changelogs' current configs no longer retain the state history.
 
         The setting is not raised again: a tool that manages the topics would revert it again.
         """
-        if not self._is_kept or env.monotonic() < self._raised_s + TOPICS_LOOK_S:
+        if not self._is_enabled or env.monotonic() < self._raised_s + TOPICS_CHECK_INTERVAL_S:
             return  # The settings may be those from before this worker raised them.
-        problem = lag_problem(configs, self._context.settings.keep_past_ms)
+        problem = describe_compaction_lag_problem(configs, self._context.settings.keep_past_ms)
         was_reported, self._lag_problem = problem == self._lag_problem, problem
         if problem and not was_reported:
             log.warning(
@@ -196,62 +222,65 @@ class Moments(EndsWithEpoch):
                 "topics, set it there",
             )
 
-    def take(self, *, is_last: bool) -> bytes | None:
-        """Return a note about the last committed epoch, if it is due; runs beside the event loop.
+    def take_checkpoint(self, *, is_last: bool) -> bytes | None:
+        """Return the encoded checkpoint of the last committed epoch, or None if none is due.
 
-        ``is_last`` says whether partitions are handed over with the transaction that writes it.
+        Runs off the event loop. ``is_last`` says whether partitions are handed over with the
+        transaction that writes it.
         """
-        if not self._is_kept:
+        if not self._is_enabled:
             return None
-        at_ms, offsets = self._last
+        at_ms, offsets = self._last_commit
         is_due = (
             is_last
-            or offsets.keys() != self._noted[1].keys()
-            or wall_ms() - self._noted[0] >= NOTE_MS
+            or offsets.keys() != self._last_checkpoint[1].keys()
+            or wall_ms() - self._last_checkpoint[0] >= CHECKPOINT_INTERVAL_MS
             or self._moves > _MOVES_MAX
         )
         if not (offsets and is_due):
             return None
         self._taken = len(self._steps)
-        return self._note(at_ms, offsets)
+        return self._encode_checkpoint(at_ms, offsets)
 
-    def committed(self, ended: EpochEnded) -> None:
-        """Remember the epoch."""
-        if not self._is_kept:
+    def on_commit(self, ended: EpochEnded) -> None:
+        """Record the committed epoch for the next checkpoint."""
+        if not self._is_enabled:
             return
-        if self._context.succession.frozen:  # Replaying the input would not explain copied entries.
+        if self._context.upgrade.frozen:  # Replaying the input would not explain copied entries.
             self._steps, self._moves, self._taken = [], 0, None
-            self._last = self._noted = 0, {}
+            self._last_commit = self._last_checkpoint = 0, {}
             return
         if self._taken is not None:
             del self._steps[: self._taken]
-            self._noted, self._moves, self._taken = self._last, 0, None
-        self._last = wall_ms(), ended.offsets
-        self._add(self._last[0], ended)
+            self._last_checkpoint, self._moves, self._taken = self._last_commit, 0, None
+        self._last_commit = wall_ms(), ended.offsets
+        self._add_epoch_steps(self._last_commit[0], ended)
 
-    def aborted(self, ended: EpochEnded) -> None:
-        """Write the note of the aborted transaction again."""
+    def on_abort(self, ended: EpochEnded) -> None:
+        """Keep the steps of the aborted checkpoint, so that they are written again."""
         del ended
         self._taken = None
 
-    def _add(self, at_ms: int, ended: EpochEnded) -> None:
-        """Add the epoch to the steps, with the event times before and after it."""
+    def _add_epoch_steps(self, at_ms: int, ended: EpochEnded) -> None:
+        """Append the epoch's offsets to the replay steps, with the watermarks before and after."""
         before: dict[TaskId, Mapping[frozenset[str], int]] = {}
         after: dict[TaskId, Mapping[frozenset[str], int]] = {}
         for task in self._tasks.open.values():
-            if task.clock.reached != task.noted:  # an epoch moved it that was not committed
-                before[task.id] = task.noted = task.clock.reached
-            if task.pending is not None and task.pending.reached != task.noted:
-                after[task.id] = task.noted = task.pending.reached
+            if (
+                task.watermarks.table_watermarks != task.checkpointed
+            ):  # an uncommitted epoch advanced the watermarks
+                before[task.id] = task.checkpointed = task.watermarks.table_watermarks
+            if task.pending is not None and task.pending.table_watermarks != task.checkpointed:
+                after[task.id] = task.checkpointed = task.pending.table_watermarks
         offsets = {at.partition: ended.offsets.get(at.partition, 0) for at in ended.inputs}
         if before:
-            self._steps.append(Step(at_ms, {}, before))
+            self._steps.append(ReplayStep(at_ms, {}, before))
         if offsets or after:
-            self._steps.append(Step(at_ms, offsets, after))
+            self._steps.append(ReplayStep(at_ms, offsets, after))
         self._moves += len(offsets) + len(before) + len(after)
 
-    def _note(self, at_ms: int, committed: Mapping[Partition, int]) -> bytes:
-        """Return the note about the tasks whose partitions were all committed."""
+    def _encode_checkpoint(self, at_ms: int, committed: Mapping[Partition, int]) -> bytes:
+        """Encode a checkpoint of the tasks whose partitions all have committed offsets."""
         open_tasks = [*self._tasks.open.values()]  # the event loop may open others meanwhile
         tasks = [each for each in open_tasks if each.partitions <= committed.keys()]
         tables = {
@@ -259,32 +288,40 @@ class Moments(EndsWithEpoch):
                 task.store.changelog_position(source.name) or 0
             )
             for task in tasks
-            for source in self._state_registry.sources()
+            for source in self._state_registry.list_state_sources()
             if task.store is not None and source.partition_count == task.id.partition_count
         }
-        topics = {n: (at.topic_id, at.partition_count) for n, at in self._positions.topics.items()}
+        topics = {
+            n: (at.topic_id, at.partition_count) for n, at in self._offset_backup.topics.items()
+        }
         offsets = {
             partition: committed[partition] for task in tasks for partition in task.partitions
         }
-        reached = {task.id: task.noted for task in tasks}
-        return encode(Note(at_ms, self._program, topics, offsets, tables, reached, self._steps))
+        reached = {task.id: task.checkpointed for task in tasks}
+        return encode_checkpoint(
+            ReplayCheckpoint(
+                at_ms, self._source_hash, topics, offsets, tables, reached, self._steps
+            )
+        )
 
-    async def delete_read(self, read: Mapping[Partition, int]) -> None:
-        """Delete records of repartition topics that are processed, and that no note leads to."""
-        if self._is_kept:
+    async def delete_processed_records(self, read: Mapping[Partition, int]) -> None:
+        """Delete the processed records of repartition topics that no checkpoint needs."""
+        if self._is_enabled:
             now_s = env.monotonic()
-            if now_s - self._oldest[0] > _OLDEST_S:
-                self._oldest = now_s, await asyncio.to_thread(self._find_oldest, {*read})
+            if now_s - self._oldest[0] > _OLDEST_LOOKUP_S:
+                self._oldest = now_s, await asyncio.to_thread(self._find_oldest_offsets, {*read})
             oldest = self._oldest[1]
             read = {each: min(at, oldest[each]) for each, at in read.items() if each in oldest}
         await self._clients.features.delete_records(read)
 
-    def _find_oldest(self, partitions: set[Partition]) -> Mapping[Partition, int]:
+    def _find_oldest_offsets(self, partitions: set[Partition]) -> Mapping[Partition, int]:
         found: dict[Partition, int] = {}
         with closing(self._clients.open_reader({Partition(self.topic, 0): LOG_START})) as reader:
-            for runs in poll_on(reader):
-                notes = [decode(cast("bytes", value)) for run in runs for value in run.values]
-                found = oldest_offsets(notes) | found
+            for runs in poll_until_end(reader):
+                checkpoints = [
+                    decode_checkpoint(cast("bytes", value)) for run in runs for value in run.values
+                ]
+                found = oldest_checkpointed_offsets(checkpoints) | found
                 if partitions <= found.keys():
                     break
         return found

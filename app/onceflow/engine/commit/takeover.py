@@ -13,29 +13,29 @@ from onceflow.decisions.commit import events as ev
 from onceflow.decisions.commit import takeover as td
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.effects import BeginTakeover
-from onceflow.decisions.commit.marker import KeptPosition, forgotten
-from onceflow.decisions.topic_identity import KnownTopic, changed
-from onceflow.decisions.upgrade.cutover import SILENT
-from onceflow.engine.clients.context import Context
-from onceflow.engine.clients.kafka_clients import log_pending
-from onceflow.engine.joins.table_join import look_back
-from onceflow.engine.tables.global_table import changelogs_of
-from onceflow.engine.tasks.table_backfill import EARLIER_RECORDS_MAX, Lack
+from onceflow.decisions.commit.marker import OffsetBackupRecord, offsets_expired_error
+from onceflow.decisions.topic_identity import KnownTopic, find_unsafe_topic_change
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
+from onceflow.engine.clients.context import WorkerContext
+from onceflow.engine.clients.kafka_clients import log_pending_offsets
+from onceflow.engine.joins.table_join import restart_stale_backfills
+from onceflow.engine.tables.global_table import list_non_global_changelogs
+from onceflow.engine.tasks.table_backfill import BACKFILL_RECORDS_MAX, BackfillRange
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Offset, Partition
-from onceflow.kafka.offsets import Pending, Stability
+from onceflow.kafka.offsets import OffsetsPending, OffsetStability
 from onceflow.observe import catalogue
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.clients.offset_backup import Positions
-    from onceflow.engine.commit.membership import Membership
-    from onceflow.engine.delivery.branch_resolution import BranchSteps
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.commit.membership import GroupMembership
+    from onceflow.engine.delivery.branch_resolution import BranchResolver
     from onceflow.engine.intake.topic_registry import TopicRegistry
     from onceflow.engine.tables.state_registry import StateRegistry
-    from onceflow.engine.tasks.task_manager import Tasks
+    from onceflow.engine.tasks.task_manager import TaskManager
     from onceflow.kafka.admin import TopicDescription
 
 log = EventLogger(__name__)
@@ -45,14 +45,14 @@ log = EventLogger(__name__)
 class TakeoverDriver:
     """One takeover of newly assigned partitions; a rebalance may cancel it at any point."""
 
-    context: Context
+    context: WorkerContext
     state_registry: StateRegistry
     topic_registry: TopicRegistry
-    clients: Clients
-    membership: Membership
-    tasks: Tasks
-    positions: Positions
-    steps: BranchSteps
+    clients: KafkaClients
+    membership: GroupMembership
+    tasks: TaskManager
+    offset_backup: OffsetBackup
+    branch_resolver: BranchResolver
     checks: Sequence[Callable[[], Awaitable[None]]]
     effect: BeginTakeover
 
@@ -61,24 +61,24 @@ class TakeoverDriver:
         self.task: asyncio.Task[Any] | None = None
         """The task that executes `run`; `cancel` cancels it."""
 
-    def _options(self) -> td.TakeoverOptions:
-        succession = self.context.succession
-        is_standby = succession.heard.stage in SILENT
+    def _build_options(self) -> td.TakeoverOptions:
+        upgrade = self.context.upgrade
+        is_standby = upgrade.latest_role.stage in SHADOW_STAGES
         # A standby rebuilds from the earliest offsets, but deferred records will have output.
         is_latest = self.context.app.conf.consumer_auto_offset_reset == "latest"
         return td.TakeoverOptions(
             own=self.context.incarnation,
             reset_policy=self.context.reset_policy,
-            participants=self.steps.participants.configured,
-            followed=self.state_registry.followed,
-            dead=self.tasks.lives.dead(),
+            participants=self.branch_resolver.participants.configured,
+            materialized=self.state_registry.materialized_topics,
+            dead=self.tasks.liveness_files.find_dead_workers(),
             former=self.context.former_incarnations,
-            skipped=succession.plan.passed_over if is_standby else frozenset(),
-            from_end=succession.plan.deferred if is_standby and is_latest else frozenset(),
+            skipped=upgrade.plan.expendable_topics if is_standby else frozenset(),
+            from_end=upgrade.plan.deferred if is_standby and is_latest else frozenset(),
         )
 
     async def run(self) -> None:
-        """Take the partitions over, then post ``TakenOver``.
+        """Take the partitions over, then post ``TakeoverCompleted``.
 
         A takeover can be interrupted at any step, so it starts over whenever Kafka does not answer.
         Other errors end the worker.
@@ -86,23 +86,23 @@ class TakeoverDriver:
         try:
             while True:
                 try:
-                    return await self.clients.answered(self._take_over)
-                except Pending as pending:
-                    log_pending(self.context, pending)
+                    return await self.clients.retry_transient(self._run_takeover_steps)
+                except OffsetsPending as pending:
+                    log_pending_offsets(self.context, pending)
         except asyncio.CancelledError:
             await self.tasks.close(self.effect.partitions)
 
-    async def _take_over(self) -> None:
+    async def _run_takeover_steps(self) -> None:
         # A store that is still open could be stale: another worker may have written since.
         await self.tasks.close(self.effect.partitions)
-        self.tasks.taking_over(self.effect.partitions)
+        self.tasks.report_takeover_started(self.effect.partitions)
         await asyncio.sleep(self.effect.after_s)
         for check in self.checks:
-            await self.clients.answered(check)
-        steps = td.take_over(self.effect.partitions, self._options())
-        event = await self._perform(next(steps))
+            await self.clients.retry_transient(check)
+        steps = td.take_over(self.effect.partitions, self._build_options())
+        event = await self._perform_effect(next(steps))
         while event is not None:
-            event = await self._perform(steps.send(event))
+            event = await self._perform_effect(steps.send(event))
 
     async def cancel(self) -> None:
         """Cancel the takeover and close the stores that it opened."""
@@ -112,65 +112,73 @@ class TakeoverDriver:
         # The task does not close them if it has ended, or never began.
         await self.tasks.close(self.effect.partitions)
 
-    async def _perform(self, effect: td.TakeoverEffect) -> td.TakeoverEvent | None:
+    async def _perform_effect(self, effect: td.TakeoverEffect) -> td.TakeoverEvent | None:
         match effect:
             case td.ReadLastMarkers(partitions):
-                return td.LastMarkersRead(await self._read(partitions, Stability.LATEST))
+                return td.LastMarkersRead(
+                    await self._read_offsets(partitions, OffsetStability.LATEST)
+                )
             case td.ReadStableMarkers():
-                answer = await self._read_stable(effect)
-                if isinstance(answer, td.StillPending):
+                response = await self._read_stable_markers(effect)
+                if isinstance(response, td.OffsetsStillPending):
                     log.error(
                         LogEvent.OFFSETS_PENDING,
-                        partitions=sorted(str(p) for p in answer.partitions),
+                        partitions=sorted(str(p) for p in response.partitions),
                         waited_reads=effect.waited_reads + 1,
                         meaning="an open transaction of a failed worker blocks these offsets; "
                         "this worker waits until that transaction times out, and no data is lost",
                         action="if this lasts longer than the transaction timeout, run 'onceflow "
                         "txn end-forgotten MODULE:APP'",
                     )
-                return answer
+                return response
             case td.ReadLogBounds(partitions):
-                return await self._read_bounds(partitions)
+                return await self._read_log_bounds(partitions)
             case td.RestoreTasks(partitions):
-                self.tasks.taken_over(partitions, self._fenced)
+                self.tasks.log_takeover_done(partitions, self._fenced)
                 await self.tasks.restore(partitions)
-                return td.Restored()
+                return td.TasksRestored()
             case td.ReadyToClaim() | td.TakeoverFailed():
-                await self._report(effect)
+                await self._report_result(effect)
             case (
                 bs.FenceIncarnations()
                 | bs.ListBranches()
                 | bs.ReadAllMarkers()
                 | bs.FinishBranches()
-                | bs.RaiseMarkers()
+                | bs.FenceMarkerRows()
                 | bs.ReadMarkerRows()
             ):
-                return await self._step(effect)
+                return await self._perform_sink_recovery_step(effect)
             case _:
                 assert_never(effect)
         return None
 
-    async def _report(self, effect: td.ReadyToClaim | td.TakeoverFailed) -> None:
+    async def _report_result(self, effect: td.ReadyToClaim | td.TakeoverFailed) -> None:
         match effect:
             case td.ReadyToClaim(starts, settled):
                 await self.membership.hooks.assignments_applied()
-                self.steps.ledger.all_ended(settled)
-                kept = await self._kept(starts)
-                error = self._changed(starts) or await self._set_back(starts, kept)
+                self.branch_resolver.reports.report_all_ended(settled)
+                backups = await self._read_offset_backups(starts)
+                error = self._detect_topic_changes(starts) or await self._detect_offset_rewind(
+                    starts, backups
+                )
                 if error is not None:
                     self.context.fail(error)
                     return
-                await self._read_earlier(starts, kept)
-                look_back(self.state_registry.table_joins, self.context.partition_counts, starts)
-                self.tasks.lives.begin(self.context.incarnation)
-                self.context.crash(CrashPoint.BEFORE_CLAIM)
-                self.membership.failures.policy.claimed(starts)
-                delays_ms = {each: at.delay_ms for each, at in kept.items()}
-                self.tasks.clocks.claimed(starts, delays_ms)
-                self.positions.first_offsets |= {
+                await self._backfill_tables(starts, backups)
+                restart_stale_backfills(
+                    self.state_registry.table_joins, self.context.partition_counts, starts
+                )
+                self.tasks.liveness_files.register(self.context.incarnation)
+                self.context.hit_crash_point(CrashPoint.BEFORE_CLAIM)
+                self.membership.failures.policy.on_claimed(starts)
+                delays_ms = {each: at.delay_ms for each, at in backups.items()}
+                self.tasks.watermarks.restore_watermarks(starts, delays_ms)
+                self.offset_backup.first_offsets |= {
                     each: at.offset if at.is_first else None for each, at in starts.items()
                 }
-                self.steps.inbox.post(ev.TakenOver(self.effect.assignment, starts))
+                self.branch_resolver.inbox.post(
+                    ev.TakeoverCompleted(self.effect.assignment, starts)
+                )
             case td.TakeoverFailed(message, exit_code, heuristic):
                 error = DataAtRisk(message)
                 error.exit_code = exit_code
@@ -179,39 +187,45 @@ class TakeoverDriver:
                     if heuristic is not None:
                         log.critical(LogEvent.HEURISTIC_OUTCOME, error=message)
                         self.context.metrics.update(catalogue.HEURISTIC_OUTCOMES, 1)
-                        await self.steps.ledger.contradicted(heuristic)
+                        await self.branch_resolver.reports.report_contradiction(heuristic)
                 finally:
                     self.context.fail(error)
 
-    def _changed(self, starts: Mapping[Partition, ev.Start]) -> DataAtRisk | None:
-        """Return the error if topics are not as the application left them.
+    def _detect_topic_changes(
+        self, starts: Mapping[Partition, ev.StartPosition]
+    ) -> DataAtRisk | None:
+        """Return an error if topics were recreated or repartitioned since the application last ran.
 
-        Without tables and offsets nothing belongs to a former topic.
+        A topic is ignored if the app has no state and no commit marker for it.
         """
-        context, positions, growth = self.context, self.positions, self.context.growth
+        context, backup, rescale = self.context, self.offset_backup, self.context.rescale
         begun = {partition.topic for partition, start in starts.items() if not start.is_new}
         present = {
             name: topic
-            for name, topic in positions.topics.items()
-            if self.state_registry.sources() or name in begun
+            for name, topic in backup.topics.items()
+            if self.state_registry.list_state_sources() or name in begun
         }
-        grown = {} if growth is None else growth.settled
-        changelogs = changelogs_of(self.state_registry)
-        return changed(context.app.conf.id, positions.known_topics, present, changelogs, grown)
+        rescaled = {} if rescale is None else rescale.completed_topics
+        changelogs = list_non_global_changelogs(self.state_registry)
+        return find_unsafe_topic_change(
+            context.app.conf.id, backup.known_topics, present, changelogs, rescaled
+        )
 
-    async def _set_back(
-        self, starts: Mapping[Partition, ev.Start], kept: Mapping[Partition, KeptPosition]
+    async def _detect_offset_rewind(
+        self,
+        starts: Mapping[Partition, ev.StartPosition],
+        backups: Mapping[Partition, OffsetBackupRecord],
     ) -> DataAtRisk | None:
-        """Return the error if another tool has set offsets back, below what the tables have."""
-        for partition, at in sorted(kept.items()):
+        """Return an error if another tool rewound the offsets, so that tables would count twice."""
+        for partition, at in sorted(backups.items()):
             start = starts[partition]
             if (
                 start.is_new
                 and at.metadata
                 and start.offset < at.offset
-                and self.state_registry.sources()
+                and self.state_registry.list_state_sources()
             ):
-                now = await self._read(frozenset({partition}), Stability.LATEST)
+                now = await self._read_offsets(frozenset({partition}), OffsetStability.LATEST)
                 if now[partition].marker is not None:
                     continue  # Another worker has claimed it since; Kafka will reject our claim.
                 name = f"{partition.topic}:{partition.number}"
@@ -225,26 +239,35 @@ class TakeoverDriver:
                 )
         return None
 
-    async def _read_earlier(
-        self, starts: Mapping[Partition, ev.Start], kept: Mapping[Partition, KeptPosition]
+    async def _backfill_tables(
+        self,
+        starts: Mapping[Partition, ev.StartPosition],
+        backups: Mapping[Partition, OffsetBackupRecord],
     ) -> None:
-        """Let tables catch up on records from before they followed a topic; warn of too many."""
-        followed = sorted([each for each in starts if each.topic in self.state_registry.followed])
-        read = partial(self.clients.admin.watermarks, followed)
-        marks = await self.clients.answered(read) if followed else {}
-        passed = {each: starts[each] for each in followed if starts[each].offset != marks[each].low}
-        missed: dict[Partition, Lack] = {}
-        room = EARLIER_RECORDS_MAX
+        """Fill newly declared tables with records that the app has already consumed.
+
+        If that is not possible, log a warning.
+        """
+        materialized = sorted(
+            [each for each in starts if each.topic in self.state_registry.materialized_topics]
+        )
+        read = partial(self.clients.admin.fetch_watermarks, materialized)
+        marks = await self.clients.retry_transient(read) if materialized else {}
+        passed = {
+            each: starts[each] for each in materialized if starts[each].offset != marks[each].low
+        }
+        missed: dict[Partition, BackfillRange] = {}
+        budget = BACKFILL_RECORDS_MAX
         for partition, start in passed.items():
             since, topic = marks[partition].low, partition.topic
-            complete = kept[partition].tables if partition in kept else None
-            tables = self.tasks.late_followers(partition, complete)
+            complete = backups[partition].tables if partition in backups else None
+            tables = self.tasks.find_tables_to_backfill(partition, complete)
             if not tables:
                 continue
             records = (start.offset - since) * len(tables)
-            if records <= room and topic not in self.topic_registry.naming:
-                room -= records
-                missed[partition] = Lack(tables, since, start.offset)
+            if records <= budget and topic not in self.topic_registry.schema_topics:
+                budget -= records
+                missed[partition] = BackfillRange(tables, since, start.offset)
                 continue
             for table in tables:
                 log.warning(
@@ -255,86 +278,96 @@ class TakeoverDriver:
                     meaning="the table lacks the records before this offset, which the "
                     "application consumed before the table was materialized from this topic",
                 )
-        await self.tasks.earlier.read(missed)
-        await self.tasks.earlier.write()
+        await self.tasks.backfill.read_missed_records(missed)
+        await self.tasks.backfill.write_to_tables()
 
-    async def _kept(self, starts: Mapping[Partition, ev.Start]) -> dict[Partition, KeptPosition]:
-        """Return the last positions of partitions that tables follow, or that have a clock.
+    async def _read_offset_backups(
+        self, starts: Mapping[Partition, ev.StartPosition]
+    ) -> dict[Partition, OffsetBackupRecord]:
+        """Read the offset backups of partitions that are materialized or have a watermark.
 
-        Also of those without a marker: another program may have committed their offsets. The first
-        takeover always reads them, because the notes about topics lie there too.
+        Partitions without a marker are included, because another program may have committed their
+        offsets. The first takeover always reads the backup topic, which also holds the metadata
+        records about topics.
         """
         partitions = frozenset(
             partition
             for partition, start in starts.items()
-            if partition.topic in self.state_registry.followed
+            if partition.topic in self.state_registry.materialized_topics
             or start.is_new
-            or (self.context.has_event_time and start.clock is not None)
+            or (self.context.has_event_time and start.watermark is not None)
         )
-        while partitions or not self.positions.has_read:
+        while partitions or not self.offset_backup.has_read_topic:
             try:
-                return await self.clients.answered(lambda: self.positions.last(partitions))
-            except Pending as pending:  # by another worker that died; it is fenced or times out
-                self.context.trouble.note(pending)
+                return await self.clients.retry_transient(
+                    lambda: self.offset_backup.read_last_positions(partitions)
+                )
+            except (
+                OffsetsPending
+            ) as pending:  # by another worker that died; it is fenced or times out
+                self.context.transient_errors.record(pending)
         return {}
 
-    async def _step(self, effect: bs.BranchEffect) -> td.TakeoverEvent:
-        """Perform a step of branch resolution, which the regular scan performs as well."""
-        answer = await self.steps.perform(effect)
+    async def _perform_sink_recovery_step(self, effect: bs.BranchEffect) -> td.TakeoverEvent:
+        """Perform one step of resolving the prepared sink transactions of previous owners."""
+        response = await self.branch_resolver.perform(effect)
         if isinstance(effect, bs.FenceIncarnations):
-            self.tasks.lives.forget(effect.incarnations)
+            self.tasks.liveness_files.remove_files(effect.incarnations)
             self._fenced.extend(sorted(effect.incarnations))
-            self.context.crash(CrashPoint.AFTER_FENCE)
-        elif isinstance(answer, bs.BranchesListed) and answer.branches:
-            self.context.crash(CrashPoint.AFTER_LIST)
-        return answer
+            self.context.hit_crash_point(CrashPoint.AFTER_FENCE)
+        elif isinstance(response, bs.BranchesListed) and response.branches:
+            self.context.hit_crash_point(CrashPoint.AFTER_LIST)
+        return response
 
-    async def _read_stable(
+    async def _read_stable_markers(
         self, effect: td.ReadStableMarkers
-    ) -> td.StableMarkersRead | td.StillPending:
+    ) -> td.StableMarkersRead | td.OffsetsStillPending:
         await asyncio.sleep(effect.after_s)
         try:
-            markers = await self._read(effect.partitions, Stability.STABLE)
-        except Pending as pending:
-            self.context.trouble.note(pending)
-            return td.StillPending(pending.partitions)
+            markers = await self._read_offsets(effect.partitions, OffsetStability.STABLE)
+        except OffsetsPending as pending:
+            self.context.transient_errors.record(pending)
+            return td.OffsetsStillPending(pending.partitions)
         if any(at.offset is None and at.marker is None for at in markers.values()):
-            await self._require_new()
+            await self._check_offsets_not_expired()
         return td.StableMarkersRead(markers)
 
-    async def _require_new(self) -> None:
-        """Check that partitions without offsets are new, and were not forgotten by Kafka.
+    async def _check_offsets_not_expired(self) -> None:
+        """Raise if the app has run before, but Kafka has expired its committed offsets.
 
-        An application that could not keep its positions in a topic still has its changelogs. They
+        An application that could not write an offset backup still has its changelogs. They
         are read before the offsets, because a worker claims its partitions before it writes there.
         """
         context, clients = self.context, self.clients
-        topics = {name: self.positions.topics[name] for name in changelogs_of(self.state_registry)}
-        ends = await clients.admin.end_offsets(_partitions(topics))
+        topics = {
+            name: self.offset_backup.topics[name]
+            for name in list_non_global_changelogs(self.state_registry)
+        }
+        ends = await clients.admin.fetch_end_offsets(_list_partitions(topics))
         written = sorted({partition.topic for partition, end in ends.items() if end})
         if not written:
             return
-        read = _partitions(await clients.admin.topics(context.partition_counts))
+        read = _list_partitions(await clients.admin.describe_topics(context.partition_counts))
         try:
-            found = await clients.read_offsets(read, Stability.STABLE)
-        except Pending:
+            found = await clients.read_offsets(read, OffsetStability.STABLE)
+        except OffsetsPending:
             return  # A worker has an open transaction.
         if not any(at.offset is not None or at.marker for at in found.values()):
-            raise forgotten(context.app.conf.id, written)
+            raise offsets_expired_error(context.app.conf.id, written)
 
-    async def _read_bounds(self, partitions: frozenset[Partition]) -> td.LogBoundsRead:
-        marks = await self.clients.admin.watermarks(partitions)
+    async def _read_log_bounds(self, partitions: frozenset[Partition]) -> td.LogBoundsRead:
+        marks = await self.clients.admin.fetch_watermarks(partitions)
         bounds = {p: td.LogBounds(Offset(m.low), Offset(m.high)) for p, m in marks.items()}
         return td.LogBoundsRead(bounds)
 
-    async def _read(
-        self, partitions: frozenset[Partition], stability: Stability
+    async def _read_offsets(
+        self, partitions: frozenset[Partition], stability: OffsetStability
     ) -> dict[Partition, Any]:
         clients = self.clients
-        return await clients.answered(lambda: clients.read_offsets(partitions, stability))
+        return await clients.retry_transient(lambda: clients.read_offsets(partitions, stability))
 
 
-def _partitions(topics: Mapping[str, TopicDescription | KnownTopic]) -> frozenset[Partition]:
+def _list_partitions(topics: Mapping[str, TopicDescription | KnownTopic]) -> frozenset[Partition]:
     return frozenset(
         Partition(name, number)
         for name, topic in topics.items()

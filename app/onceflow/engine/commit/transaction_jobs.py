@@ -1,12 +1,12 @@
 """The blocking calls of Kafka transactions.
 
 Each job runs on the transaction thread and posts its result as an event. `epoch_driver` starts at
-most one at a time. No job gives up: a call that times out spends its producer, and is abandoned
-with it. So a call is bound to its producer, and shares no result with later transactions.
+most one at a time. A call that times out makes its producer unusable, and is abandoned with it. So
+a call is bound to its producer, and shares no result with later transactions.
 
-Offsets travel beside the last records. librdkafka sends a request per partition, at most five per
-round trip to each broker, and a broker handles those of a connection one at a time. So transactions
-with many partitions take longer; app/docs/speed.md has the formula.
+Offsets are sent concurrently with the last records. librdkafka sends a request per partition, at
+most five per round trip to each broker, and a broker handles those of a connection one at a time.
+So transactions with many partitions take longer; app/docs/speed.md has the formula.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from typing import TYPE_CHECKING
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.commit.marker import Handover
+from onceflow.decisions.commit.marker import ReleaseState
 from onceflow.decisions.commit.offset_tracking import EpochKind, PendingTransaction
 from onceflow.engine.clients.context import wall_ms
-from onceflow.engine.clients.kafka_clients import log_pending
-from onceflow.engine.clients.offset_backup import WorkerPlace, record_of
-from onceflow.engine.clients.upgrade_metadata import manifest_note
-from onceflow.engine.clients.upgrade_role import begun_note
-from onceflow.engine.execution.epoch_inbox import EpochEnded, Inbox
-from onceflow.engine.tables.global_table import changelogs_of
+from onceflow.engine.clients.kafka_clients import log_pending_offsets
+from onceflow.engine.clients.offset_backup import WorkerEndpoint, encode_backup_record
+from onceflow.engine.clients.upgrade_metadata import build_manifest_record
+from onceflow.engine.clients.upgrade_role import build_version_info_record
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochInbox
+from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
@@ -38,8 +38,8 @@ from onceflow.errors import (
     TransactionAborted,
 )
 from onceflow.ids import CommitEpoch, Partition
-from onceflow.kafka.offsets import Pending, Stability
-from onceflow.kafka.producer import EndOutcome, EndResult, ProducerFull, TransactionalProducer
+from onceflow.kafka.offsets import OffsetsPending, OffsetStability
+from onceflow.kafka.producer import ProducerFull, TransactionalProducer, TxnEndOutcome, TxnEndResult
 from onceflow.kafka.threads import CallTimedOut
 from onceflow.limits import COMMIT_S_MAX, FLUSH_S_MAX, SEND_OFFSETS_S_MAX
 from onceflow.observe.catalogue import TransactionOutcome
@@ -48,12 +48,12 @@ from onceflow.observe.logs import EventLogger
 from onceflow.observe.status_snapshot import EndedEpoch
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.clients.offset_backup import Positions
-    from onceflow.engine.commit.membership import Membership
-    from onceflow.engine.commit.replay_checkpointer import Moments
-    from onceflow.engine.failures.txn_error_attribution import Refusals
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.commit.membership import GroupMembership
+    from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
+    from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
     from onceflow.engine.tables.state_registry import StateRegistry
 
 log = EventLogger(__name__)
@@ -62,60 +62,63 @@ _COMMIT_S = SEND_OFFSETS_S_MAX + FLUSH_S_MAX + COMMIT_S_MAX
 
 
 @dataclass(slots=True)
-class CommitCalls:
+class CommitCallState:
     """The state that the calls of one commit share on the transaction thread.
 
     Fields:
-        unsent: the event to report unless the offsets are in the transaction.
-        refused: why brokers refused a part of the transaction.
+        unsent: the failure event of the offset send, or None if the send succeeded.
+        rejection: the error with which brokers rejected a part of the transaction.
     """
 
     commit_epoch: CommitEpoch
     transaction: TransactionalProducer
     unsent: ev.EpochEvent | None = None
-    refused: OnceflowError | None = None
+    rejection: OnceflowError | None = None
 
 
 @dataclass(eq=False)
 class TransactionJobs:
     """Begins, commits and aborts the transactions of epochs."""
 
-    context: Context
+    context: WorkerContext
     state_registry: StateRegistry
-    clients: Clients
-    inbox: Inbox
-    membership: Membership
-    positions: Positions
-    moments: Moments
-    refusals: Refusals
+    clients: KafkaClients
+    inbox: EpochInbox
+    membership: GroupMembership
+    offset_backup: OffsetBackup
+    checkpointer: ReplayCheckpointer
+    txn_errors: TransactionErrorHandler
 
     def __post_init__(self) -> None:
         self.phases: dict[str, float] = {}
         self.begun = CommitEpoch(0)
-        self._is_shown = False
+        self._is_reported = False
 
     async def begin(self, effect: fx.BeginTransaction) -> None:
-        """Begin a transaction on the producer whose turn it is."""
-        if self.refusals.is_fenced:
-            self.aborted()
+        """Switch to the other producer and begin a transaction on it."""
+        if self.txn_errors.is_fenced:
+            self.record_abort()
         self.begun = effect.commit_epoch
-        self.positions.report = None
-        self.context.succession.adopt()
-        self._is_shown = self.refusals.is_fenced = False
-        self.clients.take_turns()
+        self.offset_backup.report = None
+        self.context.upgrade.adopt_latest_role()
+        self._is_reported = self.txn_errors.is_fenced = False
+        self.clients.alternate_producer()
         await self.clients.begin_transaction()
-        self.context.metrics.transaction_empty()
+        self.context.metrics.mark_transaction_empty()
 
-    def ended(self, outcome: TransactionOutcome) -> EpochEnded:
-        """Return how the epoch ended, and show it, once."""
-        inputs, closed_s = self.membership.inflow.inputs, self.phases.pop("closed", 0.0)
+    def record_epoch_end(self, outcome: TransactionOutcome) -> EpochEnded:
+        """Report the end of the epoch to the metrics and the status page.
+
+        Repeated calls for one epoch report nothing. Every call returns an `EpochEnded`.
+        """
+        inputs, closed_s = self.membership.intake.inputs, self.phases.pop("closed", 0.0)
         offsets, busy = self.inbox.machine.committed_offsets, [*inputs.busy]
-        records, phases = inputs.committed(offsets), dict(self.phases)
+        records, phases = inputs.discard_committed(offsets), dict(self.phases)
         self.phases.clear()
-        if not self._is_shown:
-            self._is_shown = True
-            self.context.metrics.commit_finished(outcome, phases, closed_s)
-            self.context.board.ended(
+        if not self._is_reported:
+            self._is_reported = True
+            self.context.metrics.record_epoch_end(outcome, phases, closed_s)
+            self.context.status_board.record_epoch(
                 EndedEpoch(
                     number=self.begun,
                     outcome=outcome.value,
@@ -128,42 +131,54 @@ class TransactionJobs:
             )
         return EpochEnded(self.begun, offsets, busy)
 
-    def aborted(self) -> EpochEnded:
-        """Return how an epoch ended that was aborted or fenced, and show it, once."""
-        is_fenced = self.refusals.is_fenced
-        return self.ended(TransactionOutcome.FENCED if is_fenced else TransactionOutcome.ABORTED)
+    def record_abort(self) -> EpochEnded:
+        """Report the epoch as aborted or fenced, once, and return its `EpochEnded`."""
+        is_fenced = self.txn_errors.is_fenced
+        return self.record_epoch_end(
+            TransactionOutcome.FENCED if is_fenced else TransactionOutcome.ABORTED
+        )
 
-    async def finish(self, effect: fx.CommitTransaction) -> None:
+    async def commit_transaction(self, effect: fx.CommitTransaction) -> None:
         """Send the offsets, flush and commit; post the outcome."""
-        before, after = _handover_points(self.inbox.machine.on_the_way)
+        before, after = _get_handover_crash_points(self.inbox.machine.pending_transaction)
         if before is not None:
-            self.context.crash(before)
-        calls = CommitCalls(effect.commit_epoch, self.clients.transaction)
+            self.context.hit_crash_point(before)
+        calls = CommitCallState(effect.commit_epoch, self.clients.transaction)
         try:
-            answer = await self._commit_on_thread(calls, effect)
+            event = await self._commit_on_thread(calls, effect)
         except CallTimedOut as error:
             if error.has_begun:
-                answer = self._ended(calls, EndResult(EndOutcome.UNKNOWN, True, _COMMIT_S, error))
+                event = self._build_outcome_event(
+                    calls, TxnEndResult(TxnEndOutcome.UNKNOWN, True, _COMMIT_S, error)
+                )
             else:
-                answer = self.producer_lost(effect.commit_epoch, error)
+                event = self.report_producer_lost(effect.commit_epoch, error)
         else:
-            if calls.refused is not None:
-                answer = await self.refusals.blame(effect.commit_epoch, calls.refused)
+            if calls.rejection is not None:
+                event = await self.txn_errors.attribute_failure(
+                    effect.commit_epoch, calls.rejection
+                )
         if after is not None:
-            self.context.crash(after)
-        self.inbox.post(answer)
+            self.context.hit_crash_point(after)
+        self.inbox.post(event)
 
     async def _commit_on_thread(
-        self, calls: CommitCalls, effect: fx.CommitTransaction
+        self, calls: CommitCallState, effect: fx.CommitTransaction
     ) -> ev.EpochEvent:
-        """Return the result of `decide`; a `CallTimedOut` is also about that call."""
+        """Send the offsets, flush and commit on the transaction thread. Return the outcome.
+
+        Only a timeout of `flush_and_commit` raises `CallTimedOut`.
+        """
         thread = self.clients.transaction_thread
-        # The thread gets both calls at once: on a busy machine it takes milliseconds to ask the
-        # event loop in between. The first has its own bound, because it alone may never return.
+        # The thread gets both calls at once: on a busy machine it takes milliseconds to return to
+        # the event loop in between. The first has its own timeout, because it alone may never
+        # return.
         sent = asyncio.ensure_future(
             thread.run(self.send_offsets, calls, effect, timeout_s=SEND_OFFSETS_S_MAX)
         )
-        decided = asyncio.ensure_future(thread.run(self.decide, calls, timeout_s=_COMMIT_S))
+        decided = asyncio.ensure_future(
+            thread.run(self.flush_and_commit, calls, timeout_s=_COMMIT_S)
+        )
         try:
             with suppress(CallTimedOut):
                 await sent
@@ -171,57 +186,68 @@ class TransactionJobs:
         finally:
             decided.cancel()  # withdraws the call if this job is cancelled
 
-    def send_offsets(self, calls: CommitCalls, effect: fx.CommitTransaction) -> None:
-        """Send offsets and markers, on the transaction thread; `decide` returns a failure."""
+    def send_offsets(self, calls: CommitCallState, effect: fx.CommitTransaction) -> None:
+        """Send offsets and markers on the transaction thread. A failure is stored in ``calls``, for
+        `flush_and_commit` to return.
+        """
         calls.unsent = ev.SendFailed(effect.commit_epoch, ev.SendFailure.FATAL)
-        calls.unsent = self._send_offsets(calls, effect)
+        calls.unsent = self._try_send_offsets(calls, effect)
 
-    def _send_offsets(
-        self, calls: CommitCalls, effect: fx.CommitTransaction
+    def _try_send_offsets(
+        self, calls: CommitCallState, effect: fx.CommitTransaction
     ) -> ev.EpochEvent | None:
         started_s = env.monotonic()
         try:
-            self.context.crash(CrashPoint.BEFORE_SEND_OFFSETS)
-            self._keep(calls.transaction, effect)
+            self.context.hit_crash_point(CrashPoint.BEFORE_SEND_OFFSETS)
+            self._produce_metadata(calls.transaction, effect)
         except OnceflowError as error:
-            return self._send_failed(calls, error)
+            return self._build_failure_event(calls, error)
         try:
             calls.transaction.send_offsets(
                 [(p, at.offset, at.metadata) for p, at in effect.offsets.items()],
                 self.membership.group_metadata[effect.membership],
             )
-            self.context.crash(CrashPoint.AFTER_SEND_OFFSETS)
+            self.context.hit_crash_point(CrashPoint.AFTER_SEND_OFFSETS)
         except TransactionAborted as error:
-            self.context.trouble.note(error)
-            return ev.OffsetsRefused(effect.commit_epoch)
+            self.context.transient_errors.record(error)
+            return ev.OffsetsRejected(effect.commit_epoch)
         except OnceflowError as error:
-            return self._send_failed(calls, error)
+            return self._build_failure_event(calls, error)
         self.phases["offsets"] = env.monotonic() - started_s
         return None
 
-    def _keep(self, transaction: TransactionalProducer, effect: fx.CommitTransaction) -> None:
-        """Produce the positions and notes that belong to this commit; there are rarely any."""
-        positions, tasks = self.positions, self.membership.tasks
+    def _produce_metadata(
+        self, transaction: TransactionalProducer, effect: fx.CommitTransaction
+    ) -> None:
+        """Produce the commit's offset backups, metadata records and replay checkpoint, if any."""
+        backup, tasks = self.offset_backup, self.membership.tasks
         due: list[tuple[str, bytes | None, bytes | None, int]] = [
-            (positions.topic, record.value, record.key, 0)
-            for record in positions.records(
-                effect.offsets, tasks.complete_followers, tasks.clocks.delay_ms
+            (backup.topic, record.value, record.key, 0)
+            for record in backup.build_position_records(
+                effect.offsets, tasks.list_tables_without_gaps, tasks.watermarks.measured_delay_ms
             )
         ]
-        pending = self.inbox.machine.on_the_way
+        pending = self.inbox.machine.pending_transaction
         is_claim = pending is not None and pending.kind is EpochKind.CLAIM
-        notes = positions.notes(tasks.scattered, self._place() if is_claim else None)
-        due += [(positions.topic, note.value, note.key, 0) for note in notes]
-        if is_claim and positions.is_kept:
-            succession = self.context.succession
-            for note in (begun_note(succession.begun), manifest_note(succession.manifest)):
-                record = record_of(*note)
-                due.append((positions.topic, record.value, record.key, 0))
+        metadata = backup.build_metadata_records(
+            tasks.scattered, self._describe_worker() if is_claim else None
+        )
+        due += [(backup.topic, entry.value, entry.key, 0) for entry in metadata]
+        if is_claim and backup.is_enabled:
+            upgrade = self.context.upgrade
+            for entry in (
+                build_version_info_record(upgrade.version_info),
+                build_manifest_record(upgrade.manifest),
+            ):
+                record = encode_backup_record(*entry)
+                due.append((backup.topic, record.value, record.key, 0))
         is_release = pending is not None and pending.kind is EpochKind.RELEASE
-        if (moment := self.moments.take(is_last=is_release)) is not None:
-            due.append((self.moments.topic, moment, None, 0))
+        if (checkpoint := self.checkpointer.take_checkpoint(is_last=is_release)) is not None:
+            due.append((self.checkpointer.topic, checkpoint, None, 0))
         if is_claim:
-            due += [note for join in self.state_registry.table_joins for note in join.overdue]
+            due += [
+                entry for join in self.state_registry.table_joins for entry in join.backfill_records
+            ]
         for record in due:
             try:
                 transaction.produce(*record)
@@ -229,26 +255,26 @@ class TransactionJobs:
                 transaction.flush(FLUSH_S_MAX)
                 transaction.produce(*record)
 
-    def _place(self) -> WorkerPlace:
-        """Return where this worker is reached."""
+    def _describe_worker(self) -> WorkerEndpoint:
+        """Return this worker's name, URLs and changelog topics, for routing queries."""
         context, conf = self.context, self.context.app.conf
         web_url = str(conf.canonical_url) if conf.web_enabled else ""
         name = context.settings.worker_id or context.incarnation
-        tables = (*sorted(changelogs_of(self.state_registry)),)
-        return WorkerPlace(name, context.incarnation, context.http_url, web_url, tables)
+        tables = (*sorted(list_non_global_changelogs(self.state_registry)),)
+        return WorkerEndpoint(name, context.incarnation, context.http_url, web_url, tables)
 
-    def decide(self, calls: CommitCalls) -> ev.EpochEvent:
-        """Flush and commit, on the transaction thread; return how it or the offsets ended."""
+    def flush_and_commit(self, calls: CommitCallState) -> ev.EpochEvent:
+        """Flush and commit on the transaction thread. Return the outcome or a send failure."""
         if calls.unsent is not None:
             return calls.unsent
-        transaction, crash = calls.transaction, self.context.crash
+        transaction, crash = calls.transaction, self.context.hit_crash_point
         started_s = env.monotonic()
         try:
             crash(CrashPoint.BEFORE_FLUSH)
             transaction.flush(FLUSH_S_MAX)
             crash(CrashPoint.AFTER_FLUSH)
         except OnceflowError as error:
-            return self._send_failed(calls, error)
+            return self._build_failure_event(calls, error)
         self.phases["flush"] = env.monotonic() - started_s
         crash(CrashPoint.BEFORE_COMMIT)
         if self.context.ended is not None:
@@ -257,17 +283,19 @@ class TransactionJobs:
         result = transaction.commit_transaction(COMMIT_S_MAX)
         crash(CrashPoint.AFTER_COMMIT)
         self.phases["commit"] = env.monotonic() - started_s
-        if result.outcome is EndOutcome.ABORTABLE and result.error is not None:
-            return self._send_failed(calls, result.error)
-        return self._ended(calls, result)
+        if result.outcome is TxnEndOutcome.ABORTABLE and result.error is not None:
+            return self._build_failure_event(calls, result.error)
+        return self._build_outcome_event(calls, result)
 
-    def _ended(self, calls: CommitCalls, result: EndResult) -> ev.TransactionEnded:
-        """Return the event for a commit; log it if only the markers can show its outcome."""
+    def _build_outcome_event(
+        self, calls: CommitCallState, result: TxnEndResult
+    ) -> ev.TransactionEnded:
+        """Return the event for a commit's result, and log a fenced or unknown outcome."""
         commit_epoch = calls.commit_epoch
-        if result.outcome is EndOutcome.FENCED:
+        if result.outcome is TxnEndOutcome.FENCED:
             error = result.error or Fenced("the producer was fenced during a commit")
-            self.refusals.fenced(commit_epoch, error)
-        elif result.outcome is EndOutcome.UNKNOWN:
+            self.txn_errors.report_fenced(commit_epoch, error)
+        elif result.outcome is TxnEndOutcome.UNKNOWN:
             log.warning(
                 LogEvent.OUTCOME_UNKNOWN,
                 commit_epoch=commit_epoch,
@@ -276,20 +304,24 @@ class TransactionJobs:
                 meaning="the response to a commit was lost; the worker replaces the producer and "
                 "reads the commit markers to find out whether the commit succeeded",
             )
-        return ev.TransactionEnded(commit_epoch, _outcome(result), result.spent)
+        return ev.TransactionEnded(
+            commit_epoch, _to_commit_outcome(result), result.is_producer_unusable
+        )
 
-    def _send_failed(self, calls: CommitCalls, error: OnceflowError) -> ev.SendFailed:
-        self.context.trouble.note(error)
+    def _build_failure_event(self, calls: CommitCallState, error: OnceflowError) -> ev.SendFailed:
+        self.context.transient_errors.record(error)
         if isinstance(error, (TransactionAborted, SerializationError, ConfigError)):
-            # The delivery reports name the refused sends.
-            calls.refused = calls.transaction.explain()
+            # The delivery reports name the rejected sends.
+            calls.rejection = calls.transaction.diagnose_failure()
             return ev.SendFailed(calls.commit_epoch, ev.SendFailure.ABORTABLE)
-        return self.producer_lost(calls.commit_epoch, error)
+        return self.report_producer_lost(calls.commit_epoch, error)
 
-    def producer_lost(self, commit_epoch: CommitEpoch, error: OnceflowError) -> ev.SendFailed:
+    def report_producer_lost(
+        self, commit_epoch: CommitEpoch, error: OnceflowError
+    ) -> ev.SendFailed:
         """Return the event for a producer that can no longer be used; log the reason."""
         if isinstance(error, Fenced):
-            self.refusals.fenced(commit_epoch, error)
+            self.txn_errors.report_fenced(commit_epoch, error)
         log.warning(
             LogEvent.EPOCH_ABORTED,
             commit_epoch=commit_epoch,
@@ -299,57 +331,57 @@ class TransactionJobs:
         return ev.SendFailed(commit_epoch, ev.SendFailure.FATAL)
 
     async def abort(self, effect: fx.AbortTransaction) -> None:
-        """Abort the open transaction; post ``Aborted``."""
+        """Abort the open transaction, then post ``AbortCompleted``."""
         result = await abort_transaction(self.clients)
-        if result.outcome is EndOutcome.FENCED:
+        if result.outcome is TxnEndOutcome.FENCED:
             error = result.error or Fenced("the producer was fenced during an abort")
-            self.refusals.fenced(effect.commit_epoch, error)
-        self.aborted()
-        is_spent = result.spent or result.outcome is not EndOutcome.ABORTED
-        self.inbox.post(ev.Aborted(effect.commit_epoch, is_spent))
+            self.txn_errors.report_fenced(effect.commit_epoch, error)
+        self.record_abort()
+        is_unusable = result.is_producer_unusable or result.outcome is not TxnEndOutcome.ABORTED
+        self.inbox.post(ev.AbortCompleted(effect.commit_epoch, is_unusable))
 
-    async def replace(self) -> None:
-        """Replace the spent producer; post ``ProducerReady``."""
-        await self.clients.replace_spent()
+    async def replace_producer(self) -> None:
+        """Replace the unusable producer; post ``ProducerReady``."""
+        await self.clients.replace_unusable_producer()
         self.inbox.post(ev.ProducerReady())
 
     async def read_markers(self, partitions: frozenset[Partition]) -> None:
         """Read stable markers; post ``MarkersRead`` or ``MarkersPending``."""
-        read = partial(self.clients.read_offsets, partitions, Stability.STABLE)
+        read = partial(self.clients.read_offsets, partitions, OffsetStability.STABLE)
         try:
-            markers = await self.clients.answered(read)
-        except Pending as pending:
-            log_pending(self.context, pending)
+            markers = await self.clients.retry_transient(read)
+        except OffsetsPending as pending:
+            log_pending_offsets(self.context, pending)
             self.inbox.post(ev.MarkersPending())
         else:
             self.inbox.post(ev.MarkersRead(markers))
 
 
-async def abort_transaction(clients: Clients) -> EndResult:
+async def abort_transaction(clients: KafkaClients) -> TxnEndResult:
     """Abort the open transaction; a call that does not return has an unknown outcome."""
-    abort, bound_s = clients.transaction.abort_transaction, COMMIT_S_MAX * 2
+    abort, timeout_s = clients.transaction.abort_transaction, COMMIT_S_MAX * 2
     try:
-        return await clients.transaction_thread.run(abort, COMMIT_S_MAX, timeout_s=bound_s)
+        return await clients.transaction_thread.run(abort, COMMIT_S_MAX, timeout_s=timeout_s)
     except CallTimedOut as error:
-        return EndResult(EndOutcome.UNKNOWN, True, bound_s, error)
+        return TxnEndResult(TxnEndOutcome.UNKNOWN, True, timeout_s, error)
 
 
-def _handover_points(
+def _get_handover_crash_points(
     pending: PendingTransaction | None,
 ) -> tuple[CrashPoint | None, CrashPoint | None]:
-    """Return the crash points before and after a claim or a release."""
+    """Return the fault-test crash points before and after a commit that changes ownership."""
     if pending is None:
         return None, None
     if pending.kind is EpochKind.CLAIM:
         return None, CrashPoint.AFTER_CLAIM
-    if any(at.released is not Handover.HELD for at in pending.positions.values()):
+    if any(at.released is not ReleaseState.HELD for at in pending.positions.values()):
         return CrashPoint.BEFORE_RELEASE, CrashPoint.AFTER_RELEASE
     return None, None
 
 
-def _outcome(result: EndResult) -> ev.Outcome:
-    if result.outcome is EndOutcome.COMMITTED:
-        return ev.Outcome.COMMITTED
-    if result.outcome in {EndOutcome.ABORTABLE, EndOutcome.ABORTED}:
-        return ev.Outcome.NOT_COMMITTED
-    return ev.Outcome.UNKNOWN
+def _to_commit_outcome(result: TxnEndResult) -> ev.CommitOutcome:
+    if result.outcome is TxnEndOutcome.COMMITTED:
+        return ev.CommitOutcome.COMMITTED
+    if result.outcome in {TxnEndOutcome.ABORTABLE, TxnEndOutcome.ABORTED}:
+        return ev.CommitOutcome.NOT_COMMITTED
+    return ev.CommitOutcome.UNKNOWN

@@ -12,78 +12,85 @@ from typing import TYPE_CHECKING
 from onceflow.engine.commit.transaction_jobs import abort_transaction
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError, SerializationError
-from onceflow.kafka.producer import EndOutcome, EndResult, TransactionalProducer
+from onceflow.kafka.producer import TransactionalProducer, TxnEndOutcome, TxnEndResult
 from onceflow.kafka.threads import CallTimedOut
 from onceflow.limits import COMMIT_S_MAX, FLUSH_S_MAX, REFUSED_BACKOFF_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.execution.epoch_inbox import Inbox
-    from onceflow.engine.failures.txn_error_attribution import Refusals
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
     from onceflow.engine.output.sender import Sender
 
 log = EventLogger(__name__)
 
 
-class UnassignedSends:
-    """Commits sends without a record in a worker without partitions."""
+class UnassignedSendCommitter:
+    """Commits sends that have no input record while the worker owns no partitions."""
 
     def __init__(
-        self, context: Context, clients: Clients, inbox: Inbox, sender: Sender, refusals: Refusals
+        self,
+        context: WorkerContext,
+        clients: KafkaClients,
+        inbox: EpochInbox,
+        sender: Sender,
+        txn_errors: TransactionErrorHandler,
     ) -> None:
         self.context = context
         self.clients = clients
         self.inbox = inbox
         self.sender = sender
-        self.refusals = refusals
+        self.txn_errors = txn_errors
         self._not_before_s = 0.0
 
     @property
     def is_due(self) -> bool:
-        """Whether sends wait and no back-off is running."""
+        """Whether sends are waiting and the back-off, if any, has elapsed."""
         return bool(self.sender.waiting) and env.monotonic() >= self._not_before_s
 
-    async def commit_waiting(self) -> None:
+    async def commit_waiting_sends(self) -> None:
         """Commit the waiting sends in one transaction; a failure starts a back-off."""
         clients, sender = self.clients, self.sender
         await clients.begin_transaction()
         transaction = clients.transaction
-        sender.begin(transaction)
-        sender.close()
-        bound_s = (FLUSH_S_MAX + COMMIT_S_MAX) * 2
+        sender.attach_transaction(transaction)
+        sender.detach_transaction()
+        timeout_s = (FLUSH_S_MAX + COMMIT_S_MAX) * 2
         try:
             result = await clients.transaction_thread.run(
-                self._flush_and_commit, transaction, timeout_s=bound_s
+                self._flush_and_commit, transaction, timeout_s=timeout_s
             )
         except CallTimedOut as stuck:
-            result = EndResult(EndOutcome.UNKNOWN, True, bound_s, stuck)
-        if result is not None and result.outcome is EndOutcome.COMMITTED:
-            sender.committed()
+            result = TxnEndResult(TxnEndOutcome.UNKNOWN, True, timeout_s, stuck)
+        if result is not None and result.outcome is TxnEndOutcome.COMMITTED:
+            sender.on_commit()
             self.inbox.commits += 1
-            self.context.trouble.has_committed = True
-            if result.spent:
-                await clients.replace_spent()
+            self.context.transient_errors.has_committed = True
+            if result.is_producer_unusable:
+                await clients.replace_unusable_producer()
             return
         error = None if result is None else result.error
-        if isinstance(error, ConfigError) and not self.context.trouble.is_transient(error):
-            self.context.fail(await self.refusals.named(error))
+        if isinstance(error, ConfigError) and not self.context.transient_errors.is_transient(error):
+            self.context.fail(await self.txn_errors.add_denied_topics_to_error(error))
             return
-        if result is not None and result.outcome in {EndOutcome.UNKNOWN, EndOutcome.FENCED}:
-            sender.unknown()
+        if result is not None and result.outcome in {TxnEndOutcome.UNKNOWN, TxnEndOutcome.FENCED}:
+            sender.fail_in_doubt_sends()
         else:
             await abort_transaction(clients)
-            sender.aborted()
+            sender.on_abort()
         if isinstance(error, SerializationError):
-            await self.sender.declarations.reread_bounds(self.refusals.written_to())
-        await clients.replace_spent()
+            await self.sender.topic_creator.refresh_topic_limits(
+                self.txn_errors.get_written_topics()
+            )
+        await clients.replace_unusable_producer()
         self._not_before_s = env.monotonic() + REFUSED_BACKOFF_S
         asyncio.get_running_loop().call_later(REFUSED_BACKOFF_S, self.inbox.awake.set)
 
-    def _flush_and_commit(self, transaction: TransactionalProducer) -> EndResult | None:
-        """Return the result of the commit; None if there was none."""
+    def _flush_and_commit(self, transaction: TransactionalProducer) -> TxnEndResult | None:
+        """Flush and commit. Return the result, or None if the commit was not attempted."""
         try:
             transaction.flush(FLUSH_S_MAX)
         except OnceflowError as error:

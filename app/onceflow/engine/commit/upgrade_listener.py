@@ -10,29 +10,29 @@ from collections.abc import Mapping, MutableMapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.upgrade.cutover import Stage
-from onceflow.engine.clients.offset_backup import record_of
-from onceflow.engine.clients.upgrade_metadata import Note, plan_note
-from onceflow.engine.clients.upgrade_role import Report, report_note
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
-from onceflow.engine.stores.epoch_seal import produce_one
+from onceflow.decisions.upgrade.cutover import UpgradeStage
+from onceflow.engine.clients.offset_backup import encode_backup_record
+from onceflow.engine.clients.upgrade_metadata import MetadataRecord, build_standby_plan_record
+from onceflow.engine.clients.upgrade_role import WorkerUpgradeReport, build_report_record
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
+from onceflow.engine.stores.epoch_seal import produce_record_with_retry
 from onceflow.ids import Offset, Partition
 
 if TYPE_CHECKING:
     from onceflow.decisions.upgrade.manifest import StandbyPlan
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.offset_backup import Positions
-    from onceflow.engine.delivery.participants import Participants
-    from onceflow.engine.intake.record_intake import Intake
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.delivery.participants import TwoPhaseSinkSet
+    from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.output.sender import Sender
     from onceflow.engine.tables.state_registry import StateRegistry
-    from onceflow.engine.tasks.task_manager import Tasks
-    from onceflow.engine.tasks.upgrade_table_copies import CopiedTable, TableCopies
+    from onceflow.engine.tasks.task_manager import TaskManager
+    from onceflow.engine.tasks.upgrade_table_copies import CopiedTable, TableCopier
     from onceflow.kafka.producer import TransactionalProducer
 
 
 @dataclass(eq=False)
-class StandbyEpochs(EndsWithEpoch):
+class StandbyEpochListener(EpochListener):
     """The listener through which an upgrade takes part in the epochs of a worker.
 
     It adds the copies of carried tables, the offsets of skipped input and the worker's progress
@@ -42,206 +42,236 @@ class StandbyEpochs(EndsWithEpoch):
         requires_commit: whether the drained epoch must be committed to publish a progress report.
     """
 
-    context: Context
+    context: WorkerContext
     state_registry: StateRegistry
-    positions: Positions
+    offset_backup: OffsetBackup
     sender: Sender
-    participants: Participants
-    inflow: Intake
-    tasks: Tasks
-    copies: TableCopies
+    participants: TwoPhaseSinkSet
+    intake: RecordIntake
+    tasks: TaskManager
+    copier: TableCopier
 
     def __post_init__(self) -> None:
-        self._succession = self.context.succession
-        self._frozen = self._succession.frozen
-        self._published: list[Note] = []
-        self._publishing: list[Note] = []
-        self._encoded: tuple[StandbyPlan, Note] | None = None
+        self._upgrade = self.context.upgrade
+        self._frozen = self._upgrade.frozen
+        self._published: list[MetadataRecord] = []
+        self._publishing: list[MetadataRecord] = []
+        self._encoded: tuple[StandbyPlan, MetadataRecord] | None = None
         self._copied: list[CopiedTable] = []
-        self._has_adopted_clocks = False
+        self._has_adopted_watermarks = False
         self.requires_commit = self._is_reporting = False
-        self._report: Report | None = None
+        self._report: WorkerUpgradeReport | None = None
         """The progress report that the sealed epoch publishes for the other version."""
 
     @property
     def frozen(self) -> frozenset[str]:
-        """The tables, aggregates and joins that the open epoch must not compute."""
-        return self._succession.frozen
+        """The tables, aggregates and joins that this version must not update in the open epoch."""
+        return self._upgrade.frozen
 
     async def begin_epoch(self) -> None:
-        """Switch tables between being copied and being written, if the role has changed."""
-        before, self._frozen = self._frozen, self._succession.frozen
-        self.copies.follow_tasks()
+        """Apply a changed upgrade role to the tables.
+
+        The role determines whether a table is copied from the other version or written by this
+        version's agents.
+        """
+        before, self._frozen = self._frozen, self._upgrade.frozen
+        self.copier.sync_with_tasks()
         if before != self._frozen:
-            self.tasks.reopen(before ^ self._frozen)
-            for table in self.state_registry.tables():
+            self.tasks.reopen_tables(before ^ self._frozen)
+            for table in self.state_registry.list_tables():
                 if table.name in before - self._frozen and table.parts:
                     await table.call_recover_callbacks()
 
     def take_rewind_request(self) -> bool:
-        """Return whether to abort the new epoch and drop its buffered input; true once per request.
+        """Return whether the new epoch must be aborted to drop its buffered input. The request is
+        cleared.
 
         A cutover requests this, so that it need not wait until that input is processed.
         """
-        is_requested, self._succession.gives_back = self._succession.gives_back, False
+        is_requested, self._upgrade.must_return_input = self._upgrade.must_return_input, False
         return is_requested
 
-    def sync_fetching(self, committed: Mapping[Partition, Offset]) -> dict[Partition, Offset]:
-        """Stop fetching the input that the role does not read; return the partitions to resume."""
-        succession, suspended = self._succession, self.inflow.suspended
-        if succession.role.stage is Stage.SPEAKS and not suspended:
+    def adapt_fetching_to_role(
+        self, committed: Mapping[Partition, Offset]
+    ) -> dict[Partition, Offset]:
+        """Stop fetching the topics that the current upgrade role does not read.
+
+        Return the partitions whose fetching must resume, with their offsets.
+        """
+        upgrade, suspended = self._upgrade, self.intake.suspended
+        if upgrade.role.stage is UpgradeStage.ACTIVE and not suspended:
             return {}
-        self.copies.follow_tasks()
-        unread = {p: at for p, at in committed.items() if not succession.is_fetched(p.topic)}
-        self.inflow.suspend({p: at for p, at in unread.items() if p not in suspended})
+        self.copier.sync_with_tasks()
+        unread = {p: at for p, at in committed.items() if not upgrade.should_consume_topic(p.topic)}
+        self.intake.suspend_fetching({p: at for p, at in unread.items() if p not in suspended})
         resumed = {p: committed[p] for p in sorted(suspended & committed.keys() - unread.keys())}
         suspended.difference_update(resumed)
         return resumed
 
-    def _skips(self, offsets: Mapping[Partition, Offset]) -> dict[Partition, Offset]:
-        succession = self._succession
-        if not succession.is_silent or succession.heard is not succession.role:
+    def _get_skip_offsets(self, offsets: Mapping[Partition, Offset]) -> dict[Partition, Offset]:
+        upgrade = self._upgrade
+        if not upgrade.is_shadow or upgrade.latest_role is not upgrade.role:
             return {}
-        topics = succession.plan.passed_over
+        topics = upgrade.plan.expendable_topics
         return {
             partition: at.offset
-            for partition, at in succession.active_positions.items()
+            for partition, at in upgrade.active_positions.items()
             if partition.topic in topics
-            and partition in self.inflow.suspended
+            and partition in self.intake.suspended
             and at.offset > offsets.get(partition, at.offset)
         }
 
-    def drained(self, offsets: MutableMapping[Partition, Offset]) -> None:
-        """Move skipped input to the active version's offsets, and compute the epoch's clocks."""
-        succession = self._succession
-        offsets.update(self._skips(offsets))
-        self.tasks.clocks.drained(offsets)
-        self._has_adopted_clocks = False
-        if succession.is_silent and succession.heard is succession.role:
-            # Carried windows were closed by the active version's clocks, also on input read here.
-            is_final = succession.role.stage is Stage.READY and bool(self._frozen)
-            self._has_adopted_clocks = self.tasks.clocks.adopt(
+    def on_drained(self, offsets: MutableMapping[Partition, Offset]) -> None:
+        """Compute the epoch's final offsets and watermarks.
+
+        Input that a standby version skips is advanced to the offsets of the active version.
+        """
+        upgrade = self._upgrade
+        offsets.update(self._get_skip_offsets(offsets))
+        self.tasks.watermarks.advance_watermarks(offsets)
+        self._has_adopted_watermarks = False
+        if upgrade.is_shadow and upgrade.latest_role is upgrade.role:
+            # Carried windows were closed by the active version's watermarks, even on input read
+            # here.
+            is_final = upgrade.role.stage is UpgradeStage.READY and bool(self._frozen)
+            self._has_adopted_watermarks = self.tasks.watermarks.adopt_watermarks(
                 {
                     partition: (at.clock_ms, at.delay_ms)
-                    for partition, at in succession.active_positions.items()
+                    for partition, at in upgrade.active_positions.items()
                     if at.clock_ms is not None
                     and offsets.get(partition) == at.offset
-                    and (is_final or partition.topic in succession.plan.skipped)
+                    and (is_final or partition.topic in upgrade.plan.skipped)
                 }
             )
         self._report = None
-        is_done = bool(succession.role.other) and self.is_done()
-        self.requires_commit = self._is_reporting = succession.is_report_due(is_done=is_done)
+        is_done = bool(upgrade.role.other) and self.is_ready_for_cutover()
+        self.requires_commit = self._is_reporting = upgrade.is_report_due(is_done=is_done)
 
-    def request_report(self) -> None:
+    def request_progress_report(self) -> None:
         """Add a progress report to the drained epoch, if the application has windows to report."""
         self._is_reporting = self._is_reporting or self.context.has_event_time
 
-    def unfinished(self) -> list[str]:
-        """Return what this worker still has to do before a cutover can take its next step."""
-        succession, stage = self._succession, self._succession.role.stage
-        if not succession.is_sure:
+    def list_cutover_blockers(self) -> list[str]:
+        """Describe the work that this worker must finish before the cutover can proceed."""
+        upgrade, stage = self._upgrade, self._upgrade.role.stage
+        if not upgrade.is_role_verified:
             return ["reading its role after a rebalance"]
-        if stage not in {Stage.FINISHES, Stage.READY}:
+        if stage not in {UpgradeStage.DRAINING, UpgradeStage.READY}:
             return []
         cursors = self.sender.gate.cursors
         busy = {c.owner for c in cursors if c.in_progress or c.batch or c.batches or c.collected}
         found = [f"records of agent {name}" for name in sorted(busy)]
-        continuing = self.state_registry.names_with_backlog(succession.frozen)
+        continuing = self.state_registry.list_state_with_pending_work(upgrade.frozen)
         found += [f"changes of table {name}" for name in continuing]
-        if any(task.has_due_left for task in self.tasks.clocks.pending()):
+        if any(task.has_due_left for task in self.tasks.watermarks.pending_tasks()):
             found.append("windows or timers that are due")
-        if stage is Stage.FINISHES and (self._has_output() or not succession.is_delivered):
+        if stage is UpgradeStage.DRAINING and (self._has_output() or not upgrade.is_delivered):
             found.append("the delivery of output to topics and sinks")
-        if self.copies.is_clearing():
+        if self.copier.is_clearing():
             found.append("the start of copying the carried tables")
         return found
 
     def _has_output(self) -> bool:
-        return self.sender.has_effects or self.participants.rows.exist()
+        return self.sender.has_effects or self.participants.rows.has_rows()
 
-    def is_done(self) -> bool:
-        """Return whether nothing is `unfinished`."""
-        return not self.unfinished()
+    def is_ready_for_cutover(self) -> bool:
+        """Return whether this worker has no work left that blocks the cutover."""
+        return not self.list_cutover_blockers()
 
-    def report(self) -> Report:
-        """Return how far this worker is with the open epoch, for another version."""
-        succession, closed = self._succession, self.tasks.clocks.closed()
-        between = sorted(self.context.repartition_topics | succession.between)
-        succession.waiting_for = self.unfinished()
-        number, is_done = succession.role.number, not succession.waiting_for
-        return Report(self.context.incarnation, number, is_done, tuple(between), closed)
+    def build_progress_report(self) -> WorkerUpgradeReport:
+        """Build this worker's progress report for the other version."""
+        upgrade, closed = self._upgrade, self.tasks.watermarks.closing_progress()
+        between = sorted(self.context.repartition_topics | upgrade.intermediate_topics)
+        upgrade.waiting_for = self.list_cutover_blockers()
+        number, is_done = upgrade.role.number, not upgrade.waiting_for
+        return WorkerUpgradeReport(
+            self.context.incarnation, number, is_done, tuple(between), closed
+        )
 
     def has_backlog(self) -> bool:
         """Return whether a standby has fetched changelog records that it has not copied yet."""
-        return self._succession.is_silent and self.copies.has_backlog()
+        return self._upgrade.is_shadow and self.copier.has_backlog()
 
     def has_effects(self) -> bool:
-        """Return whether the drained epoch has to be committed for the standby's sake."""
-        return self._has_adopted_clocks or self._is_plan_due() or self.copies.has_effects()
+        """Return whether the drained epoch has standby changes that must be committed."""
+        return (
+            self._has_adopted_watermarks or self._is_plan_unpublished() or self.copier.has_effects()
+        )
 
     def is_idle(self, committed: Mapping[Partition, Offset]) -> bool:
-        """Return whether the upgrade has nothing to commit, and does not wait for this worker."""
-        if self._succession.is_changing:
+        """Return whether the upgrade needs no commit or other action from this worker."""
+        if self._upgrade.is_changing:
             return False
-        if not self._succession.is_silent:
+        if not self._upgrade.is_shadow:
             return True
-        return not (self._is_plan_due() or self.copies.has_effects() or self._skips(committed))
+        return not (
+            self._is_plan_unpublished()
+            or self.copier.has_effects()
+            or self._get_skip_offsets(committed)
+        )
 
-    def _is_plan_due(self) -> bool:
-        return self._succession.is_silent and self._plan_notes() != self._published
+    def _is_plan_unpublished(self) -> bool:
+        return self._upgrade.is_shadow and self._build_plan_records() != self._published
 
-    def _plan_notes(self) -> list[Note]:
-        """Return the notes with the plan, and with the versions whose state this one inherits."""
-        plan = self._succession.plan
+    def _build_plan_records(self) -> list[MetadataRecord]:
+        """Return the metadata records of the standby plan and of this version's lineage."""
+        plan = self._upgrade.plan
         if self._encoded is None or self._encoded[0] is not plan:
-            self._encoded = plan, plan_note(plan)
-        return [self._encoded[1], *self._succession.lineage.notes()]
+            self._encoded = plan, build_standby_plan_record(plan)
+        return [self._encoded[1], *self._upgrade.lineage.build_records()]
 
     async def seal(self, transaction: TransactionalProducer) -> list[CopiedTable]:
-        """Produce the standby's notes; return the copied records, to be sealed like tables."""
+        """Produce the standby's metadata records, and return the copied tables for sealing."""
         self._copied, self._publishing = [], []
-        if not self._succession.is_silent:
+        if not self._upgrade.is_shadow:
             return []
-        self._copied, notes = self.copies.take()
-        if self._is_plan_due():
-            self._publishing = self._plan_notes()
-            notes += self._publishing
-        for key, value in [record_of(*note) for note in notes]:
-            await produce_one(transaction, self.positions.topic, value, key, partition=0)
+        self._copied, records = self.copier.take_epoch_records()
+        if self._is_plan_unpublished():
+            self._publishing = self._build_plan_records()
+            records += self._publishing
+        for key, value in [encode_backup_record(*record) for record in records]:
+            await produce_record_with_retry(
+                transaction, self.offset_backup.topic, value, key, partition=0
+            )
         return self._copied
 
     def after_seal(self) -> None:
         """Add the progress report to the sealed epoch's transaction, if one is due."""
         if self._is_reporting:
-            self._report = self.report()
+            self._report = self.build_progress_report()
             name = self.context.settings.worker_id or self.context.incarnation
-            self.positions.report = record_of(*report_note(name, self._report))
+            self.offset_backup.report = encode_backup_record(
+                *build_report_record(name, self._report)
+            )
 
     def before_settle(self) -> None:
-        """Count the committed epoch's output during a cutover, and drop writes to frozen tables."""
-        succession = self._succession
-        if succession.role.stage is Stage.FINISHES and self._has_output():
-            succession.is_delivered = False
-            succession.outputs_while_draining += 1
-        for source in self.state_registry.sources():
-            if source.name in succession.frozen:
+        """Do the upgrade's bookkeeping after a commit, before the table changes are cleared.
+
+        During a cutover, count the epoch if it had output. Discard writes to tables that this
+        version must not update.
+        """
+        upgrade = self._upgrade
+        if upgrade.role.stage is UpgradeStage.DRAINING and self._has_output():
+            upgrade.is_delivered = False
+            upgrade.outputs_while_draining += 1
+        for source in self.state_registry.list_state_sources():
+            if source.name in upgrade.frozen:
                 source.drop()  # what agents wrote in shadow mode
 
-    def committed(self, ended: EpochEnded) -> None:
+    def on_commit(self, ended: EpochEnded) -> None:
         """Let running agents see the entries that the epoch has copied."""
         if self._report is not None:
-            self._succession.reported = self._report.number, self._report.is_done
+            self._upgrade.reported = self._report.number, self._report.is_done
             self._report = None
-        self.copies.committed(ended)
+        self.copier.on_commit(ended)
         for table in self._copied:
-            if table.name in self._succession.plan.shared_reads:
-                self.tasks.reopen({table.name}, table.rows)
+            if table.name in self._upgrade.plan.shared_reads:
+                self.tasks.reopen_tables({table.name}, table.rows)
         self._published = self._publishing or self._published
         self._copied, self._publishing = [], []
 
-    def aborted(self, ended: EpochEnded) -> None:
-        """Forget what the epoch would have published."""
+    def on_abort(self, ended: EpochEnded) -> None:
+        """Discard the aborted epoch's report, copied entries and metadata records."""
         self._report = None
-        self.copies.aborted(ended)
+        self.copier.on_abort(ended)
         self._copied, self._publishing = [], []

@@ -1,1 +1,1 @@
-"""Rows of epochs on their way into two-phase sinks and outbox sinks."""
+"""Delivers each epoch's rows to two-phase-commit sinks and outbox sinks."""

@@ -1,9 +1,9 @@
 """Performs the steps that resolve branches in two-phase sinks.
 
-Takeovers and the scan (both in `decisions.commit.branch_recovery`) decide. The scan runs once a
-minute and cleans up branches, and transactions in the register, that no takeover will see. Each
-effect is performed here and answered by one event. Calls to servers that do not answer are repeated
-without end: nothing may be claimed or given up before the answer is known.
+The decisions come from takeovers and the scan, both in `decisions.commit.branch_recovery`. The scan
+runs once a minute and cleans up branches, and entries of the coordinator's transaction log, that no
+takeover will see. Each effect is performed here and answered by one event. Calls to unavailable
+servers are retried indefinitely: nothing may be claimed or released before the result is known.
 """
 
 from __future__ import annotations
@@ -14,10 +14,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, assert_never
 
 from onceflow.decisions.commit import branch_recovery as bs
-from onceflow.decisions.commit.branch_recovery import unreleased
+from onceflow.decisions.commit.branch_recovery import find_unreleased_owners
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.commit.marker import NO_COMMIT_EPOCH, CommittedOffset, unknown
-from onceflow.engine.clients.kafka_clients import Clients, read_by_owner, transactional_ids
+from onceflow.decisions.commit.marker import NO_COMMIT_EPOCH, CommittedOffset, explain_lost_offsets
+from onceflow.engine.clients.kafka_clients import (
+    KafkaClients,
+    read_offsets_by_owner,
+    transactional_ids,
+)
 from onceflow.environment import env
 from onceflow.errors import (
     DataAtRisk,
@@ -28,19 +32,19 @@ from onceflow.errors import (
     Unreachable,
 )
 from onceflow.ids import BranchId, Incarnation, Partition
-from onceflow.kafka.producer import fence
-from onceflow.kafka.threads import CallThread
+from onceflow.kafka.producer import fence_transactional_id
+from onceflow.kafka.threads import BlockingCallThread
 from onceflow.limits import FENCE_S_MAX, SCAN_INTERVAL_S
 from onceflow.observe import catalogue
-from onceflow.observe.catalogue import BranchEnd
+from onceflow.observe.catalogue import BranchResolution
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.delivery.coordinator_reports import Ledger
-    from onceflow.engine.delivery.participants import Participants
-    from onceflow.engine.execution.epoch_inbox import Inbox
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
+    from onceflow.engine.delivery.participants import TwoPhaseSinkSet
+    from onceflow.engine.execution.epoch_inbox import EpochInbox
 
 log = EventLogger(__name__)
 
@@ -48,37 +52,37 @@ _STUCK_S = FENCE_S_MAX * 4
 
 
 @dataclass(eq=False)
-class BranchSteps:
-    """Performs each step in Kafka, in the sinks, or in both."""
+class BranchResolver:
+    """Resolves leftover prepared sink transactions by calling Kafka and the sinks."""
 
-    context: Context
-    clients: Clients
-    inbox: Inbox
-    participants: Participants
-    ledger: Ledger
+    context: WorkerContext
+    clients: KafkaClients
+    inbox: EpochInbox
+    participants: TwoPhaseSinkSet
+    reports: CoordinatorEpochReporter
 
     def __post_init__(self) -> None:
-        self._ending: asyncio.Future[None] | None = None
+        self._early_fencing: asyncio.Future[None] | None = None
 
     async def perform(self, effect: bs.BranchEffect) -> bs.BranchEvent:
-        """Perform one effect and return the event that answers it."""
+        """Perform one effect and return the resulting event."""
         match effect:
             case bs.FenceIncarnations(incarnations):
                 await self.fence(incarnations)
                 return bs.IncarnationsFenced()
             case bs.ListBranches(incarnations, after_s):
                 await asyncio.sleep(after_s)
-                branches = await self.participants.branches(incarnations)
+                branches = await self.participants.list_branches(incarnations)
                 own = self.inbox.machine.branch
                 return bs.BranchesListed(branches, own.dropped, own.last_committed)
             case bs.ReadAllMarkers():
-                return bs.AllMarkersRead(await self.read_all())
+                return bs.AllMarkersRead(await self.read_all_commit_markers())
             case bs.FinishBranches():
-                return await self._finish(effect)
-            case bs.RaiseMarkers(incarnations):
-                return await self._raise(incarnations)
+                return await self._finish_branches(effect)
+            case bs.FenceMarkerRows(incarnations):
+                return await self._fence_in_sinks(incarnations)
             case bs.ReadMarkerRows(incarnations):
-                rows = await self.participants.marker_rows(incarnations)
+                rows = await self.participants.read_marker_rows(incarnations)
                 return bs.MarkerRowsRead(
                     {
                         at: NO_COMMIT_EPOCH if row is None else row.commit_epoch
@@ -88,42 +92,51 @@ class BranchSteps:
             case _:
                 assert_never(effect)
 
-    def end_transactions(self, dead: Iterable[Incarnation]) -> None:
-        """Begin to end what dead workers left open, while this one is still starting.
+    def start_early_fencing(self, dead: Iterable[Incarnation]) -> None:
+        """Start fencing dead workers in the background while this worker is still starting.
 
-        A fence waits half a second for an open transaction, and the takeover then finds none.
+        Fencing takes half a second if a transaction is open. After early fencing, the takeover
+        finds no open transaction and does not have to wait.
         """
-        ending = self._ending = asyncio.ensure_future(self._fence(dead))
-        ending.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+        fencing = self._early_fencing = asyncio.ensure_future(self._fence_transactional_ids(dead))
+        fencing.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
 
     async def fence(self, incarnations: Iterable[Incarnation]) -> None:
         """Fence both transactional ids of each incarnation."""
-        if self._ending is not None:
-            await asyncio.wait({self._ending})
+        if self._early_fencing is not None:
+            await asyncio.wait({self._early_fencing})
         for incarnation in sorted(incarnations):
             log.info(LogEvent.INCARNATION_FENCED, incarnation=incarnation)
-        await self._fence(incarnations)
+        await self._fence_transactional_ids(incarnations)
 
-    async def _fence(self, incarnations: Iterable[Incarnation]) -> None:
+    async def _fence_transactional_ids(self, incarnations: Iterable[Incarnation]) -> None:
         app = self.context.app.conf.id
         ids = [each for incarnation in incarnations for each in transactional_ids(app, incarnation)]
         await asyncio.gather(*map(self._fence_id, ids))
 
     async def _fence_id(self, transactional_id: str) -> None:
-        async def attempt() -> None:
-            thread = CallThread("onceflow-fence")  # The process does not wait for it when it exits.
+        async def try_fence() -> None:
+            thread = BlockingCallThread(
+                "onceflow-fence"
+            )  # The process does not wait for it when it exits.
             try:
                 config = self.clients.config
-                await thread.run(fence, config, transactional_id, FENCE_S_MAX, timeout_s=_STUCK_S)
+                await thread.run(
+                    fence_transactional_id,
+                    config,
+                    transactional_id,
+                    FENCE_S_MAX,
+                    timeout_s=_STUCK_S,
+                )
             except (Fenced, OutcomeUnknown) as error:  # Others may fence this id at the same time.
                 raise Unreachable(str(error)) from error
             finally:
                 thread.stop()
 
-        await self.clients.answered(attempt)
+        await self.clients.retry_transient(try_fence)
 
-    async def read_all(self) -> dict[Partition, CommittedOffset]:
-        """Read the markers of all partitions that the group committed, stable.
+    async def read_all_commit_markers(self) -> dict[Partition, CommittedOffset]:
+        """Read the commit markers of all the group's committed partitions, with stable reads.
 
         Includes topics that this version of the app no longer reads: a marker there may prove an
         epoch, which would otherwise be rolled back.
@@ -132,46 +145,48 @@ class BranchSteps:
         proves an epoch stays on each of its partitions until the epoch's branches are finished, and
         an owner that could commit meanwhile is fenced, or named by the marker of its claim.
         """
-        # A broker may not know topics yet that were just created.
-        ours, clients = self.context.subscribed, self.clients
-        markers = await read_by_owner(
-            clients, ours | await clients.answered(clients.admin.partitions)
+        # A broker may not yet know about newly created topics.
+        ours, clients = self.context.subscribed_partitions, self.clients
+        markers = await read_offsets_by_owner(
+            clients, ours | await clients.retry_transient(clients.admin.list_partitions)
         )
-        message = unknown({partition: markers[partition] for partition in ours & markers.keys()})
+        message = explain_lost_offsets(
+            {partition: markers[partition] for partition in ours & markers.keys()}
+        )
         if message is not None:
             raise DataAtRisk(message)
         return markers
 
-    async def _finish(self, effect: bs.FinishBranches) -> bs.BranchesFinished:
+    async def _finish_branches(self, effect: bs.FinishBranches) -> bs.BranchesFinished:
         commits = {branch for _, branch in effect.commits}
         aborts = {branch for _, branch in effect.roll_backs}
-        self.ledger.decided(sorted(commits), sorted(aborts))
+        self.reports.report_commits_and_aborts(sorted(commits), sorted(aborts))
         missing = await self.participants.commit_branches(effect.commits)
         await self.participants.roll_back_branches(effect.roll_backs)
-        self.ledger.ended(sorted((commits | aborts) - {branch for _, branch in missing}))
-        ends = {
-            BranchEnd.COMMITTED: effect.commits - missing,
-            BranchEnd.ROLLED_BACK: effect.roll_backs,
+        self.reports.report_ended(sorted((commits | aborts) - {branch for _, branch in missing}))
+        resolutions = {
+            BranchResolution.COMMITTED: effect.commits - missing,
+            BranchResolution.ROLLED_BACK: effect.roll_backs,
         }
-        for end, branches in ends.items():
-            self.context.metrics.update(catalogue.BRANCHES_RESOLVED, len(branches), end)
+        for resolution, branches in resolutions.items():
+            self.context.metrics.update(catalogue.BRANCHES_RESOLVED, len(branches), resolution)
         log.info(
             LogEvent.BRANCHES_RESOLVED,
             **{
-                end.value: [
+                resolution.value: [
                     f"{name} {branch.incarnation} {branch.commit_epoch}" for name, branch in at
                 ]
-                for end, found in ends.items()
+                for resolution, found in resolutions.items()
                 if (at := sorted(found))
             },
         )
         return bs.BranchesFinished(frozenset(missing))
 
-    async def _raise(
+    async def _fence_in_sinks(
         self, incarnations: frozenset[Incarnation]
-    ) -> bs.MarkersRaised | bs.RaiseRefused:
+    ) -> bs.MarkerRowsFenced | bs.MarkerFenceRejected:
         try:
-            await self.participants.raise_markers(incarnations)
+            await self.participants.fence_in_sinks(incarnations)
         except ParticipantUnavailable as error:
             log.warning(
                 LogEvent.PARTICIPANT_UNAVAILABLE,
@@ -180,22 +195,24 @@ class BranchSteps:
                 meaning="fencing the previous owner in the sink failed; the worker checks the "
                 "sink for prepared transactions and then retries",
             )
-            return bs.RaiseRefused()
-        self.context.crash(CrashPoint.AFTER_RAISE)
-        return bs.MarkersRaised()
+            return bs.MarkerFenceRejected()
+        self.context.hit_crash_point(CrashPoint.AFTER_RAISE)
+        return bs.MarkerRowsFenced()
 
 
-async def scan_branches(steps: BranchSteps) -> int:
-    """Scan all sinks once; returns how many branches were rolled back."""
-    scan = bs.scan_branches(steps.context.incarnation)
+async def scan_branches(resolver: BranchResolver) -> int:
+    """Scan all sinks once for leftover prepared transactions. Return the number of transactions
+    that were rolled back.
+    """
+    scan = bs.scan_branches(resolver.context.incarnation)
     effect = next(scan)
-    while not isinstance(effect, bs.ScanEnded):
-        effect = scan.send(await steps.perform(effect))
+    while not isinstance(effect, bs.OrphanScanFinished):
+        effect = scan.send(await resolver.perform(effect))
     return effect.rolled_back
 
 
-async def close_abandoned(steps: BranchSteps) -> frozenset[Incarnation]:
-    """Close transactions in the register whose owner is gone; returns the owners.
+async def close_abandoned_transactions(resolver: BranchResolver) -> frozenset[Incarnation]:
+    """Close transaction log entries whose owner is gone, and return those owners.
 
     A takeover reports their end, unless its worker dies first or the coordinator has no majority.
     As in the scan, owners are fenced, then their branches listed, then markers read. Owners with
@@ -205,37 +222,39 @@ async def close_abandoned(steps: BranchSteps) -> frozenset[Incarnation]:
     Closes only transactions that are open now: an owner that is merely cut off may report more
     later.
     """
-    ledger = steps.ledger
-    if ledger.records is None:
+    reports = resolver.reports
+    if reports.reporter is None:
         return frozenset()
     try:
-        found = await ledger.records.left_open()
+        found = await reports.reporter.find_orphaned_txns()
     except OnceflowError:
-        return frozenset()  # tried again in a minute; the register's client logs it
-    listable = frozenset(steps.participants.names)
-    left = frozenset(owner for owner, rows in found.items() if rows.participants <= listable)
-    if left:
-        left -= unreleased(await steps.read_all())
-    if not left:
-        return left
-    await steps.fence(left)
-    left -= {branch.incarnation for _, branch in await steps.participants.branches(left)}
-    markers = await steps.read_all()
-    left -= unreleased(markers)
-    named = bs.epochs_named(markers)
-    for owner in left:
+        return frozenset()  # tried again in a minute; the coordinator client logs it
+    listable = frozenset(resolver.participants.names)
+    abandoned = frozenset(owner for owner, rows in found.items() if rows.participants <= listable)
+    if abandoned:
+        abandoned -= find_unreleased_owners(await resolver.read_all_commit_markers())
+    if not abandoned:
+        return abandoned
+    await resolver.fence(abandoned)
+    abandoned -= {
+        branch.incarnation for _, branch in await resolver.participants.list_branches(abandoned)
+    }
+    markers = await resolver.read_all_commit_markers()
+    abandoned -= find_unreleased_owners(markers)
+    named = bs.collect_committed_epochs(markers)
+    for owner in abandoned:
         last = BranchId(owner, max(named.get(owner, {NO_COMMIT_EPOCH})))
         if last.commit_epoch:
-            ledger.decided([last], ())
+            reports.report_commits_and_aborts([last], ())
         highest = BranchId(owner, max(last.commit_epoch, found[owner].commit_epoch))
-        ledger.ended([highest])
-    return left
+        reports.report_ended([highest])
+    return abandoned
 
 
-async def scan_for_ever(steps: BranchSteps) -> None:
-    """Scan about once a minute, until cancelled."""
+async def scan_branches_periodically(resolver: BranchResolver) -> None:
+    """Clean up leftover sink transactions about once a minute, until cancelled."""
     while True:
         # Random, so that workers that start together do not scan at the same moment.
         await asyncio.sleep(SCAN_INTERVAL_S * env.uniform(0.75, 1.25))
-        await scan_branches(steps)
-        await close_abandoned(steps)
+        await scan_branches(resolver)
+        await close_abandoned_transactions(resolver)

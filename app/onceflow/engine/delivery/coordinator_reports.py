@@ -1,7 +1,7 @@
-"""Reports this worker's epochs to the coordinator's register.
+"""Reports this worker's epochs to the coordinator's transaction log.
 
-The register is for operators and tools; recovery reads Kafka and the sinks. So no epoch waits for
-the coordinator, and without one nothing is reported.
+The transaction log is for operators and tools; recovery reads Kafka and the sinks. So no epoch
+waits for the coordinator, and without one nothing is reported.
 """
 
 from __future__ import annotations
@@ -9,59 +9,61 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from onceflow.coordinator.connection_options import client_options
+from onceflow.coordinator.connection_options import options_from_settings
 from onceflow.coordinator.messages import Finding
-from onceflow.decisions.commit.branch_recovery import Contradiction, HeuristicFound
-from onceflow.decisions.commit.marker import Marker
-from onceflow.engine.clients.context import Context, wall_ms
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
+from onceflow.decisions.commit.branch_recovery import HeuristicOutcomeFound, SinkMismatch
+from onceflow.decisions.commit.marker import CommitMarker
+from onceflow.engine.clients.context import WorkerContext, wall_ms
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
 from onceflow.errors import ConfigError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 from onceflow.limits import COORDINATOR_STOP_S, COORDINATOR_TRY_S
-from onceflow.sinks.gid import Scope, gid_of
+from onceflow.sinks.gid import Scope, format_gid
 
 if TYPE_CHECKING:
-    from onceflow.coordinator.reporter import Records
-    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.coordinator.reporter import CoordinatorReporter
+    from onceflow.engine.clients.kafka_clients import KafkaClients
 
 
-_FINDINGS = {Contradiction.BEHIND: Finding.ROW_BEHIND, Contradiction.AHEAD: Finding.ROW_AHEAD}
+_FINDINGS = {SinkMismatch.BEHIND: Finding.ROW_BEHIND, SinkMismatch.AHEAD: Finding.ROW_AHEAD}
 
 
-class Ledger(EndsWithEpoch):
-    """This worker's reports to the register.
+class CoordinatorEpochReporter(EpochListener):
+    """Reports this worker's transactions to the coordinator's transaction log.
 
     Fields:
-        records: client of the register; None if the settings name no coordinator.
-        is_required: whether two-phase sinks are refused without a coordinator.
-        scope: names the app's branches; None if the app has no two-phase sinks.
-        names: of the app's two-phase sinks, sorted.
+        reporter: the transaction log client; None if the settings name no coordinator.
+        is_required: whether two-phase sinks require a coordinator.
+        scope: the namespace of the app's branches; None if the app has no two-phase sinks.
+        sink_names: the sorted names of the app's two-phase sinks.
     """
 
-    def __init__(self, context: Context) -> None:
-        self.records: Records | None = None
+    def __init__(self, context: WorkerContext) -> None:
+        self.reporter: CoordinatorReporter | None = None
         self.is_required = True
         self.scope: Scope | None = None
-        self.names: tuple[str, ...] = ()
+        self.sink_names: tuple[str, ...] = ()
         self._context = context
 
-    async def start(self, clients: Clients) -> None:
+    async def start(self, clients: KafkaClients) -> None:
         """Start reporting, if the settings name a coordinator."""
         context = self._context
-        options = client_options(context.settings, COORDINATOR_TRY_S)
+        options = options_from_settings(context.settings, COORDINATOR_TRY_S)
         if options is None:
             return
-        from onceflow.coordinator.reporter import Records, Teller  # noqa: PLC0415 - few name a group
+        from onceflow.coordinator.reporter import CoordinatorReporter, ReporterIdentity  # noqa: PLC0415 - few name a group
 
         app_id, worker_id = context.app.conf.id, context.settings.worker_id or ""
-        scope = Scope.of(await clients.admin.cluster_id(), app_id)
-        teller = Teller(scope.scope, app_id, context.incarnation, worker_id)
-        self.records = Records(options, teller, metrics=context.metrics, clock_ms=wall_ms)
-        self.records.start()
+        scope = Scope.of(await clients.admin.fetch_cluster_id(), app_id)
+        identity = ReporterIdentity(scope.scope, app_id, context.incarnation, worker_id)
+        self.reporter = CoordinatorReporter(
+            options, identity, metrics=context.metrics, clock_ms=wall_ms
+        )
+        self.reporter.start()
 
-    def require(self) -> None:
-        """Refuse two-phase sinks without a coordinator."""
-        if self.is_required and self.records is None:
+    def check_configured(self) -> None:
+        """Raise `ConfigError` if a coordinator is required but not configured."""
+        if self.is_required and self.reporter is None:
             raise ConfigError(
                 "The app has two-phase-commit sinks but no coordinator, so their in-doubt "
                 "transactions could not be listed while this worker is down. No records were "
@@ -70,59 +72,63 @@ class Ledger(EndsWithEpoch):
                 "cluster (`onceflow meta serve`). See app/docs/concepts/two-phase-commit.md."
             )
 
-    def begun(self, branch: BranchId, partitions: Iterable[Partition]) -> None:
+    def report_begun(self, branch: BranchId, partitions: Iterable[Partition]) -> None:
         """Report that an epoch is about to be prepared."""
-        if self.records is not None:
-            self.records.begun(branch, partitions, self.names)
+        if self.reporter is not None:
+            self.reporter.report_begun(branch, partitions, self.sink_names)
 
-    def prepared(self, branch: BranchId, partitions: Iterable[Partition]) -> None:
+    def report_prepared(self, branch: BranchId, partitions: Iterable[Partition]) -> None:
         """Report that every sink has prepared an epoch."""
-        if self.records is None or self.scope is None:
+        if self.reporter is None or self.scope is None:
             return
-        marker = Marker(*branch, branch.commit_epoch, participants=self.names).encode()
-        gids = [(name, gid_of(self.scope, branch, name)) for name in self.names]
-        self.records.prepared(branch, partitions, gids, marker)
+        marker = CommitMarker(*branch, branch.commit_epoch, participants=self.sink_names).encode()
+        gids = [(name, format_gid(self.scope, branch, name)) for name in self.sink_names]
+        self.reporter.report_prepared(branch, partitions, gids, marker)
 
-    def decided(self, commits: Iterable[BranchId], aborts: Iterable[BranchId]) -> None:
-        """Report epochs that Kafka committed, and epochs that it never will."""
-        if self.records is not None:
+    def report_commits_and_aborts(
+        self, commits: Iterable[BranchId], aborts: Iterable[BranchId]
+    ) -> None:
+        """Report epochs that Kafka committed, and epochs that it will never commit."""
+        if self.reporter is not None:
             for branch in commits:
-                self.records.committed(branch)
+                self.reporter.committed(branch)
             for branch in aborts:
-                self.records.aborted(branch)
+                self.reporter.report_aborted(branch)
 
-    def ended(self, branches: Iterable[BranchId]) -> None:
-        """Report that these epochs have no branch left."""
-        if self.records is not None:
+    def report_ended(self, branches: Iterable[BranchId]) -> None:
+        """Report that no sink has a prepared transaction of these epochs any more."""
+        if self.reporter is not None:
             for branch in branches:
-                self.records.ended(branch)
+                self.reporter.report_ended(branch)
 
-    def all_ended(self, owners: Mapping[Incarnation, CommitEpoch]) -> None:
-        """Report that all epochs of these owners have ended; each with its last committed epoch.
+    def report_all_ended(self, owners: Mapping[Incarnation, CommitEpoch]) -> None:
+        """Report that all epochs of these owners ended, given each one's last committed epoch.
 
-        For takeovers, which raised the owners' marker rows. Covers epochs that the owners report
-        late, and those that were begun but never prepared, which no sink lists. A scan raises
-        nothing and uses `ended`.
+        For takeovers, which have fenced the owners in the sinks. Covers epochs that the owners
+        report late, and those that were begun but never prepared, which no sink lists. A scan does
+        not fence the sinks and uses `report_ended`.
         """
-        if self.records is not None:
+        if self.reporter is not None:
             for incarnation, commit_epoch in owners.items():
-                self.records.settled(BranchId(incarnation, commit_epoch))
+                self.reporter.report_incarnation_resolved(BranchId(incarnation, commit_epoch))
 
-    async def missing(self, branches: Iterable[tuple[str, BranchId]], message: str) -> None:
-        """Report branches of committed epochs that are lost, before the worker ends."""
-        if self.records is not None:
+    async def report_missing(self, branches: Iterable[tuple[str, BranchId]], message: str) -> None:
+        """Report prepared transactions that a sink lost although Kafka committed their epoch. Call
+        this before the worker exits.
+        """
+        if self.reporter is not None:
             for name, branch in branches:
-                self.records.heuristic(branch, name, Finding.BRANCH_MISSING, message)
-            await self.records.flush(COORDINATOR_STOP_S)
+                self.reporter.report_heuristic(branch, name, Finding.BRANCH_MISSING, message)
+            await self.reporter.flush(COORDINATOR_STOP_S)
 
-    async def contradicted(self, found: HeuristicFound) -> None:
-        """Report that a sink contradicts Kafka, before the worker ends."""
-        if self.records is not None:
+    async def report_contradiction(self, found: HeuristicOutcomeFound) -> None:
+        """Report that a sink contradicts Kafka, before the worker exits."""
+        if self.reporter is not None:
             finding = _FINDINGS[found.contradiction]
-            self.records.heuristic(found.branch, found.participant, finding, found.message)
-            await self.records.flush(COORDINATOR_STOP_S)
+            self.reporter.report_heuristic(found.branch, found.participant, finding, found.message)
+            await self.reporter.flush(COORDINATOR_STOP_S)
 
-    def committed(self, ended: EpochEnded) -> None:
+    def on_commit(self, ended: EpochEnded) -> None:
         """Report the offsets that the epoch committed."""
-        if self.records is not None:
-            self.records.offsets(ended.commit_epoch, "", ended.offsets)
+        if self.reporter is not None:
+            self.reporter.report_offsets(ended.commit_epoch, "", ended.offsets)

@@ -1,9 +1,10 @@
 """Writes the messages of an outbox topic into the sink's target, each exactly once.
 
 A worker has one applier per sink. It reads the outbox partitions with the numbers that it owns,
-from the offset in the target's progress row, and moves that row in the transaction that writes the
-rows. So a late applier, or one beside its successor, cannot write a message twice. Nothing is
-remembered across a failure: the progress is read again and compared with the log.
+from the offset in the target's progress row, and updates that row in the transaction that writes
+the rows. So a stale applier, even one that runs concurrently with its successor, cannot write a
+message twice. Nothing is remembered across a failure: the progress is read again and compared with
+the log.
 """
 
 from __future__ import annotations
@@ -15,10 +16,15 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.outbox import OutboxLog, Progress, mismatch, parts_of
-from onceflow.engine.clients.context import Context, wall_ms
+from onceflow.decisions.outbox import (
+    OutboxPartitionBounds,
+    Progress,
+    find_progress_mismatch,
+    split_around_rejected_message,
+)
+from onceflow.engine.clients.context import WorkerContext, wall_ms
 from onceflow.engine.delivery.participants import STUCK_FACTOR
-from onceflow.engine.failures.dead_letters import ROWS, SINK, headers_of
+from onceflow.engine.failures.dead_letters import ROWS, SINK, build_dead_letter_headers
 from onceflow.environment import env
 from onceflow.errors import (
     DataAtRisk,
@@ -31,8 +37,8 @@ from onceflow.errors import (
 )
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
-from onceflow.kafka.records import Run
-from onceflow.kafka.threads import CallThread
+from onceflow.kafka.records import RecordRun
+from onceflow.kafka.threads import BlockingCallThread
 from onceflow.limits import (
     ADMIN_S_MAX,
     DEAD_LETTER_HEADER_BYTES_MAX,
@@ -44,7 +50,7 @@ from onceflow.limits import (
     PARTICIPANT_RETRY_S_MAX,
     PARTICIPANT_STOP_S,
     PREPARE_S_MAX,
-    SEEKS_AGAIN_MAX,
+    SEEK_RETRIES_MAX,
     SINK_OPEN_S_MAX,
     TRIM_INTERVAL_S,
 )
@@ -52,14 +58,14 @@ from onceflow.observe import catalogue
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import redact_text
-from onceflow.safe_text import utf8
+from onceflow.safe_text import encode_utf8
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved, RefusedMessage
-from onceflow.sinks.sql_outbox import readable
+from onceflow.sinks.sql_outbox import outbox_message_to_json
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.execution.epoch_inbox import Inbox
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.execution.epoch_inbox import EpochInbox
     from onceflow.engine.output.sender import Sender
 
 log = EventLogger(__name__)
@@ -68,17 +74,18 @@ T = TypeVar("T")
 
 
 class OutboxState:
-    """How far a worker has applied one outbox, and the thread that calls its sink.
+    """A worker's progress in applying one outbox topic, and the thread that calls the sink.
 
     Fields:
-        topic_id: empty until it was read.
-        identity: of the target; the key of every message for it.
-        numbers: the partitions that this worker applies.
-        progress: per partition, as in the target; None if nothing was applied.
-        read_to: per partition, the offset before which all is applied, control records included.
+        topic_id: the outbox topic's id; empty until it has been fetched.
+        identity: identifies the target, and is the key of every message for it.
+        partition_numbers: the partitions that this worker applies.
+        progress: each partition's progress row in the target; None if nothing was applied.
+        read_to: per partition, the offset below which all messages are applied, counting control
+            records.
         pending_ms: timestamp of the oldest message that is read and not applied.
         failing_since_s: when the target began to fail, on the monotonic clock.
-        thread: makes all calls of the sink except ``encode``.
+        thread: runs all calls to the sink except ``encode``.
     """
 
     def __init__(self, sink: OutboxSink, topic: str) -> None:
@@ -86,96 +93,103 @@ class OutboxState:
         self.topic = topic
         self.topic_id = ""
         self.identity = b""
-        self.numbers: frozenset[int] = frozenset()
+        self.partition_numbers: frozenset[int] = frozenset()
         self.progress: dict[int, Progress | None] = {}
         self.read_to: dict[int, int] = {}
         self.pending_ms: int | None = None
         self.failing_since_s: float | None = None
-        self.thread = CallThread(f"onceflow-{sink.name}")
+        self.thread = BlockingCallThread(f"onceflow-{sink.name}")
 
-    async def call(
-        self, operation: Callable[..., T], *arguments: object, bound_s: float = PREPARE_S_MAX
+    async def call_sink(
+        self, operation: Callable[..., T], *arguments: object, timeout_s: float = PREPARE_S_MAX
     ) -> T:
-        """Call the sink once, on its thread; its errors are raised.
+        """Call the sink once on its thread, propagating any error.
 
         Raises:
-            OutcomeUnknown: the call is stuck; the worker must end.
+            OutcomeUnknown: the call is stuck; the worker must exit.
         """
-        return await self.thread.run(operation, *arguments, timeout_s=bound_s * STUCK_FACTOR)
+        return await self.thread.run(operation, *arguments, timeout_s=timeout_s * STUCK_FACTOR)
 
     @property
     def partitions(self) -> list[Partition]:
         """The outbox partitions that this worker applies."""
-        return [Partition(self.topic, number) for number in sorted(self.numbers)]
+        return [Partition(self.topic, number) for number in sorted(self.partition_numbers)]
 
     @property
     def failing_s(self) -> float:
-        """For how many seconds the target has failed."""
+        """The number of seconds for which the target has been failing."""
         since_s = self.failing_since_s
         return 0.0 if since_s is None else env.monotonic() - since_s
 
-    def behind_s(self) -> float:
+    def time_lag_s(self) -> float:
         """Return the age of the oldest message that is not applied, in seconds."""
         if self.pending_ms is None:
             return self.failing_s
         return max(self.failing_s, (wall_ms() - self.pending_ms) / 1000, 0.0)
 
 
-class OutboxRefused:
-    """Copies the messages that a target refused to the dead-letter topic.
+class OutboxDeadLetters:
+    """Copies the messages that a target rejected to the dead-letter topic.
 
     The target's table ``onceflow_refused`` has each of them exactly once. The copy is sent with the
-    next epoch and noted in the table afterwards, so a crash in between may send it twice; its
+    next epoch and recorded in the table afterwards, so a crash in between may send it twice; its
     headers identify the message. Key and value are unchanged: sent to the topic and partition in
     the headers, the message is applied again.
 
     Each copy is remembered until its commit is known, so that it is not sent again while commits
-    stand still. Nothing here waits for a commit, because the applier has other work.
+    are stalled. Nothing here waits for a commit, because the applier has other work.
     """
 
-    def __init__(self, context: Context, sender: Sender, outbox: OutboxState) -> None:
+    def __init__(self, context: WorkerContext, sender: Sender, outbox: OutboxState) -> None:
         self.context = context
         self.sender = sender
         self.outbox = outbox
-        self._may_be_there = False
+        self._needs_rescan = False
         self._sent: dict[tuple[str, int, int], tuple[RefusedMessage, asyncio.Future[Any]]] = {}
-        """Copies without a known commit, by place; at most ``OUTBOX_UNTOLD_MAX``."""
+        """Sent copies whose commit is not yet known, by message position; at most
+        ``OUTBOX_UNTOLD_MAX``.
+        """
 
-    def search_again(self) -> None:
-        """Search the table again at the next `copy`."""
-        self._may_be_there = True
+    def request_rescan(self) -> None:
+        """Make the next `copy_rejected_messages` query the target's table again."""
+        self._needs_rescan = True
 
-    async def copy(self) -> None:
-        """Note the copies that are committed, and send missing ones.
+    async def copy_rejected_messages(self) -> None:
+        """Send rejected messages to the dead-letter topic, unless they were already sent. First
+        record in the sink's database which earlier copies have been committed.
 
         Raises:
             ParticipantUnavailable: the target did not answer; try again.
         """
-        await self._note()
-        room = OUTBOX_UNTOLD_MAX - len(self._sent)
-        if not self._may_be_there or self.context.is_stopping or room <= 0:
+        await self._mark_committed_copies()
+        capacity = OUTBOX_UNTOLD_MAX - len(self._sent)
+        if not self._needs_rescan or self.context.is_stopping or capacity <= 0:
             return
         outbox = self.outbox
-        # Only of our partitions: the list has a size limit, and others could fill it.
-        found = await outbox.call(outbox.sink.untold, outbox.numbers)
+        # Query only our partitions: the result has a size limit, and other partitions could fill
+        # it.
+        found = await outbox.call_sink(outbox.sink.untold, outbox.partition_numbers)
         waiting = [each for each in found if each.place not in self._sent]
         try:
-            for message in waiting[:room]:
-                self._sent[message.place] = message, asyncio.ensure_future(self._send(message))
+            for message in waiting[:capacity]:
+                self._sent[message.place] = (
+                    message,
+                    asyncio.ensure_future(self._send_dead_letter(message)),
+                )
         except OutsideRecord:
             # Too many sends wait for a commit; these can wait longer.
             return
-        if len(found) < OUTBOX_UNTOLD_MAX and len(waiting) <= room:
-            self._may_be_there = False
+        if len(found) < OUTBOX_UNTOLD_MAX and len(waiting) <= capacity:
+            self._needs_rescan = False
 
-    async def _note(self) -> None:
-        """Note in the target which copies are committed."""
+    async def _mark_committed_copies(self) -> None:
+        """Record in the target which dead-letter copies are committed."""
         done = {place: each for place, each in self._sent.items() if each[1].done()}
-        told: list[RefusedMessage] = []
+        committed: list[RefusedMessage] = []
         for message, future in done.values():
             error = None if future.cancelled() else future.exception()
             if error is None and not future.cancelled():
-                told.append(message)
+                committed.append(message)
                 continue
             log.error(
                 LogEvent.OUTBOX_REFUSED,
@@ -188,54 +202,56 @@ class OutboxRefused:
                 "database; its copy may not have reached the dead-letter queue, and will be sent "
                 "again at the next check of this sink",
             )
-        if told:
-            await self.outbox.call(self.outbox.sink.told, told)
+        if committed:
+            await self.outbox.call_sink(self.outbox.sink.told, committed)
         for place in done:
             del self._sent[place]
 
-    def _send(self, message: RefusedMessage) -> Any:
+    def _send_dead_letter(self, message: RefusedMessage) -> Any:
         outbox = self.outbox
         partition = Partition(outbox.topic, message.number)
         error = redact_text(message.error)
-        headers = headers_of(partition, message.offset, [(SINK, outbox.sink.name)], error)
-        rows = readable(message.message).decode()
-        headers.append((ROWS, utf8(rows, slice(DEAD_LETTER_HEADER_BYTES_MAX))))
+        headers = build_dead_letter_headers(
+            partition, message.offset, [(SINK, outbox.sink.name)], error
+        )
+        rows = outbox_message_to_json(message.message).decode()
+        headers.append((ROWS, encode_utf8(rows, slice(DEAD_LETTER_HEADER_BYTES_MAX))))
         topic = self.context.dead_letter_topic
         return self.sender.send(topic, outbox.identity, message.message, headers=headers)
 
 
-class OutboxWatch:
+class OutboxMonitor:
     """Measures the lag of an outbox topic, deletes applied messages, and detects a replaced topic.
 
-    Runs beside the applier, so that it works while the target is away. Deletes only up to the
-    progress that the target confirmed.
+    Runs beside the applier, so that it works while the target is unavailable. Deletes only up to
+    the progress that the target confirmed.
     """
 
-    def __init__(self, context: Context, clients: Clients, outbox: OutboxState) -> None:
+    def __init__(self, context: WorkerContext, clients: KafkaClients, outbox: OutboxState) -> None:
         self.context = context
         self.clients = clients
         self.outbox = outbox
         self._trimmed_s = env.monotonic()
 
     async def run(self) -> None:
-        """Loop root: measure and trim every few seconds; retries while brokers are away."""
+        """Measure and trim the topic every few seconds, retrying while brokers are unavailable."""
         while True:
             await asyncio.sleep(OUTBOX_MEASURE_S)
             try:
-                await self._look()
-                await self._trim()
+                await self._check_topic_and_measure_lag()
+                await self._delete_applied_records()
             except OnceflowError as error:
-                self.context.trouble.note_or_raise(error)
+                self.context.transient_errors.record_or_raise(error)
                 log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
 
-    async def _look(self) -> None:
+    async def _check_topic_and_measure_lag(self) -> None:
         outbox, admin = self.outbox, self.clients.admin
         read_to = dict(outbox.read_to)
         partitions = [Partition(outbox.topic, number) for number in read_to]
         if not partitions:
-            self._measure(0, 0.0)
+            self._update_metrics(0, 0.0)
             return
-        topic = (await admin.topics([outbox.topic])).get(outbox.topic)
+        topic = (await admin.describe_topics([outbox.topic])).get(outbox.topic)
         if topic is None or not is_same_topic(topic.topic_id, outbox.topic_id):
             raise DataAtRisk(
                 f"The outbox topic {outbox.topic} was deleted while the worker was running. "
@@ -243,18 +259,18 @@ class OutboxWatch:
                 "and no more rows will be written. Restore the topic, or give the sink a new name "
                 "and refill its table from scratch."
             )
-        ends = await admin.end_offsets(partitions)
+        ends = await admin.fetch_end_offsets(partitions)
         lag = sum(max(0, end - read_to[p.number]) for p, end in ends.items())
-        behind_s = outbox.behind_s() if lag else 0.0
-        self._measure(lag, behind_s)
+        behind_s = outbox.time_lag_s() if lag else 0.0
+        self._update_metrics(lag, behind_s)
 
-    def _measure(self, lag: int, behind_s: float) -> None:
+    def _update_metrics(self, lag: int, behind_s: float) -> None:
         update, name = self.context.metrics.update, self.outbox.sink.name
         update(catalogue.OUTBOX_REFUSED, 0, name)
         update(catalogue.OUTBOX_LAG, lag, name)
         update(catalogue.OUTBOX_TIME_LAG, behind_s, name)
 
-    async def _trim(self) -> None:
+    async def _delete_applied_records(self) -> None:
         now_s = env.monotonic()
         if now_s - self._trimmed_s < TRIM_INTERVAL_S:
             return
@@ -267,14 +283,14 @@ class OutboxWatch:
         await self.clients.features.delete_records(done)
 
 
-class Applier(OutboxState):
-    """Applies the topic of one outbox sink."""
+class OutboxApplier(OutboxState):
+    """Writes the messages of one outbox topic to its sink."""
 
     def __init__(
         self,
-        context: Context,
-        clients: Clients,
-        inbox: Inbox,
+        context: WorkerContext,
+        clients: KafkaClients,
+        inbox: EpochInbox,
         sender: Sender,
         sink: OutboxSink,
         topic: str,
@@ -286,41 +302,45 @@ class Applier(OutboxState):
         self.partition_count = 0
         self._source = ""
         self._reader: ChangelogReader | None = None
-        self._refused = OutboxRefused(context, sender, self)
-        self._watch = OutboxWatch(context, clients, self)
+        self._dead_letters = OutboxDeadLetters(context, sender, self)
+        self._monitor = OutboxMonitor(context, clients, self)
         self._tasks: list[asyncio.Task[None]] = []
         self._wait_s = PARTICIPANT_RETRY_S
-        self._readings_failed = 0
+        self._failed_reads = 0
         self._advanced = asyncio.Event()
 
     async def open(self, scope: Scope) -> None:
         """Open the sink. Raises as `OutboxSink.open` does."""
-        opened = self.call(self.sink.open, scope, bound_s=SINK_OPEN_S_MAX)
+        opened = self.call_sink(self.sink.open, scope, timeout_s=SINK_OPEN_S_MAX)
         self.identity = (await opened).encode()
 
-    def follow(self, source: str, partition_count: int) -> None:
-        """Apply the partitions with the same numbers as the owned ones of topic ``source``."""
+    def set_source_topic(self, source: str, partition_count: int) -> None:
+        """Set the input topic that decides which outbox partitions this worker applies.
+
+        The worker applies the outbox partitions with the same numbers as its partitions of that
+        topic.
+        """
         self._source, self.partition_count = source, partition_count
 
     def start(self) -> None:
-        """Start to apply. Idempotent."""
+        """Start applying messages. Idempotent."""
         if not self._tasks:
             self._tasks = [
-                asyncio.ensure_future(job) for job in (self._follow(), self._watch.run())
+                asyncio.ensure_future(job) for job in (self._run_apply_loop(), self._monitor.run())
             ]
             for task in self._tasks:
-                task.add_done_callback(self._ended)
+                task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        """End the worker if applying ended by itself: rows would wait unnoticed."""
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """Fail the worker if a background task ends, since rows would pile up unnoticed."""
         if not task.cancelled():
             self.context.fail(task.exception())
 
-    async def stop(self, bound_s: float) -> None:
-        """Apply the messages that are committed now, for at most ``bound_s``, and close."""
-        if self.numbers and not any(task.done() for task in self._tasks):
+    async def stop(self, timeout_s: float) -> None:
+        """Apply the committed messages for at most ``timeout_s``, then close the sink."""
+        if self.partition_numbers and not any(task.done() for task in self._tasks):
             with suppress(TimeoutError, Unreachable):
-                await asyncio.wait_for(self._drained(), bound_s)
+                await asyncio.wait_for(self._wait_until_drained(), timeout_s)
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -333,46 +353,46 @@ class Applier(OutboxState):
             self._reader.close()
         self.sink.close()
 
-    async def _drained(self) -> None:
-        ends = await self.clients.admin.end_offsets(self.partitions)
-        while not self._has_read(ends):
+    async def _wait_until_drained(self) -> None:
+        ends = await self.clients.admin.fetch_end_offsets(self.partitions)
+        while not self._has_applied_up_to(ends):
             self._advanced.clear()
             await self._advanced.wait()
 
-    def _has_read(self, ends: Mapping[Partition, int]) -> bool:
+    def _has_applied_up_to(self, ends: Mapping[Partition, int]) -> bool:
         return all(self.read_to.get(p.number, 0) >= end for p, end in ends.items())
 
     async def is_drained(self) -> bool:
-        """Return whether everything is applied that this worker has to apply at this moment."""
-        if self.numbers != self._owned():
+        """Return whether all committed messages of this worker's outbox partitions are applied."""
+        if self.partition_numbers != self._owned_partition_numbers():
             return False
-        return self._has_read(await self.clients.admin.end_offsets(self.partitions))
+        return self._has_applied_up_to(await self.clients.admin.fetch_end_offsets(self.partitions))
 
-    def _owned(self) -> frozenset[int]:
-        """Return the numbers of the partitions to apply; while stopping, the last ones."""
+    def _owned_partition_numbers(self) -> frozenset[int]:
+        """Return the numbers of the partitions to apply. They do not change during shutdown."""
         if self.context.is_stopping:
-            return self.numbers
+            return self.partition_numbers
         claimed = self.inbox.machine.committed_offsets
         return frozenset(p.number for p in claimed if p.topic == self._source)
 
-    async def _follow(self) -> None:
-        """Loop root: apply; while Kafka or the target is away, retry with growing delays."""
+    async def _run_apply_loop(self) -> None:
+        """Apply messages forever, with backoff while Kafka or the target is unavailable."""
         while True:
             try:
-                await self._turn()
+                await self._poll_and_apply()
                 continue
             except ProgressMoved as error:
                 log.info(LogEvent.OUTBOX_MOVED, sink=self.sink.name, error=str(error))
             except ParticipantUnavailable as error:
-                self._failed(error)
+                self._record_sink_failure(error)
             except OnceflowError as error:
-                self.context.trouble.note_or_raise(error)
+                self.context.transient_errors.record_or_raise(error)
                 log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
-            await self._drop_reader()
+            await self._close_reader()
             await asyncio.sleep(self._wait_s)
             self._wait_s = min(self._wait_s * 2, PARTICIPANT_RETRY_S_MAX)
 
-    def _failed(self, error: ParticipantUnavailable) -> None:
+    def _record_sink_failure(self, error: ParticipantUnavailable) -> None:
         if self.failing_since_s is None:
             self.failing_since_s = env.monotonic()
         self.context.metrics.update(catalogue.PARTICIPANT_FAILURES, 1, self.sink.name)
@@ -386,24 +406,26 @@ class Applier(OutboxState):
             "retries until the sink is available",
         )
 
-    async def _turn(self) -> None:
-        numbers = self._owned()
-        if numbers != self.numbers or (numbers and self._reader is None):
-            await self._position(numbers)
+    async def _poll_and_apply(self) -> None:
+        numbers = self._owned_partition_numbers()
+        if numbers != self.partition_numbers or (numbers and self._reader is None):
+            await self._seek_to_progress(numbers)
         reader = self._reader
         if reader is None:
             await asyncio.sleep(OUTBOX_POLL_S)
             return
-        await self._apply(self._collected(await self._read(reader)))
+        await self._apply_runs(self._merge_runs_by_partition(await self._poll_outbox(reader)))
         self.pending_ms = None
         self._wait_s, self.failing_since_s = PARTICIPANT_RETRY_S, None
         for partition in self.partitions:
             self.read_to[partition.number] = reader.position(partition)
         self._advanced.set()
-        await self._refused.copy()
+        await self._dead_letters.copy_rejected_messages()
 
-    async def _read(self, reader: ChangelogReader) -> list[Run]:
-        """Poll; if the log lacks the next offset, have the progress read again."""
+    async def _poll_outbox(self, reader: ChangelogReader) -> list[RecordRun]:
+        """Poll the outbox topic. If the next offset was deleted, raise an error so that the caller
+        reads the sink's progress again.
+        """
         reading = self.thread.run(
             reader.poll, OUTBOX_POLL_RECORDS, OUTBOX_POLL_S, timeout_s=ADMIN_S_MAX
         )
@@ -411,31 +433,31 @@ class Applier(OutboxState):
             runs = await reading
         except DataAtRisk as error:
             # Another worker may have applied and deleted it; the progress shows that.
-            self._readings_failed += 1
-            if self._readings_failed > SEEKS_AGAIN_MAX:
+            self._failed_reads += 1
+            if self._failed_reads > SEEK_RETRIES_MAX:
                 raise
             raise Unreachable(str(error)) from error
-        self._readings_failed = 0
+        self._failed_reads = 0
         return runs
 
-    async def _drop_reader(self) -> None:
+    async def _close_reader(self) -> None:
         reader, self._reader = self._reader, None
         if reader is not None:
             await self.thread.run(reader.close, timeout_s=ADMIN_S_MAX)
 
-    async def _position(self, numbers: frozenset[int]) -> None:
+    async def _seek_to_progress(self, numbers: frozenset[int]) -> None:
         """Start reading at the target's progress.
 
         Raises:
             ParticipantUnavailable, Unreachable: try again.
         """
-        await self._drop_reader()
-        self.numbers, self.progress, self.read_to = numbers, {}, {}
+        await self._close_reader()
+        self.partition_numbers, self.progress, self.read_to = numbers, {}, {}
         if not numbers:
             return
-        found = await self.call(self.sink.progress)
-        while (problem := await self._problem(found)) is not None:
-            again = await self.call(self.sink.progress)
+        found = await self.call_sink(self.sink.progress)
+        while (problem := await self._find_progress_mismatch(found)) is not None:
+            again = await self.call_sink(self.sink.progress)
             if all(again.get(number) == found.get(number) for number in numbers):
                 raise DataAtRisk(
                     f"The rows in the outbox topic {self.topic} cannot be applied to "
@@ -461,25 +483,27 @@ class Applier(OutboxState):
                 )
         self.progress = {number: found.get(number) for number in numbers}
         self.read_to = {number: at.offset if at else 0 for number, at in self.progress.items()}
-        self._refused.search_again()
+        self._dead_letters.request_rescan()
 
-    async def _problem(self, found: object) -> str | None:
-        """Return why the progress does not fit the log, or None."""
+    async def _find_progress_mismatch(self, found: object) -> str | None:
+        """Return why the target's progress is inconsistent with the topic, or None."""
         progress = cast("dict[int, Progress]", found)
         admin = self.clients.admin
-        topic = (await admin.topics([self.topic])).get(self.topic)
+        topic = (await admin.describe_topics([self.topic])).get(self.topic)
         if topic is None or not is_same_topic(topic.topic_id, self.topic_id or topic.topic_id):
             return "the topic was deleted while the worker was running"
         self.topic_id = topic.topic_id
-        for partition, mark in (await admin.watermarks(self.partitions)).items():
+        for partition, mark in (await admin.fetch_watermarks(self.partitions)).items():
             at = progress.get(partition.number)
-            problem = mismatch(at, OutboxLog(topic.topic_id, mark.low, mark.high))
+            problem = find_progress_mismatch(
+                at, OutboxPartitionBounds(topic.topic_id, mark.low, mark.high)
+            )
             if problem is not None:
                 return f"in partition {partition.number}, {problem}"
         return None
 
-    def _collected(self, runs: list[Run]) -> list[OutboxRun]:
-        """Join the messages that were read into one run per partition."""
+    def _merge_runs_by_partition(self, runs: list[RecordRun]) -> list[OutboxRun]:
+        """Merge the polled messages into one run per partition."""
         joined: dict[int, tuple[list[int], list[bytes]]] = {}
         for run in runs:
             offsets, messages = joined.setdefault(run.number, ([], []))
@@ -506,35 +530,39 @@ class Applier(OutboxState):
             )
         return collected
 
-    async def _apply(self, runs: list[OutboxRun]) -> None:
-        """Apply all runs together, or one by one if a row is refused."""
+    async def _apply_runs(self, runs: list[OutboxRun]) -> None:
+        """Apply all runs in one transaction, or separately if a row is rejected."""
         if not runs:
             return
         try:
-            await self._apply_together(runs)
+            await self._apply_in_transaction(runs)
         except RowsRefused:
-            await self._apply_apart(runs)
+            await self._apply_isolating_rejects(runs)
 
-    async def _apply_apart(self, runs: Iterable[OutboxRun]) -> None:
-        """Apply all messages except refused ones, which are set aside."""
+    async def _apply_isolating_rejects(self, runs: Iterable[OutboxRun]) -> None:
+        """Write all messages to the sink, except for the messages that it rejects.
+
+        A rejected batch is split and retried until the rejected message is alone. That message is
+        stored separately, unless the sink is configured to stop.
+        """
         left = deque(runs)
         while left:
             run = left.popleft()
             try:
-                await self._apply_together([run])
+                await self._apply_in_transaction([run])
             except RowsRefused as error:
                 if len(run.messages) > 1:
-                    parts = parts_of(len(run.messages), error.culprit)
+                    parts = split_around_rejected_message(len(run.messages), error.culprit)
                     left.extendleft(reversed([run.part(part) for part in parts]))
                 elif self.sink.on_error is OnRefused.STOP:
                     raise
                 else:
-                    await self._set_aside(run, error)
+                    await self._store_rejected_row(run, error)
 
-    async def _set_aside(self, run: OutboxRun, error: RowsRefused) -> None:
-        await self._apply_together([run.kept_aside(utf8(str(error)).decode())])
+    async def _store_rejected_row(self, run: OutboxRun, error: RowsRefused) -> None:
+        await self._apply_in_transaction([run.kept_aside(encode_utf8(str(error)).decode())])
         self.context.metrics.update(catalogue.OUTBOX_REFUSED, 1, self.sink.name)
-        self._refused.search_again()
+        self._dead_letters.request_rescan()
         log.error(
             LogEvent.OUTBOX_REFUSED,
             sink=self.sink.name,
@@ -547,17 +575,17 @@ class Applier(OutboxState):
             "transaction were committed",
         )
 
-    async def _apply_together(self, runs: list[OutboxRun]) -> None:
+    async def _apply_in_transaction(self, runs: list[OutboxRun]) -> None:
         started_s = env.monotonic()
 
         def apply() -> None:
-            self.context.crash(CrashPoint.BEFORE_OUTBOX_APPLY)
+            self.context.hit_crash_point(CrashPoint.BEFORE_OUTBOX_APPLY)
             self.sink.write(runs)
-            self.context.crash(CrashPoint.DURING_OUTBOX_APPLY)
+            self.context.hit_crash_point(CrashPoint.DURING_OUTBOX_APPLY)
             self.sink.commit()
-            self.context.crash(CrashPoint.AFTER_OUTBOX_APPLY)
+            self.context.hit_crash_point(CrashPoint.AFTER_OUTBOX_APPLY)
 
-        await self.call(apply)
+        await self.call_sink(apply)
         for run in runs:
             self.progress[run.number] = Progress(run.topic_id, run.next_offset)
         messages = sum(len(run.messages) for run in runs)

@@ -1,8 +1,8 @@
 """The outbox sinks of a worker: their topics, and the rows that agents yield to them.
 
-A yield becomes messages in the epoch's Kafka transaction, in the partition with the number of the
-record's. So they commit or abort with the record and keep its order. After the commit, an `Applier`
-per sink writes them into the target.
+A yield becomes messages in the epoch's Kafka transaction, in the partition with the same number as
+the input record's. So they commit or abort with the record and keep its order. After the commit, an
+`OutboxApplier` per sink writes them into the target.
 """
 
 from __future__ import annotations
@@ -10,11 +10,19 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, NamedTuple
 
-from onceflow.engine.clients.context import Context
-from onceflow.engine.clients.topic_creation import OUTBOX_CONFIG, TopicPlan, outbox_topic
-from onceflow.engine.delivery.outbox_applier import Applier
-from onceflow.engine.delivery.participants import encoded_for, record_of, sinks_by_name
-from onceflow.engine.execution.stream_reader import Reader
+from onceflow.engine.clients.context import WorkerContext
+from onceflow.engine.clients.topic_creation import (
+    OUTBOX_CONFIG,
+    TopicCreationPlan,
+    outbox_topic_name,
+)
+from onceflow.engine.delivery.outbox_applier import OutboxApplier
+from onceflow.engine.delivery.participants import (
+    collect_sinks,
+    encode_for_sink,
+    require_in_flight_record,
+)
+from onceflow.engine.execution.stream_reader import StreamReader
 from onceflow.errors import ConfigError
 from onceflow.limits import OUTBOX_STOP_S
 from onceflow.observe.log_events import LogEvent
@@ -23,14 +31,14 @@ from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxSink
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.execution.epoch_inbox import Inbox
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.execution.epoch_inbox import EpochInbox
     from onceflow.engine.output.sender import Sender
 
 log = EventLogger(__name__)
 
 
-class _Source(NamedTuple):
+class _SourceTopic(NamedTuple):
     """The topic whose partitions decide which worker applies which partition of an outbox."""
 
     topic: str
@@ -38,31 +46,33 @@ class _Source(NamedTuple):
 
 
 class OutboxSinks:
-    """All outbox sinks of this worker, with an applier for each by name."""
+    """All outbox sinks of this worker, each with its own applier."""
 
-    def __init__(self, context: Context, clients: Clients, inbox: Inbox, sender: Sender) -> None:
+    def __init__(
+        self, context: WorkerContext, clients: KafkaClients, inbox: EpochInbox, sender: Sender
+    ) -> None:
         self.context = context
         self.clients = clients
         self.inbox = inbox
         self.sender = sender
-        self.appliers: dict[str, Applier] = {}
+        self.appliers: dict[str, OutboxApplier] = {}
         self._topics: dict[str, set[str]] = {}
 
     async def open(self) -> None:
         """Open the outbox sinks of all agents."""
-        found, self._topics = sinks_by_name(self.context.app, lambda agent: agent.outbox_sinks)
+        found, self._topics = collect_sinks(self.context.app, lambda agent: agent.outbox_sinks)
         if not found:
             return
         app_id = self.context.app.conf.id
-        scope = Scope.of(await self.clients.admin.cluster_id(), app_id)
+        scope = Scope.of(await self.clients.admin.fetch_cluster_id(), app_id)
         self.appliers = {
-            name: Applier(
+            name: OutboxApplier(
                 self.context,
                 self.clients,
                 self.inbox,
                 self.sender,
                 sink,
-                outbox_topic(app_id, name),
+                outbox_topic_name(app_id, name),
             )
             for name, sink in found.items()
         }
@@ -78,27 +88,29 @@ class OutboxSinks:
                 topic=applier.topic,
             )
 
-    async def declare(self) -> list[str]:
-        """Create missing outbox topics; returns the names of all."""
-        declarations = self.sender.declarations
+    async def create_topics(self) -> list[str]:
+        """Create missing outbox topics, and return the names of all outbox topics."""
+        topic_creator = self.sender.topic_creator
         for applier in self.appliers.values():
-            source = self._source(applier.sink.name)
-            applier.follow(source.topic, source.partition_count)
-            plan = TopicPlan(source.partition_count, None, OUTBOX_CONFIG, is_internal=True)
-            declarations.plans[applier.topic] = plan
-            await declarations.declare_own(applier.topic)
+            source = self._choose_source_topic(applier.sink.name)
+            applier.set_source_topic(source.topic, source.partition_count)
+            plan = TopicCreationPlan(source.partition_count, None, OUTBOX_CONFIG, is_internal=True)
+            topic_creator.plans[applier.topic] = plan
+            await topic_creator.declare_internal_topic(applier.topic)
         names = [applier.topic for applier in self.appliers.values()]
         if names:
-            configs = await self.clients.features.topic_configs(names)
-            declarations.note_bounds(configs)
+            configs = await self.clients.features.fetch_topic_configs(names)
+            topic_creator.cache_topic_limits(configs)
             for name, config in configs.items():
-                check_config(name, config)
+                check_outbox_topic_config(name, config)
         return names
 
-    def _source(self, name: str) -> _Source:
+    def _choose_source_topic(self, name: str) -> _SourceTopic:
         """Return the topic with the most partitions among those that feed a sink."""
         counts = self.context.partition_counts
-        known = [_Source(topic, counts[topic]) for topic in self._topics[name] if topic in counts]
+        known = [
+            _SourceTopic(topic, counts[topic]) for topic in self._topics[name] if topic in counts
+        ]
         if not known:
             raise ConfigError(
                 f"The sink {name} has no input topic. No records were processed. Have its agent "
@@ -107,8 +119,8 @@ class OutboxSinks:
         return min(known, key=lambda source: (-source.partition_count, source.topic))
 
     @property
-    def writes_letters(self) -> bool:
-        """Return whether refused rows of a sink go to the dead-letter topic."""
+    def writes_dead_letters(self) -> bool:
+        """Whether any sink sends rejected rows to the dead-letter topic."""
         sinks = [each.sink for each in self.appliers.values()]
         return any(each.on_error is OnRefused.DEAD_LETTER for each in sinks)
 
@@ -118,11 +130,11 @@ class OutboxSinks:
             applier.start()
 
     async def stop(self) -> None:
-        """Apply committed messages, within a bound, and close; the next owner applies the rest."""
+        """Apply committed messages until a timeout, then close. The next owner does the rest."""
         stopping = [applier.stop(OUTBOX_STOP_S) for applier in self.appliers.values()]
         await asyncio.gather(*stopping)
 
-    def add(self, sink: OutboxSink, value: object, reader: Reader) -> None:
+    def send_rows(self, sink: OutboxSink, value: object, reader: StreamReader) -> None:
         """Send the rows that an agent yielded, in the epoch of its record.
 
         Raises:
@@ -137,14 +149,14 @@ class OutboxSinks:
                 "opened before processing starts. The current transaction will not be committed. "
                 "Pass the sink to the agent as sink=[...], and start again."
             )
-        held = record_of(reader, sink.name, self.sender.gate)
-        number = held.batch.partition.number % applier.partition_count
-        for message in encoded_for(sink, value).payload:
+        in_flight = require_in_flight_record(reader, sink.name, self.sender.gate)
+        number = in_flight.batch.partition.number % applier.partition_count
+        for message in encode_for_sink(sink, value).payload:
             self.sender.send(applier.topic, applier.identity, message, number)
 
 
-def check_config(name: str, config: dict[str, str]) -> None:
-    """Refuse a topic from which Kafka may delete rows before they are applied."""
+def check_outbox_topic_config(name: str, config: dict[str, str]) -> None:
+    """Raise `ConfigError` if the topic's settings let Kafka delete rows before they are applied."""
     wrong = {
         key: config[key] for key, ours in OUTBOX_CONFIG.items() if config.get(key, ours) != ours
     }

@@ -1,9 +1,9 @@
-"""The two-phase sinks of a worker: a thread for each, and calls that are retried.
+"""A worker's two-phase sinks, each with its own thread and retries.
 
 Participants block, and each is called from one thread only, so that a roll-back never overtakes its
-PREPARE. A call that never returns ends the worker. Prepared transactions must be finished,
-so these calls are retried without end, with growing delays and an alarm. `two_phase` makes them for
-this worker's own epochs, `branch_resolution` for branches that were left behind.
+PREPARE. A call that never returns makes the worker exit. Prepared transactions must be finished,
+so these calls are retried indefinitely, with backoff and an error log. `two_phase` makes these
+calls for this worker's own epochs, `branch_resolution` for branches that were left behind.
 """
 
 from __future__ import annotations
@@ -15,11 +15,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from faust.types import AppT, TopicT
 
-from onceflow.decisions.commit.branch_recovery import Participants as Configured
+from onceflow.decisions.commit.branch_recovery import TwoPhaseSinkPresence as Configured
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.engine.execution.effect_admission import SINK_ROWS, admit_effect
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
-from onceflow.engine.execution.stream_reader import Batch, Blamed, HandedOut, Reader, Suspected
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
+from onceflow.engine.execution.stream_reader import (
+    DeliveredRecords,
+    FailureOffsetRange,
+    FailureSuspects,
+    InFlightBatch,
+    StreamReader,
+)
 from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
@@ -29,7 +35,7 @@ from onceflow.errors import (
     SerializationError,
 )
 from onceflow.ids import BranchId, Incarnation
-from onceflow.kafka.threads import CallThread
+from onceflow.kafka.threads import BlockingCallThread
 from onceflow.limits import (
     FINISH_S_MAX,
     PARTICIPANT_RETRY_S,
@@ -45,10 +51,10 @@ from onceflow.sinks.gid import Scope
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.clients.upgrade_role import Succession
-    from onceflow.engine.delivery.coordinator_reports import Ledger
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.upgrade_role import UpgradeState
+    from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
     from onceflow.engine.execution.event import RecordEvent
     from onceflow.engine.execution.gate import Gate
     from onceflow.sinks.outbox import OutboxSink
@@ -57,47 +63,47 @@ log = EventLogger(__name__)
 
 T = TypeVar("T")
 STUCK_FACTOR = 3
-"""A call that takes this many times its bound counts as stuck, and the worker ends."""
+"""A call that exceeds its timeout by this factor counts as stuck, and the worker exits."""
 
 S = TypeVar("S", "Participant", "OutboxSink")
 
 
 class BufferedRows(NamedTuple):
-    """The rows of one yield."""
+    """The encoded rows of one yielded value, and the agent and records that produced them."""
 
     encoded: EncodedRows
     agent: str
-    batch: Batch
-    blamed: Blamed
+    batch: InFlightBatch
+    culprits: FailureOffsetRange
     record: RecordEvent | None = None
 
     @property
-    def suspected(self) -> Suspected:
-        """The agent and the records to blame if the sink refuses the rows."""
-        return Suspected(self.agent, self.batch.stamp, self.blamed)
+    def suspected(self) -> FailureSuspects:
+        """The agent and records to which a rejection of these rows is attributed."""
+        return FailureSuspects(self.agent, self.batch.attempt_id, self.culprits)
 
 
-class EpochRows(EndsWithEpoch):
-    """The rows of the open epoch by participant, each with the records that it was made of.
+class EpochRowBuffer(EpochListener):
+    """Buffers the open epoch's rows per participant, with the records that produced them.
 
-    Yielded values are encoded at once, so that an error has a record to blame. They are kept until
-    the epoch is prepared or aborted.
+    Yielded values are encoded immediately, so that an error can be attributed to a record. They are
+    kept until the epoch is prepared or aborted.
 
     Fields:
         opened: the worker's participants by name.
-        size_bytes: of all rows; an epoch ends early when they are many.
+        size_bytes: the total size of the rows. The epoch ends early when it grows large.
     """
 
-    def __init__(self, gate: Gate, succession: Succession) -> None:
+    def __init__(self, gate: Gate, upgrade: UpgradeState) -> None:
         self.opened: dict[str, Participant] = {}
         self.size_bytes = 0
         self._gate = gate
-        self._succession = succession
+        self._upgrade = upgrade
         self._rows: dict[str, list[BufferedRows]] = {}
         self._sizes_bytes: dict[str, int] = {}
 
-    def add(self, participant: Participant, value: object, reader: Reader) -> None:
-        """Encode and keep the value that an agent yielded.
+    def add(self, participant: Participant, value: object, reader: StreamReader) -> None:
+        """Encode and buffer a value that an agent yielded.
 
         Raises:
             OutsideRecord: the record is finished already.
@@ -110,9 +116,9 @@ class EpochRows(EndsWithEpoch):
                 "transaction will not be committed. Pass the sink to the agent as sink=[...], and "
                 "start again."
             )
-        held = record_of(reader, participant.name, self._gate)
-        encoded = encoded_for(participant, value)
-        if self._succession.is_silent:
+        in_flight = require_in_flight_record(reader, participant.name, self._gate)
+        encoded = encode_for_sink(participant, value)
+        if self._upgrade.is_shadow:
             return
         size_bytes = self._sizes_bytes.get(participant.name, 0) + encoded.size_bytes
         if size_bytes > PARTICIPANT_ROWS_BYTES_MAX:
@@ -125,32 +131,36 @@ class EpochRows(EndsWithEpoch):
         self._sizes_bytes[participant.name] = size_bytes
         self.size_bytes += encoded.size_bytes
         rows = self._rows.setdefault(participant.name, [])
-        rows.append(BufferedRows(encoded, reader.agent, held.batch, held.blamed, held.record))
+        rows.append(
+            BufferedRows(
+                encoded, reader.agent, in_flight.batch, in_flight.culprits, in_flight.record
+            )
+        )
 
-    def of(self, name: str) -> list[BufferedRows]:
+    def get_rows(self, name: str) -> list[BufferedRows]:
         """Return the rows for a participant, in the order of the yields."""
-        rows, left_out = self._rows.get(name, []), self._gate.left_out
-        return [each for each in rows if each.record not in left_out] if left_out else rows
+        rows, excluded = self._rows.get(name, []), self._gate.excluded_records
+        return [each for each in rows if each.record not in excluded] if excluded else rows
 
-    def exist(self) -> bool:
+    def has_rows(self) -> bool:
         """Return whether any participant has rows."""
         return bool(self._rows)
 
-    def committed(self, ended: EpochEnded) -> None:
-        """Drop all rows: the sinks have them."""
-        self.aborted(ended)
+    def on_commit(self, ended: EpochEnded) -> None:
+        """Clear the buffer, since the sinks now have the rows."""
+        self.on_abort(ended)
 
-    def aborted(self, ended: EpochEnded) -> None:
+    def on_abort(self, ended: EpochEnded) -> None:
         del ended
-        self._gate.left_out.clear()
+        self._gate.excluded_records.clear()
         if self._rows:
             self._rows.clear()
             self._sizes_bytes.clear()
             self.size_bytes = 0
 
 
-def encoded_for(sink: Participant | OutboxSink, value: object) -> EncodedRows:
-    """Encode the value that an agent yielded. Retries do not help if that is refused."""
+def encode_for_sink(sink: Participant | OutboxSink, value: object) -> EncodedRows:
+    """Encode a yielded value for a sink. A serialization error is marked as permanent."""
     try:
         return sink.encode(value)
     except SerializationError as error:
@@ -158,23 +168,26 @@ def encoded_for(sink: Participant | OutboxSink, value: object) -> EncodedRows:
         raise
 
 
-def record_of(reader: Reader, sink: str, gate: Gate) -> HandedOut:
-    """Return the records that an agent's yield for a sink is made of."""
-    held = reader.in_hand()
-    if held is None:
+def require_in_flight_record(reader: StreamReader, sink: str, gate: Gate) -> DeliveredRecords:
+    """Return the records that an agent is processing when it yields rows to a sink.
+
+    Also register the yield as a side effect of these records.
+    """
+    in_flight = reader.get_in_flight()
+    if in_flight is None:
         raise OutsideRecord(
             f"{reader.agent} yielded rows for {sink} without a record in progress, for example "
             "after event.ack(). The rows were discarded, because the record may already be "
             "committed. Yield them before the record is finished."
         )
-    admit_effect(gate, held.record, SINK_ROWS, sink)
-    return held
+    admit_effect(gate, in_flight.record, SINK_ROWS, sink)
+    return in_flight
 
 
-def sinks_by_name(
+def collect_sinks(
     app: AppT, sinks_of: Callable[[Any], Iterable[S]]
 ) -> tuple[dict[str, S], dict[str, set[str]]]:
-    """Return the sinks of all agents by name, and by the same names the topics that feed them.
+    """Return all agents' sinks and the topics that feed them, both keyed by sink name.
 
     ``sinks_of`` returns the sinks of one agent.
     """
@@ -199,37 +212,37 @@ def sinks_by_name(
     return found, topics
 
 
-class Seat:
-    """One participant and its thread, which makes all calls except ``encode``."""
+class ParticipantHandle:
+    """A two-phase sink and its thread. The thread runs every call to the sink except ``encode``."""
 
-    def __init__(self, participant: Participant, unavailable: Callable[[str], None]) -> None:
+    def __init__(self, participant: Participant, on_unavailable: Callable[[str], None]) -> None:
         self.participant = participant
-        self._unavailable = unavailable
-        self._thread = CallThread(f"onceflow-{participant.name}")
-        self._turn = asyncio.Lock()
+        self._on_unavailable = on_unavailable
+        self._thread = BlockingCallThread(f"onceflow-{participant.name}")
+        self._lock = asyncio.Lock()
 
     @property
     def name(self) -> str:
         return self.participant.name
 
-    async def call(self, operation: Callable[..., T], *arguments: object, bound_s: float) -> T:
-        """Call the participant once; its errors are raised.
+    async def call(self, operation: Callable[..., T], *arguments: object, timeout_s: float) -> T:
+        """Call the participant once, propagating any error.
 
         Raises:
-            OutcomeUnknown: the call is stuck; the worker must end.
+            OutcomeUnknown: the call is stuck; the worker must exit.
         """
-        async with self._turn:
-            return await self._thread.run(operation, *arguments, timeout_s=bound_s * STUCK_FACTOR)
+        async with self._lock:
+            return await self._thread.run(operation, *arguments, timeout_s=timeout_s * STUCK_FACTOR)
 
-    async def insist(self, operation: Callable[..., T], *arguments: object) -> T:
-        """Call the participant until it answers."""
+    async def call_with_retries(self, operation: Callable[..., T], *arguments: object) -> T:
+        """Call the participant, retrying with backoff for as long as it is unavailable."""
         wait_s, since_s = PARTICIPANT_RETRY_S, env.monotonic()
         while True:
             try:
-                return await self.call(operation, *arguments, bound_s=FINISH_S_MAX)
+                return await self.call(operation, *arguments, timeout_s=FINISH_S_MAX)
             except ParticipantUnavailable as error:
                 reason = str(error)
-            self._unavailable(self.name)
+            self._on_unavailable(self.name)
             log.error(
                 LogEvent.PARTICIPANT_UNAVAILABLE,
                 participant=self.name,
@@ -243,51 +256,61 @@ class Seat:
             wait_s = min(wait_s * 2, PARTICIPANT_RETRY_S_MAX)
 
     async def stop(self) -> None:
-        """Close the connections, within a bound, so that a dead server delays nothing."""
+        """Close the connections with a timeout, so that a dead server cannot delay shutdown."""
         closing = self._thread.run(self.participant.close, timeout_s=PARTICIPANT_STOP_S)
         with suppress(OutcomeUnknown):
             await closing
         self._thread.stop()
 
 
-class Participants:
+class TwoPhaseSinkSet:
     """All two-phase sinks of this worker, and the rows of the open epoch for them."""
 
-    def __init__(self, context: Context, clients: Clients, gate: Gate, ledger: Ledger) -> None:
+    def __init__(
+        self,
+        context: WorkerContext,
+        clients: KafkaClients,
+        gate: Gate,
+        reports: CoordinatorEpochReporter,
+    ) -> None:
         self.context = context
         self.clients = clients
-        self.ledger = ledger
-        self.rows = EpochRows(gate, context.succession)
-        self.seats: dict[str, Seat] = {}
+        self.reports = reports
+        self.rows = EpochRowBuffer(gate, context.upgrade)
+        self.handles: dict[str, ParticipantHandle] = {}
 
     @property
     def configured(self) -> Configured:
         """Whether the app has two-phase sinks."""
-        return Configured.CONFIGURED if self.seats else Configured.NONE
+        return Configured.CONFIGURED if self.handles else Configured.NONE
 
     @property
     def names(self) -> tuple[str, ...]:
-        return tuple(sorted(self.seats))
+        return tuple(sorted(self.handles))
 
     async def start(self) -> None:
         """Open the two-phase sinks of all agents."""
-        found = self._configured()
+        found = self._collect_participants()
         if not found:
             return
-        cluster_id = await self.clients.admin.cluster_id()
+        cluster_id = await self.clients.admin.fetch_cluster_id()
         scope = Scope.of(cluster_id, self.context.app.conf.id)
-        self.ledger.require()
-        self.seats = {name: Seat(each, self._unavailable) for name, each in found.items()}
-        opened = [seat.call(seat.participant.open, scope, bound_s=FINISH_S_MAX) for seat in self]
+        self.reports.check_configured()
+        self.handles = {
+            name: ParticipantHandle(each, self._on_unavailable) for name, each in found.items()
+        }
+        opened = [
+            handle.call(handle.participant.open, scope, timeout_s=FINISH_S_MAX) for handle in self
+        ]
         for error in await asyncio.gather(*opened, return_exceptions=True):
             if error is not None:
                 raise error
         self.rows.opened.update(found)
-        self.ledger.scope, self.ledger.names = scope, self.names
+        self.reports.scope, self.reports.sink_names = scope, self.names
         log.info(LogEvent.PARTICIPANTS_OPENED, participants=sorted(found), scope=scope.scope)
 
-    def _configured(self) -> dict[str, Participant]:
-        found, _ = sinks_by_name(self.context.app, lambda agent: agent.participants)
+    def _collect_participants(self) -> dict[str, Participant]:
+        found, _ = collect_sinks(self.context.app, lambda agent: agent.participants)
         if len(found) > PARTICIPANTS_MAX:
             raise ConfigError(
                 f"The app has {len(found)} two-phase-commit sinks, but the limit is "
@@ -296,27 +319,29 @@ class Participants:
             )
         return found
 
-    def _unavailable(self, name: str) -> None:
+    def _on_unavailable(self, name: str) -> None:
         self.context.metrics.update(catalogue.PARTICIPANT_FAILURES, 1, name)
-        self.context.trouble.note(ParticipantUnavailable(f"the sink {name} is unavailable"))
+        self.context.transient_errors.record(
+            ParticipantUnavailable(f"the sink {name} is unavailable")
+        )
 
-    def __iter__(self) -> Iterator[Seat]:
-        return iter(self.seats.values())
+    def __iter__(self) -> Iterator[ParticipantHandle]:
+        return iter(self.handles.values())
 
     async def stop(self) -> None:
         """Close all sinks; the next owner finishes the prepared transactions."""
-        await asyncio.gather(*(seat.stop() for seat in self))
+        await asyncio.gather(*(handle.stop() for handle in self))
 
-    async def branches(
+    async def list_branches(
         self, incarnations: frozenset[Incarnation] | None
     ) -> frozenset[tuple[str, BranchId]]:
-        """List the prepared branches of these incarnations; with None, of all."""
+        """List the prepared sink transactions of these incarnations, or of all if None."""
 
-        async def listed(seat: Seat) -> list[tuple[str, BranchId]]:
-            found = await seat.insist(seat.participant.branches)
-            return [(seat.name, branch) for branch in found]
+        async def list_in_sink(handle: ParticipantHandle) -> list[tuple[str, BranchId]]:
+            found = await handle.call_with_retries(handle.participant.branches)
+            return [(handle.name, branch) for branch in found]
 
-        lists = await asyncio.gather(*(listed(seat) for seat in self.seats.values()))
+        lists = await asyncio.gather(*(list_in_sink(handle) for handle in self.handles.values()))
         return frozenset(
             (name, branch)
             for found in lists
@@ -327,24 +352,24 @@ class Participants:
     async def commit_branches(
         self, branches: Iterable[tuple[str, BranchId]]
     ) -> set[tuple[str, BranchId]]:
-        """Commit branches; returns those that are missing."""
+        """Commit prepared sink transactions. Return those that are missing from their sink."""
 
-        async def committed(name: str, branch: BranchId) -> FinishOutcome:
-            seat, started_s = self.seats[name], env.monotonic()
+        async def commit_in_sink(name: str, branch: BranchId) -> FinishOutcome:
+            handle, started_s = self.handles[name], env.monotonic()
 
             def commit_branch() -> FinishOutcome:
-                outcome = seat.participant.commit(branch)
-                self.context.crash(CrashPoint.DURING_FINISH)
+                outcome = handle.participant.commit(branch)
+                self.context.hit_crash_point(CrashPoint.DURING_FINISH)
                 return outcome
 
-            outcome = await seat.insist(commit_branch)
+            outcome = await handle.call_with_retries(commit_branch)
             self.context.metrics.update(
                 catalogue.BRANCH_COMMIT_DURATION, env.monotonic() - started_s, name
             )
             return outcome
 
         wanted = sorted(branches)
-        outcomes = await asyncio.gather(*(committed(*each) for each in wanted))
+        outcomes = await asyncio.gather(*(commit_in_sink(*each) for each in wanted))
         return {
             each
             for each, outcome in zip(wanted, outcomes, strict=True)
@@ -354,37 +379,41 @@ class Participants:
     async def roll_back_branches(self, branches: Iterable[tuple[str, BranchId]]) -> None:
         await asyncio.gather(
             *(
-                self.seats[name].insist(self.seats[name].participant.roll_back, branch)
+                self.handles[name].call_with_retries(
+                    self.handles[name].participant.roll_back, branch
+                )
                 for name, branch in sorted(branches)
             )
         )
 
-    async def raise_markers(self, incarnations: Iterable[Incarnation]) -> None:
-        """Make later PREPAREs of these incarnations fail in every sink; tried once.
+    async def fence_in_sinks(self, incarnations: Iterable[Incarnation]) -> None:
+        """Fence these incarnations in every sink, so their later PREPAREs fail. Does not retry.
 
         Raises:
             ParticipantUnavailable: a sink did not answer; list its branches before you try again.
         """
-        raised = [
-            seat.call(seat.participant.raise_marker, incarnation, bound_s=FINISH_S_MAX)
-            for seat in self.seats.values()
+        calls = [
+            handle.call(handle.participant.raise_marker, incarnation, timeout_s=FINISH_S_MAX)
+            for handle in self.handles.values()
             for incarnation in sorted(incarnations)
         ]
-        for error in await asyncio.gather(*raised, return_exceptions=True):
+        for error in await asyncio.gather(*calls, return_exceptions=True):
             if error is not None:
                 raise error
 
-    async def marker_rows(
+    async def read_marker_rows(
         self, incarnations: Iterable[Incarnation]
     ) -> dict[tuple[str, Incarnation], MarkerRow | None]:
         """Read the marker rows of these incarnations in every sink."""
 
-        async def read(seat: Seat, incarnation: Incarnation) -> MarkerRow | None:
-            return await seat.insist(seat.participant.marker_row, incarnation)
+        async def read_row(handle: ParticipantHandle, incarnation: Incarnation) -> MarkerRow | None:
+            return await handle.call_with_retries(handle.participant.marker_row, incarnation)
 
-        wanted = [(seat, each) for seat in self.seats.values() for each in sorted(incarnations)]
-        found = await asyncio.gather(*(read(*each) for each in wanted))
+        wanted = [
+            (handle, each) for handle in self.handles.values() for each in sorted(incarnations)
+        ]
+        found = await asyncio.gather(*(read_row(*each) for each in wanted))
         return {
-            (seat.name, incarnation): row
-            for (seat, incarnation), row in zip(wanted, found, strict=True)
+            (handle.name, incarnation): row
+            for (handle, incarnation), row in zip(wanted, found, strict=True)
         }

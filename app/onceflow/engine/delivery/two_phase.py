@@ -1,16 +1,17 @@
 """Performs the steps of this worker's own epochs in two-phase sinks.
 
-All sinks prepare at once, before Kafka decides. Commits and roll-backs run beside later epochs and
-are retried until they succeed. Results are posted as events to the commit protocol.
+All sinks prepare concurrently, before Kafka decides. Commits and roll-backs run concurrently with
+later epochs and are retried until they succeed. Results are posted as events to the commit
+protocol.
 
 A sink that is down holds back only the partitions that need it. A release does not wait for it: the
-marker lets the next owner finish the branch. A stop does wait, within its bound, because there may
+marker lets the next owner finish the branch. A stop does wait, up to its timeout, because there may
 be no next owner for a while.
 
-A worker with sinks that has lost a partition without releasing it, continues as a new
-incarnation. The next owner raises its marker rows, so that it could not prepare any more. And the
-partition's last marker must keep naming the incarnation's last epoch with rows, or "the sink is
-ahead of Kafka" would prove nothing.
+A worker with sinks that has lost a partition without releasing it continues as a new
+incarnation. The next owner fences its marker rows, so the old incarnation cannot prepare any more.
+And the partition's last marker must keep naming the incarnation's last epoch with rows, or "the
+sink is ahead of Kafka" would prove nothing.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from typing import TYPE_CHECKING
 
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.branch_recovery import Contradiction, HeuristicFound
+from onceflow.decisions.commit.branch_recovery import HeuristicOutcomeFound, SinkMismatch
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.commit.state_machine import EpochState
-from onceflow.decisions.error_policy import EQUAL_FAILURES
-from onceflow.engine.failures.skip_without_abort import Fault
+from onceflow.decisions.commit.epoch_states import EpochState
+from onceflow.decisions.error_policy import PERMANENT_AFTER_FAILURES
+from onceflow.engine.failures.skip_without_abort import AgentFault
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, ParticipantUnavailable, RowsRefused, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Offset, Partition
@@ -43,63 +44,67 @@ from onceflow.observe import catalogue
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.sinks.participant import Participant
-from onceflow.sinks.rows import REFUSED_S_MAX
+from onceflow.sinks.rows import REJECTED_SEARCH_S_MAX
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.delivery.coordinator_reports import Ledger
-    from onceflow.engine.delivery.participants import BufferedRows, Participants, Seat
-    from onceflow.engine.execution.epoch_inbox import Inbox
-    from onceflow.engine.execution.input_partition import Inputs
-    from onceflow.engine.failures.failure_handler import Failures
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
+    from onceflow.engine.delivery.participants import (
+        BufferedRows,
+        ParticipantHandle,
+        TwoPhaseSinkSet,
+    )
+    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.execution.input_partition import InputPartitions
+    from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.tables.state_registry import StateRegistry
 
 log = EventLogger(__name__)
 
-_KINDS: tuple[tuple[type[BaseException], ev.PrepareFailure], ...] = (
+_PREPARE_FAILURE_KINDS: tuple[tuple[type[BaseException], ev.PrepareFailure], ...] = (
     (Superseded, ev.PrepareFailure.SUPERSEDED),
     (RowsRefused, ev.PrepareFailure.ROWS),
     (ParticipantUnavailable, ev.PrepareFailure.UNAVAILABLE),
 )
-"""The kinds of failed PREPAREs. If several sinks failed, the first kind in this order counts."""
+"""The PREPARE failure kind of each error type. If several sinks fail, the first match wins."""
 
 
-class HeldPartitions:
-    """Partitions that are not read because a sink cannot take their rows at the moment.
+class SinkPausedPartitions:
+    """Partitions that are paused because a sink cannot currently accept their rows.
 
     A sink that is down aborts every epoch with rows for it, which would repeat the work of all
     partitions again and again. So partitions with such rows are not read after the rewind, while
-    the others go on. They are read again after all sinks have answered and a growing delay.
+    the others continue. They resume after all sinks have responded and a backoff delay has passed.
 
     Fields:
-        is_due: whether they may be read again, as soon as no abort is under way.
+        is_due: whether the partitions may be resumed, as soon as no abort is under way.
     """
 
-    def __init__(self, inputs: Inputs, due: Callable[[], None]) -> None:
-        """Hold nothing yet; ``due`` is called when ``is_due`` becomes true."""
+    def __init__(self, inputs: InputPartitions, on_due: Callable[[], None]) -> None:
+        """Start with no paused partitions. ``on_due`` is called when ``is_due`` becomes true."""
         self.is_due = False
         self._inputs = inputs
-        self._due = due
+        self._on_due = on_due
         self._wait_s = PARTICIPANT_RETRY_S
         self._timer: asyncio.TimerHandle | None = None
 
     @property
     def partitions(self) -> frozenset[Partition]:
-        """Not read after a rewind; only `release` lets them go, all at once."""
-        return frozenset([each for each, at in self._inputs.items() if at.is_refused])
+        """The partitions that stay paused after a rewind, until `release` resumes them all."""
+        return frozenset([each for each, at in self._inputs.items() if at.is_held_by_sink])
 
-    def _hold(self, partitions: frozenset[Partition]) -> None:
+    def _mark_paused(self, partitions: frozenset[Partition]) -> None:
         for each in partitions:
-            self._inputs[each].is_refused = True
+            self._inputs[each].is_held_by_sink = True
 
-    def hold(self, partitions: frozenset[Partition]) -> None:
-        """Hold partitions back from the next rewind on, until the sinks answer.
+    def pause_until_available(self, partitions: frozenset[Partition]) -> None:
+        """Pause partitions from the next rewind until the sinks respond.
 
         Only for an epoch that is about to be aborted: its records must be dropped first.
         """
         if not partitions:
             return
-        self._hold(partitions)
+        self._mark_paused(partitions)
         self.is_due = False
         if self._timer is not None:
             self._timer.cancel()
@@ -111,141 +116,157 @@ class HeldPartitions:
             "other partitions continue",
         )
 
-    def rest(self, partitions: frozenset[Partition], for_s: float) -> None:
-        """Hold partitions back for a time, because their failures cost the others work."""
-        is_sink_away = bool(self.partitions) and self._timer is None and not self.is_due
-        self._hold(partitions)
-        if not is_sink_away:
+    def pause_for(self, partitions: frozenset[Partition], for_s: float) -> None:
+        """Pause partitions for ``for_s`` seconds. Their failures would otherwise force other
+        partitions to reprocess records.
+        """
+        is_sink_down = bool(self.partitions) and self._timer is None and not self.is_due
+        self._mark_paused(partitions)
+        if not is_sink_down:
             self.is_due = False
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = asyncio.get_running_loop().call_later(for_s, self._waited)
+            self._timer = asyncio.get_running_loop().call_later(for_s, self._on_backoff_elapsed)
 
-    def answered(self) -> None:
-        """Start the delay, because all sinks have answered."""
+    def start_backoff(self) -> None:
+        """Start the delay before resuming, now that all sinks have responded."""
         if self.partitions and self._timer is None and not self.is_due:
-            self._timer = asyncio.get_running_loop().call_later(self._wait_s, self._waited)
+            self._timer = asyncio.get_running_loop().call_later(
+                self._wait_s, self._on_backoff_elapsed
+            )
             self._wait_s = min(self._wait_s * 2, PARTICIPANT_RETRY_S_MAX)
 
-    def prepared(self) -> None:
-        """Reset the delay, because the sinks took an epoch."""
+    def reset_backoff(self) -> None:
+        """Reset the delay, because the sinks have prepared an epoch."""
         self._wait_s = PARTICIPANT_RETRY_S
 
-    def _waited(self) -> None:
+    def _on_backoff_elapsed(self) -> None:
         self._timer = None
         self.is_due = True
-        self._due()
+        self._on_due()
 
     def release(self, committed: Mapping[Partition, Offset]) -> dict[Partition, Offset]:
-        """Release all partitions; returns the ``committed`` offsets of those still claimed."""
+        """Unpause all partitions, and return the committed offsets of those still claimed."""
         held, self.is_due = self.partitions, False
         for each in held:
-            self._inputs[each].is_refused = False
+            self._inputs[each].is_held_by_sink = False
         return {partition: at for partition, at in committed.items() if partition in held}
 
 
 @dataclass(eq=False)
-class TwoPhase:
-    """The branches of this worker's own epochs.
+class TwoPhaseCommitter:
+    """Prepares, commits and rolls back this worker's own epochs in the two-phase sinks.
 
     Fields:
-        phases: gets the duration of the PREPARE, in seconds.
-        holding: partitions that are not read while a sink does not take their rows.
+        phases: receives the duration of the PREPARE, in seconds.
+        paused: partitions that are not read while a sink cannot accept their rows.
         in_doubt: when each unfinished branch was begun, on the monotonic clock.
     """
 
-    context: Context
+    context: WorkerContext
     state_registry: StateRegistry
-    inbox: Inbox
-    participants: Participants
-    ledger: Ledger
-    failures: Failures
-    inputs: Inputs
+    inbox: EpochInbox
+    participants: TwoPhaseSinkSet
+    reports: CoordinatorEpochReporter
+    failures: FailureHandler
+    inputs: InputPartitions
     phases: MutableMapping[str, float]
 
     def __post_init__(self) -> None:
-        self.holding = HeldPartitions(self.inputs, self.inbox.awake.set)
+        self.paused = SinkPausedPartitions(self.inputs, self.inbox.awake.set)
         self.in_doubt: dict[CommitEpoch, float] = {}
-        self._refused: Counter[str] = Counter()
-        """Records that each sink has refused since it last took a row."""
+        self._rejection_counts: Counter[str] = Counter()
+        """Per sink, the number of records rejected since it last accepted a row."""
 
     @property
-    def rows(self) -> ev.SinkRows:
-        """Whether the epoch that is being sealed has rows for two-phase sinks."""
-        return ev.SinkRows.SOME if self.participants.rows.exist() else ev.SinkRows.NONE
+    def rows(self) -> ev.SinkRowPresence:
+        """Whether the epoch that is about to commit has rows for two-phase sinks."""
+        return (
+            ev.SinkRowPresence.SOME
+            if self.participants.rows.has_rows()
+            else ev.SinkRowPresence.NONE
+        )
 
-    def _branch(self, commit_epoch: CommitEpoch) -> BranchId:
+    def _branch_id(self, commit_epoch: CommitEpoch) -> BranchId:
         return BranchId(self.context.incarnation, commit_epoch)
 
-    def _partitions(self) -> frozenset[Partition]:
+    def _pending_partitions(self) -> frozenset[Partition]:
         """Return the partitions of the epoch that is being decided."""
-        pending = self.inbox.machine.on_the_way
+        pending = self.inbox.machine.pending_transaction
         return frozenset(pending.positions) if pending is not None else frozenset()
 
-    async def prepare(self, effect: fx.Prepare) -> None:
-        """Prepare in every sink; posts ``Prepared`` or ``PrepareFailed``."""
+    async def prepare(self, effect: fx.PrepareBranch) -> None:
+        """Prepare the epoch in every sink, then post ``BranchPrepared`` or ``PrepareFailed``."""
         started_s = self.in_doubt[effect.commit_epoch] = env.monotonic()
         participants = self.participants
-        rows = {seat.name: list(participants.rows.of(seat.name)) for seat in participants}
-        self.context.crash(CrashPoint.BEFORE_PREPARE)
-        branch, partitions = self._branch(effect.commit_epoch), self._partitions()
-        self.ledger.begun(branch, partitions)
+        rows = {
+            handle.name: list(participants.rows.get_rows(handle.name)) for handle in participants
+        }
+        self.context.hit_crash_point(CrashPoint.BEFORE_PREPARE)
+        branch, partitions = self._branch_id(effect.commit_epoch), self._pending_partitions()
+        self.reports.report_begun(branch, partitions)
         errors = await asyncio.gather(
-            *(self._prepare(seat, branch, rows[seat.name]) for seat in participants),
+            *(self._prepare_in_sink(handle, branch, rows[handle.name]) for handle in participants),
             return_exceptions=True,
         )
         failed = {
-            seat.name: error
-            for seat, error in zip(participants, errors, strict=True)
+            handle.name: error
+            for handle, error in zip(participants, errors, strict=True)
             if error is not None
         }
         if not failed:
-            self.context.crash(CrashPoint.AFTER_PREPARE)
+            self.context.hit_crash_point(CrashPoint.AFTER_PREPARE)
             self.phases["prepare"] = env.monotonic() - started_s
-            self.holding.prepared()
-            self.ledger.prepared(branch, partitions)
-            self.inbox.post(ev.Prepared(effect.commit_epoch))
+            self.paused.reset_backoff()
+            self.reports.report_prepared(branch, partitions)
+            self.inbox.post(ev.BranchPrepared(effect.commit_epoch))
             return
-        self._report_failed(effect.commit_epoch, failed, rows)
+        self._report_prepare_failure(effect.commit_epoch, failed, rows)
 
-    async def _prepare(self, seat: Seat, branch: BranchId, rows: list[BufferedRows]) -> None:
+    async def _prepare_in_sink(
+        self, handle: ParticipantHandle, branch: BranchId, rows: list[BufferedRows]
+    ) -> None:
         started_s = env.monotonic()
-        sink = seat.participant
+        sink = handle.participant
         last = BranchId(branch.incarnation, self.inbox.machine.branch.last_committed)
 
         def prepare() -> bool:
-            """Return False if our last epoch is missing. One call, because agents wait for it."""
-            if last.commit_epoch and _shown_by(sink, last) < last.commit_epoch:
+            """Prepare the branch, or return False if the sink lacks our last epoch. Both steps
+            share one thread call, because agents are waiting.
+            """
+            if last.commit_epoch and _read_marker_epoch(sink, last) < last.commit_epoch:
                 return False
             sink.prepare(branch, [each.encoded for each in rows])
-            self.context.crash(CrashPoint.DURING_PREPARE)
+            self.context.hit_crash_point(CrashPoint.DURING_PREPARE)
             return True
 
-        left_out: list[tuple[BufferedRows, RowsRefused]] = []
+        excluded: list[tuple[BufferedRows, RowsRefused]] = []
         while True:
             try:
-                if await seat.call(prepare, bound_s=PREPARE_S_MAX):
+                if await handle.call(prepare, timeout_s=PREPARE_S_MAX):
                     break
             except RowsRefused as error:
-                refused = _refused_of(rows, error)
-                if not refused and (own := await self._rows_at_fault(seat, branch, rows)):
-                    raise _Refused([*left_out, (own, error)], error) from error
-                left_out += refused
-                has_time = env.monotonic() - started_s < REFUSED_S_MAX
-                if not (has_time and self._leave_out(seat.name, rows, refused)):
-                    raise _Refused(left_out, error) from error
+                rejected = _find_rejected_rows(rows, error)
+                if not rejected and (
+                    own := await self._find_rejected_agent_rows(handle, branch, rows)
+                ):
+                    raise _RejectedRowsError([*excluded, (own, error)], error) from error
+                excluded += rejected
+                has_time = env.monotonic() - started_s < REJECTED_SEARCH_S_MAX
+                if not (has_time and self._try_exclude_rejected_rows(handle.name, rows, rejected)):
+                    raise _RejectedRowsError(excluded, error) from error
             else:
-                await self._bring_back(seat, last)
+                await self._recommit_last_epoch(handle, last)
         if rows:
-            del self._refused[seat.name]
+            del self._rejection_counts[handle.name]
         self.context.metrics.update(
-            catalogue.BRANCH_PREPARE_DURATION, env.monotonic() - started_s, seat.name
+            catalogue.BRANCH_PREPARE_DURATION, env.monotonic() - started_s, handle.name
         )
 
-    async def _rows_at_fault(
-        self, seat: Seat, branch: BranchId, rows: list[BufferedRows]
+    async def _find_rejected_agent_rows(
+        self, handle: ParticipantHandle, branch: BranchId, rows: list[BufferedRows]
     ) -> BufferedRows | None:
-        """Find the agent to blame if a sink rejects the rows that several made of one record.
+        """Find the responsible agent when a sink rejects several agents' rows for one record.
 
         The sink has named no row, so it is offered the rows of fewer and fewer agents. It may be
         left with a prepared part of the epoch, which the abort rolls back.
@@ -254,74 +275,75 @@ class TwoPhase:
             Rows of that agent; None if the rows come from one agent or from several records.
         """
         by_agent = {each.agent: each for each in rows}
-        if len(by_agent) < 2 or any(each.blamed != rows[0].blamed for each in rows):  # noqa: PLR2004
+        if len(by_agent) < 2 or any(each.culprits != rows[0].culprits for each in rows):  # noqa: PLR2004
             return None
         while len(by_agent) > 1:
             _, dropped = by_agent.popitem()
             rest = [each.encoded for each in rows if each.agent in by_agent]
             with suppress(RowsRefused):
-                await seat.call(seat.participant.prepare, branch, rest, bound_s=PREPARE_S_MAX)
+                await handle.call(handle.participant.prepare, branch, rest, timeout_s=PREPARE_S_MAX)
                 return dropped
         return by_agent.popitem()[1]
 
-    def _leave_out(
+    def _try_exclude_rejected_rows(
         self,
         name: str,
         rows: list[BufferedRows],
-        refused: list[tuple[BufferedRows, RowsRefused]],
+        rejected: list[tuple[BufferedRows, RowsRefused]],
     ) -> bool:
-        """End the records of refused rows, and leave out these rows; return whether it could.
+        """Try to remove rejected rows from the open epoch. Return whether that succeeded.
 
-        It can if the open epoch has no other effects of these records.
+        The records that produced the rows get their failure action, such as dead-lettering. This is
+        possible only if these records had no other effects in the epoch.
         """
-        records = {each.record for each, _ in refused}
-        others = [each for each in self.participants.seats if each != name]
-        elsewhere = chain.from_iterable(map(self.participants.rows.of, others))
-        if any(each.record in records for each in elsewhere):
+        records = {each.record for each, _ in rejected}
+        others = [each for each in self.participants.handles if each != name]
+        other_sink_rows = chain.from_iterable(map(self.participants.rows.get_rows, others))
+        if any(each.record in records for each in other_sink_rows):
             return False
-        # Of several rows of a record the last one counts.
-        faults = {row.record: Fault(row.suspected, row.record, why) for row, why in refused}
-        if not self.failures.refused_rows([*faults.values()]):
+        # If a record has several rejected rows, the last one is used.
+        faults = {row.record: AgentFault(row.suspected, row.record, why) for row, why in rejected}
+        if not self.failures.try_skip_rejected_rows([*faults.values()]):
             return False
         rows[:] = [each for each in rows if each.record not in records]
         return True
 
-    async def _bring_back(self, seat: Seat, last: BranchId) -> None:
-        """Commit our last epoch again in a sink that does not show it.
+    async def _recommit_last_epoch(self, handle: ParticipantHandle, last: BranchId) -> None:
+        """Commit our last epoch again in a sink whose marker row does not show it.
 
-        A sink that was restored to an earlier time would take the next epoch as well, and silently
-        lack the rows in between.
+        A sink that was restored to an earlier time would otherwise accept the next epoch, and
+        silently lack the rows in between.
         """
-        sink = seat.participant
-        if last in await seat.call(sink.branches, bound_s=PREPARE_S_MAX):
-            await self.participants.commit_branches([(seat.name, last)])
-        shown = await seat.call(_shown_by, sink, last, bound_s=PREPARE_S_MAX)
-        if last.commit_epoch <= shown:
+        sink = handle.participant
+        if last in await handle.call(sink.branches, timeout_s=PREPARE_S_MAX):
+            await self.participants.commit_branches([(handle.name, last)])
+        sink_epoch = await handle.call(_read_marker_epoch, sink, last, timeout_s=PREPARE_S_MAX)
+        if last.commit_epoch <= sink_epoch:
             return
         message = (
-            f"the marker row in the sink {seat.name} shows epoch {shown} as the last commit of "
-            f"worker instance {last.incarnation}, but epoch {last.commit_epoch} was committed "
+            f"the marker row in the sink {handle.name} shows epoch {sink_epoch} as the last commit "
+            f"of worker instance {last.incarnation}, but epoch {last.commit_epoch} was committed "
             "there. The rows of the later epochs are missing: the database was restored from a "
             "backup, or failed over to a replica that lacked them. Nothing more will be written. "
             "Stop all workers and follow the repair steps in app/docs/in-doubt.md."
         )
         self.context.metrics.update(catalogue.HEURISTIC_OUTCOMES, 1)
-        await self.ledger.contradicted(
-            HeuristicFound(message, seat.name, last, Contradiction.BEHIND)
+        await self.reports.report_contradiction(
+            HeuristicOutcomeFound(message, handle.name, last, SinkMismatch.BEHIND)
         )
         raise DataAtRisk(message)
 
-    def _report_failed(
+    def _report_prepare_failure(
         self,
         commit_epoch: CommitEpoch,
         failed: dict[str, BaseException],
         rows: dict[str, list[BufferedRows]],
     ) -> None:
-        """Post the most important failure; raises errors that are no failures of a sink."""
+        """Post the highest-priority sink failure. Raise any error that is not a sink failure."""
         for error in failed.values():
-            if not isinstance(error, tuple(kind for kind, _ in _KINDS)):
+            if not isinstance(error, tuple(kind for kind, _ in _PREPARE_FAILURE_KINDS)):
                 raise error
-        for kind, failure in _KINDS:
+        for kind, failure in _PREPARE_FAILURE_KINDS:
             for name, error in failed.items():
                 if isinstance(error, kind):
                     log.warning(
@@ -333,53 +355,59 @@ class TwoPhase:
                         meaning="the transaction is aborted, and its records will be reprocessed",
                     )
                     if isinstance(error, RowsRefused):
-                        self._blame(name, rows[name], error)
+                        self._attribute_rejections_to_records(name, rows[name], error)
                     elif failure is ev.PrepareFailure.UNAVAILABLE:
                         self.context.metrics.update(catalogue.PARTICIPANT_FAILURES, 1, name)
-                        self.context.trouble.note(error)
-                        self._hold(commit_epoch, EpochState.PREPARING)
+                        self.context.transient_errors.record(error)
+                        self._pause_epoch_partitions(commit_epoch, EpochState.PREPARING)
                     self.inbox.post(ev.PrepareFailed(commit_epoch, failure, str(error)))
                     return
 
-    def _blame(self, name: str, rows: list[BufferedRows], error: RowsRefused) -> None:
-        """Blame the records of refused rows; their partitions rest longer than the attempt took.
+    def _attribute_rejections_to_records(
+        self, name: str, rows: list[BufferedRows], error: RowsRefused
+    ) -> None:
+        """Determine which records caused the rows that a sink rejected. The partitions of these
+        records then back off for longer than the failed attempt took.
 
-        A row may be refused for what the record of an earlier one has stored, which only the abort
-        takes back. So of each task the first record is blamed, and some of the others are tried
-        alone. If the sink has taken none for long, they are all to blame.
+        A row may be rejected because of state that an earlier rejected record wrote, which only the
+        abort undoes. So only the first record of each task counts as a culprit, and some of the
+        others are retried alone. If the sink keeps rejecting every row, all the records count as
+        culprits.
         """
-        refused = error.refused if isinstance(error, _Refused) else []
-        if not (refused and all(each.blamed.records == 1 for each, _ in refused)):
-            known = [each for each, _ in refused] or rows
-            self.failures.retry_in_parts([each.suspected for each in known], error)
+        rejected = error.rejected if isinstance(error, _RejectedRowsError) else []
+        if not (rejected and all(each.culprits.records == 1 for each, _ in rejected)):
+            known = [each for each, _ in rejected] or rows
+            self.failures.bisect_suspect_records([each.suspected for each in known], error)
             return
-        takes_none = {*map(id, rows)} <= {id(each) for each, _ in refused}
-        is_sure = (takes_none and self._refused[name] >= EQUAL_FAILURES) or not any(
-            source.is_dirty() for source in self.state_registry.sources()
-        )
+        rejects_all = {*map(id, rows)} <= {id(each) for each, _ in rejected}
+        is_sure = (
+            rejects_all and self._rejection_counts[name] >= PERMANENT_AFTER_FAILURES
+        ) or not any(source.is_dirty() for source in self.state_registry.list_state_sources())
         tasks = set[int]()
-        for each, why in refused if is_sure else refused[:EQUAL_FAILURES]:
-            task = each.blamed.partition.number
+        for each, why in rejected if is_sure else rejected[:PERMANENT_AFTER_FAILURES]:
+            task = each.culprits.partition.number
             if is_sure or task not in tasks:
-                self._refused[name] += 1
-                self.failures.row_refused(each.suspected, why)
+                self._rejection_counts[name] += 1
+                self.failures.on_row_rejected(each.suspected, why)
             else:
-                self.failures.row_doubted(each.suspected, why)
+                self.failures.isolate_rejected_row_record(each.suspected, why)
             tasks.add(task)
 
-    def _hold(self, commit_epoch: CommitEpoch, state: EpochState) -> None:
-        """Hold back the partitions with rows in an epoch, if it is about to be aborted."""
+    def _pause_epoch_partitions(self, commit_epoch: CommitEpoch, state: EpochState) -> None:
+        """Pause the partitions that have rows in an epoch, if it is about to be aborted."""
         machine = self.inbox.machine
         if machine.commit_epoch != commit_epoch or machine.state is not state:
             return  # It was aborted for another reason; other records are read by now.
         rows = self.participants.rows
-        names = self.participants.seats
-        self.holding.hold(
-            frozenset(each.batch.partition for name in names for each in rows.of(name))
+        names = self.participants.handles
+        self.paused.pause_until_available(
+            frozenset(each.batch.partition for name in names for each in rows.get_rows(name))
         )
 
     async def await_branches(self, effect: fx.AwaitBranches) -> None:
-        """Give earlier branches time to finish, then post ``BranchesTimedOut``."""
+        """Wait a limited time for earlier prepared sink transactions to finish. Then post
+        ``BranchesTimedOut``.
+        """
         await asyncio.sleep(AWAIT_BRANCHES_S_MAX)
         if effect.branches & self.in_doubt.keys():
             log.error(
@@ -389,17 +417,22 @@ class TwoPhase:
                 meaning="earlier prepared transactions cannot be committed or rolled back, so no "
                 "new one can be prepared; records are retried until the sinks are available",
             )
-            self._hold(effect.commit_epoch, EpochState.AWAITING_BRANCH)
+            self._pause_epoch_partitions(effect.commit_epoch, EpochState.AWAITING_BRANCH)
         self.inbox.post(ev.BranchesTimedOut(effect.commit_epoch))
 
-    async def finish(self, effect: fx.FinishBranch) -> None:
-        """Commit a branch in every sink; posts ``BranchFinished`` or ``BranchMissing``."""
-        self.context.crash(CrashPoint.BEFORE_FINISH)
-        branch, participants = self._branch(effect.commit_epoch), self.participants
-        self.ledger.decided([branch], [])
-        missing = await participants.commit_branches([(seat.name, branch) for seat in participants])
-        self.context.crash(CrashPoint.AFTER_FINISH)
-        self._ended(effect.commit_epoch)
+    async def commit_branch(self, effect: fx.FinishBranch) -> None:
+        """Commit an epoch's prepared transaction in every sink.
+
+        Post ``BranchFinished``, or ``BranchMissing`` if a sink has lost the transaction.
+        """
+        self.context.hit_crash_point(CrashPoint.BEFORE_FINISH)
+        branch, participants = self._branch_id(effect.commit_epoch), self.participants
+        self.reports.report_commits_and_aborts([branch], [])
+        missing = await participants.commit_branches(
+            [(handle.name, branch) for handle in participants]
+        )
+        self.context.hit_crash_point(CrashPoint.AFTER_FINISH)
+        self._on_branch_ended(effect.commit_epoch)
         if missing:
             names = ", ".join(sorted(name for name, _ in missing))
             message = (
@@ -407,7 +440,7 @@ class TwoPhase:
                 f"prepared nor committed in {names}"
             )
             self.context.metrics.update(catalogue.HEURISTIC_OUTCOMES, 1)
-            await self.ledger.missing(missing, message)
+            await self.reports.report_missing(missing, message)
             log.critical(
                 LogEvent.HEURISTIC_OUTCOME,
                 commit_epoch=effect.commit_epoch,
@@ -416,18 +449,22 @@ class TwoPhase:
             )
             self.inbox.post(ev.BranchMissing(effect.commit_epoch, message))
             return
-        self.ledger.ended([branch])
+        self.reports.report_ended([branch])
         self.inbox.post(ev.BranchFinished(effect.commit_epoch))
 
     async def roll_back(self, effect: fx.RollBackBranch) -> None:
-        """Roll back a branch, and leftovers of aborted attempts; posts ``BranchRolledBack``."""
+        """Roll back an epoch's prepared transaction in every sink.
+
+        Also roll back the transactions that aborted attempts left behind. Then post
+        ``BranchRolledBack``.
+        """
         own, participants = self.context.incarnation, self.participants
-        branch = self._branch(effect.commit_epoch)
-        self.ledger.decided([], [branch])
-        await participants.roll_back_branches([(seat.name, branch) for seat in participants])
+        branch = self._branch_id(effect.commit_epoch)
+        self.reports.report_commits_and_aborts([], [branch])
+        await participants.roll_back_branches([(handle.name, branch) for handle in participants])
         ours = self.inbox.machine.branch
         while True:
-            listed = await participants.branches(frozenset({own}))
+            listed = await participants.list_branches(frozenset({own}))
             left = [each for each in listed if each[1].commit_epoch in ours.dropped]
             # A sink that fell back to an earlier state has our last committed branch prepared
             # again. Its locks block further PREPAREs until it is committed.
@@ -437,7 +474,7 @@ class TwoPhase:
                 break
             await participants.roll_back_branches(left)
             self.context.metrics.update(
-                catalogue.BRANCHES_RESOLVED, len(left), catalogue.BranchEnd.ROLLED_BACK
+                catalogue.BRANCHES_RESOLVED, len(left), catalogue.BranchResolution.ROLLED_BACK
             )
             log.info(
                 LogEvent.BRANCHES_RESOLVED,
@@ -445,17 +482,19 @@ class TwoPhase:
                 meaning="a PREPARE of an aborted transaction reached the sink late and was rolled "
                 "back",
             )
-        self._ended(effect.commit_epoch)
-        self.ledger.ended([branch])
+        self._on_branch_ended(effect.commit_epoch)
+        self.reports.report_ended([branch])
         self.inbox.post(ev.BranchRolledBack(effect.commit_epoch))
 
-    def _ended(self, commit_epoch: CommitEpoch) -> None:
+    def _on_branch_ended(self, commit_epoch: CommitEpoch) -> None:
         del self.in_doubt[commit_epoch]
         if not self.in_doubt:
-            self.holding.answered()
+            self.paused.start_backoff()
 
-    def log_unfinished(self) -> None:
-        """Log branches that this worker leaves prepared; its partitions are then not released."""
+    def log_unfinished_branches(self) -> None:
+        """Log the sink transactions that are still prepared when this worker exits. In that case
+        the worker does not release its partitions.
+        """
         if self.in_doubt:
             log.error(
                 LogEvent.BRANCH_IN_DOUBT,
@@ -467,34 +506,36 @@ class TwoPhase:
                 action="fix the sinks, and run the app with them once more before you remove them",
             )
 
-    def measure(self) -> None:
+    def update_metrics(self) -> None:
         """Update the gauges; call it about once a second."""
-        if self.participants.seats:
+        if self.participants.handles:
             now_s = env.monotonic()
             oldest_s = min(self.in_doubt.values(), default=now_s)
             update = self.context.metrics.update
             update(catalogue.BRANCHES_IN_DOUBT, len(self.in_doubt))
             update(catalogue.BRANCH_OLDEST_AGE, now_s - oldest_s)
-            update(catalogue.PARTITIONS_HELD_BACK, len(self.holding.partitions))
+            update(catalogue.PARTITIONS_HELD_BACK, len(self.paused.partitions))
 
 
-class _Refused(RowsRefused):
-    """Rows of an epoch that a sink refused, each with its error; the epoch is aborted."""
+class _RejectedRowsError(RowsRefused):
+    """Carries the rows that a sink rejected, each with its error. The epoch is aborted."""
 
-    def __init__(self, refused: list[tuple[BufferedRows, RowsRefused]], error: RowsRefused) -> None:
+    def __init__(
+        self, rejected: list[tuple[BufferedRows, RowsRefused]], error: RowsRefused
+    ) -> None:
         super().__init__(str(error), culprit=None)
-        self.refused = refused
+        self.rejected = rejected
 
 
-def _refused_of(
+def _find_rejected_rows(
     rows: list[BufferedRows], error: RowsRefused
 ) -> list[tuple[BufferedRows, RowsRefused]]:
-    """Return the refused rows that the sink named, each with its error."""
+    """Return the rejected rows that the sink identified, each with its error."""
     every = (error, *error.further)
     return [(rows[each.culprit], each) for each in every if each.culprit is not None]
 
 
-def _shown_by(sink: Participant, last: BranchId) -> int:
-    """Return the last epoch that a sink's marker row shows of an incarnation; 0 without a row."""
+def _read_marker_epoch(sink: Participant, last: BranchId) -> int:
+    """Return the last epoch in a sink's marker row for an incarnation, or 0 if there is no row."""
     row = sink.marker_row(last.incarnation)
     return 0 if row is None else row.commit_epoch

@@ -1,1 +1,1 @@
-"""Event time: the clocks of tasks, and the tables whose rows are due by a clock."""
+"""Event time at run time: task watermarks, and the windows and timers that they trigger."""

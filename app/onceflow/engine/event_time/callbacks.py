@@ -1,10 +1,10 @@
-"""Calls back for windows and timers that an epoch deletes.
+"""Runs the callbacks of the windows and timers that become due in an epoch.
 
 A callback runs like an agent with a record: its sends and table writes belong to the epoch. If it
-raises or takes too long there is no record to blame, so the worker stops (or, with
-``on_error="skip"``, deletes the row as if nothing had been called, and logs the failure). What a
-skipped callback has sent or written is taken back by an abort; all such failures of an epoch are
-found in one attempt.
+raises or takes too long there is no record to attribute the failure to, so the worker stops (or,
+with ``on_error="skip"``, deletes the row as if nothing had been called, and logs the failure). An
+abort undoes the sends and writes of a skipped callback; all such failures of an epoch are found in
+one attempt.
 """
 
 from __future__ import annotations
@@ -16,25 +16,25 @@ from hashlib import sha256
 from types import coroutine
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from onceflow.engine.clients.context import Context
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
+from onceflow.engine.clients.context import WorkerContext
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
 from onceflow.engine.execution.event import RecordEvent, RecordRef, current_event_ref
-from onceflow.engine.execution.stream_reader import Batch
+from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.execution.user_errors import reraise_interruption
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.environment import env
 from onceflow.errors import ProcessingError, StaleAttempt
-from onceflow.ids import Partition, Stamp, TaskId
-from onceflow.kafka.records import Run
+from onceflow.ids import AttemptId, Partition, TaskId
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import CLOSING_S_MAX, CLOSING_SHARE, CLOSING_TIMES_BOUNDED
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.safe_text import text_of
+from onceflow.safe_text import format_error
 from onceflow.settings import OnError
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.state_view import StateView
+    from onceflow.engine.event_time.state_view import EventTimeStateView
     from onceflow.engine.output.sender import Sender
     from onceflow.engine.stores.task import OpenTasks
 
@@ -42,170 +42,192 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 
-class ClosedRow(NamedTuple):
-    """The window or timer that a callback gets."""
+class CallbackTarget(NamedTuple):
+    """Identifies the window or timer for which a callback runs."""
 
     table: str
     number: int
     key: bytes
-    moment_ms: int = 0
+    timestamp_ms: int = 0
 
 
 class CallbackArguments(NamedTuple):
-    """The arguments of a callback, also as a record."""
+    """The arguments of a window or timer callback, both decoded and encoded. The encoded forms make
+    up the synthetic record with which the callback runs.
+    """
 
     key: Any
     value: Any
-    moment_ms: int
+    timestamp_ms: int
     text: bytes
     row: bytes | None
     set_ms: int = 0
 
 
-class _CallbackBatch(Batch):
-    """The pseudo-record with which a callback runs. It has no offset that could identify it."""
+class _CallbackBatch(InFlightBatch):
+    """A batch with one synthetic record, which is the current record of a callback. The record has
+    no offset that could identify it.
+    """
 
     __slots__ = ("_arguments", "_table")
 
     def __init__(
-        self, run: Run, stamp: Stamp, table: StoredTable, arguments: CallbackArguments
+        self,
+        run: RecordRun,
+        attempt_id: AttemptId,
+        table: StoredTable,
+        arguments: CallbackArguments,
     ) -> None:
-        super().__init__(run, stamp, 1)
+        super().__init__(run, attempt_id, 1)
         self._table = table
         self._arguments = arguments
 
-    def identity(self, offset: int) -> str:
-        """Return a name made of the table, the partition, the key and the time that was due."""
+    def format_record_id(self, offset: int) -> str:
+        """Return a record id built from the table, partition, key and due time."""
         del offset
         key = sha256(self._arguments.text).hexdigest()[:32]
-        return f"{self._table.changelog_topic_name}-{self.number}-{key}-{self._arguments.moment_ms}"
+        return (
+            f"{self._table.changelog_topic_name}-{self.number}-{key}-{self._arguments.timestamp_ms}"
+        )
 
 
-class GivenUp(EndsWithEpoch):
-    """Rows whose callback failed (``on_error="skip"``).
+class SkippedCallbacks(EpochListener):
+    """Tracks the windows and timers whose callbacks failed under ``on_error="skip"``.
 
     If a callback fails after it has sent or written something, the epoch is repeated without it.
     All due callbacks run first, so that many failures cost one repetition.
 
     Fields:
-        has_new: whether a callback failed in the present attempt, which cannot be committed.
-        is_cut: whether the last attempt had no time for all callbacks. Then its repetition runs as
-            few as it may: others that fail as slowly would keep it from being committed as well.
+        has_new_failure: whether a callback failed in the present attempt, which cannot be
+            committed.
+        ran_out_of_time: whether the last attempt had no time for all callbacks. The retry then runs
+            as few as possible, since more slow failures would prevent its commit too.
     """
 
     def __init__(self) -> None:
-        self.has_new = False
-        self.is_cut = False
-        self._rows: set[ClosedRow] = set()
-        self._left_out: set[ClosedRow] = set()
+        self.has_new_failure = False
+        self.ran_out_of_time = False
+        self._failed: set[CallbackTarget] = set()
+        self._skipped: set[CallbackTarget] = set()
 
-    def add(self, row: ClosedRow) -> None:
-        self.has_new = True
-        self._rows.add(row)
+    def add(self, target: CallbackTarget) -> None:
+        self.has_new_failure = True
+        self._failed.add(target)
 
     @property
-    def has_left_out(self) -> bool:
-        """Whether the attempt has deleted an entry whose callback failed in an earlier one."""
-        return bool(self._left_out)
+    def has_skipped(self) -> bool:
+        """Whether this attempt has skipped a callback that failed in an earlier attempt."""
+        return bool(self._skipped)
 
-    def leaves_out(self, row: ClosedRow) -> bool:
-        if row not in self._rows:
+    def try_skip(self, target: CallbackTarget) -> bool:
+        """Skip a callback that failed in an earlier attempt, and return whether it did."""
+        if target not in self._failed:
             return False
-        self._left_out.add(row)
+        self._skipped.add(target)
         return True
 
-    def committed(self, ended: EpochEnded) -> None:
-        """Forget the rows whose callbacks were left out: they are deleted."""
+    def on_commit(self, ended: EpochEnded) -> None:
+        """Forget the entries whose callbacks were skipped, since they are now deleted."""
         del ended
-        self._rows -= self._left_out
-        self._left_out.clear()
-        self.is_cut = False
+        self._failed -= self._skipped
+        self._skipped.clear()
+        self.ran_out_of_time = False
 
-    def aborted(self, ended: EpochEnded) -> None:
-        """Begin to repeat the attempt."""
+    def on_abort(self, ended: EpochEnded) -> None:
+        """Reset the per-attempt state for the retry."""
         del ended
-        self.has_new = False
-        self._left_out.clear()
+        self.has_new_failure = False
+        self._skipped.clear()
 
 
-class Callbacks:
-    """Passes windows to callbacks in one epoch, for a bounded time.
+class CallbackRunner:
+    """Runs the window and timer callbacks of one epoch, within a time budget.
 
     Fields:
-        context: of the worker.
-        gate: has the stamp of the epoch.
+        context: the worker's context.
+        gate: provides the current attempt id.
         tasks: the open tasks.
-        given_up: the rows whose callbacks are left out.
-        called: number of windows passed. The first always is, so that each epoch closes some.
+        skipped: the entries whose callbacks are skipped.
+        call_count: the number of callbacks so far. The first always runs, so that every epoch makes
+            progress.
     """
 
     def __init__(
         self,
-        context: Context,
-        state: StateView,
+        context: WorkerContext,
+        state: EventTimeStateView,
         sender: Sender,
         tasks: OpenTasks,
-        given_up: GivenUp,
+        skipped: SkippedCallbacks,
     ) -> None:
         self.context = context
         self.state = state
         self.sender = sender
         self.gate = gate = sender.gate
         self.tasks = tasks
-        self.given_up = given_up
-        self.stamp = gate.stamp
+        self.skipped = skipped
+        self.attempt_id = gate.attempt_id
         begun_s, is_bounded = env.monotonic(), context.is_bounded
-        bound_s = CLOSING_S_MAX * (CLOSING_TIMES_BOUNDED if is_bounded else 1)
-        self._until_s = begun_s + bound_s
+        budget_s = CLOSING_S_MAX * (CLOSING_TIMES_BOUNDED if is_bounded else 1)
+        self._until_s = begun_s + budget_s
         is_awaited = not is_bounded and any(each.batch or each.batches for each in gate.cursors)
-        self._enough_s = begun_s + bound_s * (CLOSING_SHARE if is_awaited else 1)
-        self.called = 0
-        closing = [each for each in state.tables() if each.closes_windows()]
+        self._enough_s = begun_s + budget_s * (CLOSING_SHARE if is_awaited else 1)
+        self.call_count = 0
+        closing = [each for each in state.list_tables() if each.closes_windows()]
         self._changed = sum(len(part.dirty) for each in closing for part in each.parts.values())
         self._sources: dict[TablePartition, tuple[Partition, Any]] = {}
 
-    def _source_of(self, table: StoredTable, part: TablePartition) -> tuple[Partition, Any]:
-        """Return the input partition and topic of the record that callbacks seem to have."""
+    def _choose_partition_for_callback(
+        self, table: StoredTable, part: TablePartition
+    ) -> tuple[Partition, Any]:
+        """Return the input partition and topic for the synthetic record of a callback."""
         source = self._sources.get(part)
         if source is None:
             inputs = self.tasks[TaskId(table.partition_count, part.number)].partitions
-            # Tables with grace refuse records of these topics, and the window may be of another.
-            refused = self.context.joined_topics
-            partition = min(inputs, key=lambda each: (each.topic in refused, each))
+            # Avoid topics that joined a running task: tables with grace reject their records, and
+            # the window may belong to another topic.
+            avoided = self.context.joined_topics
+            partition = min(inputs, key=lambda each: (each.topic in avoided, each))
             source = self._sources[part] = partition, self.context.app.topic(partition.topic)
         return source
 
     @property
-    def is_over(self) -> bool:
-        """Whether the other windows have to wait for the next epoch."""
-        if self.called == 0:
+    def is_out_of_time(self) -> bool:
+        """Whether the remaining callbacks must wait for the next epoch."""
+        if self.call_count == 0:
             return False
-        until_s = self._until_s if self.called < self._changed else self._enough_s
-        return self.given_up.is_cut or env.monotonic() > until_s
+        until_s = self._until_s if self.call_count < self._changed else self._enough_s
+        return self.skipped.ran_out_of_time or env.monotonic() > until_s
 
     def has_failed(self) -> bool:
-        """Return whether a callback failed, so that the epoch is to be repeated without it."""
-        self.given_up.is_cut = self.is_over
-        return self.given_up.has_new
+        """Return whether a callback failed, so that the epoch must be retried without it."""
+        self.skipped.ran_out_of_time = self.is_out_of_time
+        return self.skipped.has_new_failure
 
-    async def call(
-        self, table: StoredTable, part: TablePartition, arguments: CallbackArguments, moment_ms: int
+    async def run_callback(
+        self,
+        table: StoredTable,
+        part: TablePartition,
+        arguments: CallbackArguments,
+        timestamp_ms: int,
     ) -> None:
-        """Call a table's callback, within the record bound.
+        """Run a table's callback, subject to the processing timeout.
 
         It runs like an agent with a record of the partition, so that its sends and writes join the
         epoch.
         """
-        self.called += 1
-        row = ClosedRow(table.name, part.number, arguments.text, arguments.set_ms)
-        if self.given_up.leaves_out(row):
+        self.call_count += 1
+        target = CallbackTarget(table.name, part.number, arguments.text, arguments.set_ms)
+        if self.skipped.try_skip(target):
             return
-        partition, topic = self._source_of(table, part)
-        run = Run(partition, [0], [arguments.text], [arguments.row], [moment_ms], None, 0, 0)
-        event = RecordEvent(topic, _CallbackBatch(run, self.stamp, table, arguments), 0, None)
+        partition, topic = self._choose_partition_for_callback(table, part)
+        run = RecordRun(
+            partition, [0], [arguments.text], [arguments.row], [timestamp_ms], None, 0, 0
+        )
+        event = RecordEvent(topic, _CallbackBatch(run, self.attempt_id, table, arguments), 0, None)
         token = current_event_ref.set(RecordRef(event))
         try:
-            failure = await self._run(table, arguments)
+            failure = await self._invoke_callback(table, arguments)
         finally:
             event.live = False
             current_event_ref.reset(token)
@@ -214,8 +236,8 @@ class Callbacks:
         if self.context.settings.on_error is not OnError.SKIP:
             raise ProcessingError(
                 f"{table.callback} of table {table.name} failed for {arguments.key!r}: "
-                f"{text_of(failure).reason}. The current transaction was not committed, and the "
-                "callback is called again when the worker restarts. Fix the callback, or set "
+                f"{format_error(failure).reason}. The current transaction was not committed, and "
+                "the callback is called again when the worker restarts. Fix the callback, or set "
                 "on_error='skip' to skip failed calls and discard their effects."
             ) from failure
         log.error(
@@ -227,14 +249,16 @@ class Callbacks:
             exc_info=failure,
         )
         if not event.is_untouched:
-            self.given_up.add(row)
+            self.skipped.add(target)
 
-    async def _run(self, table: StoredTable, arguments: CallbackArguments) -> BaseException | None:
-        """Return why the callback failed; None if it did not."""
+    async def _invoke_callback(
+        self, table: StoredTable, arguments: CallbackArguments
+    ) -> BaseException | None:
+        """Run the callback, and return its exception, or None if it succeeded."""
         failure: BaseException | None = None
         try:
             running = table.on_window_close(arguments.key, arguments.value)
-            await _within(self.context.settings.record_bound_s, running)
+            await _await_with_timeout(self.context.settings.record_bound_s, running)
         except asyncio.CancelledError as error:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
@@ -242,7 +266,7 @@ class Callbacks:
         except BaseException as error:  # noqa: BLE001 - loop root: the app's own code
             reraise_interruption(error)
             failure = error
-        if self.gate.stamp is not self.stamp or self.gate.rejected is not None:
+        if self.gate.attempt_id is not self.attempt_id or self.gate.rejected is not None:
             raise StaleAttempt(
                 f"The transaction in which {table.callback} of {table.name} ran was aborted. The "
                 "callback is called again at the end of the next transaction. No action is needed."
@@ -250,24 +274,30 @@ class Callbacks:
         return failure
 
 
-async def _within(bound_s: float, running: Coroutine[Any, Any, None]) -> None:
-    """Await a callback within a bound. Most never wait, and a timer would cost as much as they."""
+async def _await_with_timeout(timeout_s: float, running: Coroutine[Any, Any, None]) -> None:
+    """Await a callback with a timeout.
+
+    The timer starts only if the callback suspends. Most callbacks never suspend, and a timer would
+    cost as much as the callback itself.
+    """
     try:
         waited_for = running.send(None)
     except StopIteration:
         return
-    async with asyncio.timeout(bound_s):
-        await _resumed(running, waited_for)
+    async with asyncio.timeout(timeout_s):
+        await _resume_coroutine(running, waited_for)
 
 
 @coroutine
-def _resumed(running: Coroutine[Any, Any, None], waited_for: Any) -> Generator[Any, Any, None]:
-    """Go on with a coroutine that waits for something."""
+def _resume_coroutine(
+    running: Coroutine[Any, Any, None], waited_for: Any
+) -> Generator[Any, Any, None]:
+    """Drive a coroutine that has already started and is suspended on ``waited_for``."""
     with suppress(StopIteration):
         while True:
             try:
-                answer = yield waited_for
+                result = yield waited_for
             except BaseException as error:  # noqa: BLE001 - the coroutine gets it
                 waited_for = running.throw(error)
             else:
-                waited_for = running.send(answer)
+                waited_for = running.send(result)

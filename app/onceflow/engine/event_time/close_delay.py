@@ -1,4 +1,4 @@
-"""How long after its end a row is closed, whatever kind of table has it."""
+"""The delay between a window's end and its closing, for any kind of table."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from onceflow.engine.stores.window_type import RowFormat
 
 
 def has_sessions(table: Any) -> bool:
-    """Return whether the rows of a table or columnar aggregate are sessions."""
+    """Return whether a table or columnar aggregate uses session windows."""
     if not isinstance(table, StoredTable):
         return bool(table.spec.gap_ms)
     return table.kind.window_type.row_format is RowFormat.SESSIONS
 
 
-def windows_of(table: Any) -> Windows:
-    """Return when the rows of a table or columnar aggregate are over."""
+def get_window_timing(table: Any) -> Windows:
+    """Return the closing delay and step of the windows of a table or columnar aggregate."""
     if not isinstance(table, StoredTable):
         spec = table.spec
         return Windows((spec.grace_ms or 0) + (spec.gap_ms or 0), spec.step_ms)
@@ -26,4 +26,4 @@ def windows_of(table: Any) -> Windows:
         case GraceWindows(windows, grace_ms):
             return Windows(grace_ms, int(windows.step_s) * 1000)
         case _:
-            return Windows(table.kind.window_type.gap_ms + table.called_later_ms)
+            return Windows(table.kind.window_type.gap_ms + table.callback_delay_ms)

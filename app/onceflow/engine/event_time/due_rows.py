@@ -1,7 +1,7 @@
-"""The rows of one partition that are due, and how windows among them are taken.
+"""Finds and removes the due entries of one table partition at the end of an epoch.
 
-`closing` asks for them in the order of event time. Rows that callbacks write meanwhile come back if
-they are due as well.
+`window_closing` takes the entries in event-time order. Entries that callbacks write meanwhile are
+queued too if they are due.
 """
 
 from __future__ import annotations
@@ -10,123 +10,130 @@ from abc import abstractmethod
 from bisect import insort
 from collections.abc import Iterable, Iterator
 
-from onceflow.decisions.event_time.firing_order import DueEntries
+from onceflow.decisions.event_time.firing_order import DueEntryQueue
 from onceflow.engine.event_time.callbacks import CallbackArguments
 from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.stores.table_partition import ABSENT, TablePartition
+from onceflow.engine.stores.table_cell import ABSENT
+from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.state.keys import decode_seconds
 
-MORE = b"\xff"
-"""Stands behind the alarms that an epoch has read, if the store has more of them. It sorts after
-the keys of all rows, so that those that are due at the same moment come first."""
+MORE_DUE_KEY = b"\xff"
+"""A sentinel key that means that the store has more due entries than this epoch read.
+
+The sentinel sorts after all real keys, so entries with the same due time come first.
+"""
 
 
-class Due:
-    """The due rows of one partition.
+class DueRows:
+    """The due entries of one table partition in one epoch.
 
     Fields:
-        clock_ms: the clock up to which rows are due.
-        alarms: as (time, key of the row): those that ring by then, as far as one epoch goes.
-        entries: the rows, for the agenda.
-        closed: number of rows or spans that were taken.
-        horizon: the store key before which alarms ring.
-        stored: the store's rows before ``horizon``, as far as one epoch goes.
+        watermark_ms: the watermark up to which entries are due.
+        index_entries: the due timer index entries as (time, row key), up to the per-epoch limit.
+        entries: the queue that `FiringQueue` merges with those of other tables.
+        closed_count: the number of rows or spans taken so far.
+        horizon: the store key below which index entries are due.
+        stored: the stored rows below ``horizon``, up to the per-epoch limit.
     """
 
-    def __init__(self, table: StoredTable, part: TablePartition, clock_ms: int) -> None:
+    def __init__(self, table: StoredTable, part: TablePartition, watermark_ms: int) -> None:
         self.table = table
         self.part = part
-        self.clock_ms = clock_ms
-        self.closed = 0
-        self.horizon = part.horizon(clock_ms)
-        self.stored = self.search()
-        self.alarms = sorted(map(self.alarm_of, self.ringing()))
+        self.watermark_ms = watermark_ms
+        self.closed_count = 0
+        self.horizon = part.horizon_key(watermark_ms)
+        self.stored = self.read_due_rows()
+        self.index_entries = sorted(map(self.parse_index_key, self.due_index_keys()))
         if part.expiry.backlog:
-            self._read_to_ms = self.alarm_of(next(reversed(self.stored)))[0]
-            insort(self.alarms, (self._read_to_ms, MORE))
-        self.entries = DueEntries(self.heard(), self._due_of, clock_ms)
+            self._read_to_ms = self.parse_index_key(next(reversed(self.stored)))[0]
+            insort(self.index_entries, (self._read_to_ms, MORE_DUE_KEY))
+        self.entries = DueEntryQueue(self.iter_index_entries(), self._get_due_ms, watermark_ms)
 
-    def search(self) -> dict[bytes, bytes]:
-        """Return the store's rows before the horizon, as far as one epoch goes."""
-        return dict(self.part.expiry.oldest(self.horizon))
+    def read_due_rows(self) -> dict[bytes, bytes]:
+        """Return the stored rows below the horizon, up to the per-epoch limit."""
+        return dict(self.part.expiry.scan_expired(self.horizon))
 
-    def _due_of(self, row_key: bytes) -> int | None:
-        return self._read_to_ms if row_key == MORE else self.due_at(row_key)
+    def _get_due_ms(self, row_key: bytes) -> int | None:
+        return self._read_to_ms if row_key == MORE_DUE_KEY else self.get_due_ms(row_key)
 
-    def heard(self) -> Iterator[tuple[int, bytes]]:
-        """Yield the alarms as far as the epoch has time for their rows."""
-        return iter(self.alarms)
-
-    @abstractmethod
-    def alarm_of(self, store_key: bytes) -> tuple[int, bytes]:
-        """Return the time at which an alarm rings, and the key of its row."""
+    def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
+        """Iterate over the due index entries. The epoch consumes only those it has time for."""
+        return iter(self.index_entries)
 
     @abstractmethod
-    def ringing(self) -> Iterable[bytes]:
-        """Return the store keys of the alarms before the horizon, as the epoch sees them."""
+    def parse_index_key(self, store_key: bytes) -> tuple[int, bytes]:
+        """Return the time and row key of a timer index entry."""
 
     @abstractmethod
-    def due_at(self, row_key: bytes) -> int | None:
-        """Return when a row is due; None if there is none."""
+    def due_index_keys(self) -> Iterable[bytes]:
+        """Return the index entry keys below the horizon, including this epoch's changes."""
 
     @abstractmethod
-    def take(self, row_key: bytes) -> CallbackArguments | None:
-        """Delete the due part of a row; return it if the table has a callback."""
+    def get_due_ms(self, row_key: bytes) -> int | None:
+        """Return a row's due time, or None if the row does not exist."""
 
     @abstractmethod
-    def look_again(self, clock_ms: int) -> None:
-        """Put rows that a callback wrote into the queue, if their turn is still to come."""
+    def pop_due(self, row_key: bytes) -> CallbackArguments | None:
+        """Delete a row's due window, timer or session. Return the arguments for the table's
+        callback, or None if there is no callback.
+        """
 
-    def fire_past_timers_at(self, clock_ms: int) -> None:
-        """Let timers that a callback sets for the past fire at this clock."""
+    @abstractmethod
+    def requeue_written_rows(self, watermark_ms: int) -> None:
+        """Queue the rows that a callback wrote, if they come later in the firing order."""
+
+    def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
+        """Set the firing time for timers that a callback schedules in the past."""
 
     @abstractmethod
     def finish(self, *, is_left: bool) -> None:
-        """Let the epoch delete the taken rows, and the next one go on with the remaining ones."""
+        """Schedule the deletion of the handled rows. Leave the other due rows to the next epoch."""
 
-    def record_ms(self, arguments: CallbackArguments) -> int:
+    def callback_time_ms(self, arguments: CallbackArguments) -> int:
         """Return the event time at which the callback runs."""
-        return arguments.moment_ms
+        return arguments.timestamp_ms
 
 
-class DueWindows(Due):
-    """The windows of one partition that are closed by a clock."""
+class DueWindows(DueRows):
+    """The windows of one table partition that a watermark has closed."""
 
-    def __init__(self, table: StoredTable, part: TablePartition, clock_ms: int) -> None:
-        self._known_ms: dict[bytes, int] = {}
+    def __init__(self, table: StoredTable, part: TablePartition, watermark_ms: int) -> None:
+        self._due_ms_by_start: dict[bytes, int] = {}
         self._seen = len(part.dirty)
-        self._gone: list[bytes] = []
-        """Rows that no cell deletes. All stored rows before the last of them are gone as well."""
-        super().__init__(table, part, clock_ms)
+        self._removed_keys: list[bytes] = []
+        """The keys of rows deleted without a dirty cell. All stored rows before the last key are
+        deleted as well.
+        """
+        super().__init__(table, part, watermark_ms)
 
-    def alarm_of(self, store_key: bytes) -> tuple[int, bytes]:
+    def parse_index_key(self, store_key: bytes) -> tuple[int, bytes]:
         start = store_key[:8]  # Many windows begin together.
-        due_ms = self._known_ms.get(start)
+        due_ms = self._due_ms_by_start.get(start)
         if due_ms is None:
-            due_ms = self._known_ms[start] = self.part.grace.due_ms(decode_seconds(start))
+            due_ms = self._due_ms_by_start[start] = self.part.grace.due_ms(decode_seconds(start))
         return due_ms, store_key
 
-    def ringing(self) -> Iterable[bytes]:
-        """Return the stored windows that are closed, and those that the epoch changed."""
-        return {*self.stored, *self.written()}
+    def due_index_keys(self) -> Iterable[bytes]:
+        """Return the keys of the closed windows that are stored or changed in this epoch."""
+        return {*self.stored, *self.iter_written_keys()}
 
-    def written(self) -> Iterator[bytes]:
-        """Yield the closed windows that the epoch changed, deleted ones as well."""
+    def iter_written_keys(self) -> Iterator[bytes]:
+        """Iterate over the keys of closed windows that this epoch wrote or deleted."""
         return (cell.store_key for cell in self.part.dirty if cell.store_key < self.horizon)
 
-    def due_at(self, row_key: bytes) -> int | None:
-        """Return when a window is due; None if it is deleted."""
+    def get_due_ms(self, row_key: bytes) -> int | None:
+        """Return a window's due time, or None if the window is deleted."""
         cell = self.part.by_store_key.get(row_key)
         if cell is None:
-            is_there = row_key in self.stored
+            exists = row_key in self.stored
         else:
-            is_there = not (cell.fresh and cell.value is ABSENT)
-        return self.alarm_of(row_key)[0] if is_there else None
+            exists = not (cell.fresh and cell.value is ABSENT)
+        return self.parse_index_key(row_key)[0] if exists else None
 
-    def take(self, row_key: bytes) -> CallbackArguments | None:
-        """Delete a window; return it if the table has a callback."""
-        arguments = self._found(row_key) if self.table.closes_windows() else None
-        self.closed += 1
+    def pop_due(self, row_key: bytes) -> CallbackArguments | None:
+        """Delete a window. Return the callback's arguments if the table has a callback."""
+        arguments = self._build_arguments(row_key) if self.table.closes_windows() else None
+        self.closed_count += 1
         part = self.part
         cell = part.by_store_key.get(row_key)
         if cell is None:
@@ -136,42 +143,50 @@ class DueWindows(Due):
             return arguments
         else:
             cell.row, cell.value, cell.fresh = None, ABSENT, True
-        self._gone.append(row_key)
-        part.expired.stop = row_key + b"\x00"  # callbacks do not find it any more
+        self._removed_keys.append(row_key)
+        part.expired.stop = row_key + b"\x00"  # hides the row from callbacks
         return arguments
 
-    def _found(self, store_key: bytes) -> CallbackArguments:
+    def _build_arguments(self, store_key: bytes) -> CallbackArguments:
         part = self.part
         cell = part.by_store_key.get(store_key)
         if cell is None:
             row = self.stored[store_key]
-            return window_arguments(part, store_key, row, part.codec.decode_value(row))
-        value = cell.value if cell.fresh else part.read(cell)
-        return window_arguments(part, store_key, cell.row or cell.mark, value)
+            return build_window_arguments(part, store_key, row, part.codec.decode_value(row))
+        value = cell.value if cell.fresh else part.decode_cell(cell)
+        return build_window_arguments(part, store_key, cell.row or cell.mark, value)
 
-    def look_again(self, clock_ms: int) -> None:
-        """Add the windows that a callback wrote and that are due after this clock."""
+    def requeue_written_rows(self, watermark_ms: int) -> None:
+        """Queue the windows that a callback wrote and that are due after this watermark."""
         dirty = self.part.dirty
         for cell in dirty[self._seen :]:
-            if self.alarm_of(cell.store_key)[0] > clock_ms:
-                self.entries.look_again(cell.store_key)
+            if self.parse_index_key(cell.store_key)[0] > watermark_ms:
+                self.entries.requeue(cell.store_key)
         self._seen = len(dirty)
 
     def finish(self, *, is_left: bool) -> None:
-        """Let the epoch delete the taken windows, and the next one go on with the others."""
+        """Schedule the deletion of the handled windows. Leave the other closed windows to the next
+        epoch.
+        """
         part = self.part
-        candidates = [key for _, key in self.alarms if key != MORE] if is_left else []
-        left = [key for key in (*candidates, *self.written()) if self.due_at(key) is not None]
+        candidates = (
+            [key for _, key in self.index_entries if key != MORE_DUE_KEY] if is_left else []
+        )
+        left = [
+            key
+            for key in (*candidates, *self.iter_written_keys())
+            if self.get_due_ms(key) is not None
+        ]
         if left:
-            part.expiry.stop_at(min(left))
+            part.expiry.resume_at(min(left))
         cells = part.by_store_key
-        part.expired.keys = [k for k in self._gone if k not in cells or not cells[k].dirty]
+        part.expired.keys = [k for k in self._removed_keys if k not in cells or not cells[k].dirty]
 
 
-def window_arguments(
+def build_window_arguments(
     part: TablePartition, store_key: bytes, row: bytes, value: object
 ) -> CallbackArguments:
-    """Return the arguments of ``on_window_close``; ``row`` may be only the note about the key."""
+    """Return the arguments of ``on_window_close``. ``row`` may contain only the key's type hint."""
     codec = part.codec
-    key, text = codec.key_of(store_key, row), codec.changelog_key(store_key)
+    key, text = codec.decode_key(store_key, row), codec.changelog_key(store_key)
     return CallbackArguments(key, value, int(key[1][1] * 1000), text, codec.encode_value(value))

@@ -1,9 +1,8 @@
-"""Windows that close for good: tables with ``tumbling(grace=)`` and ``hopping(grace=)``.
+"""Tables whose windows close permanently: ``tumbling(grace=)`` and ``hopping(grace=)``.
 
-`decisions.event_time.grace_period` says which windows are closed, by the clock of the partition's
-task. A record that is late for a window does not make it again: it goes to the table's late topic,
-once per table, with the windows that it missed. It still counts in those of its windows that are
-open.
+`decisions.event_time.grace_period` decides from the task's watermark which windows are closed. A
+late record does not recreate a closed window. It is sent to the table's late topic, once per table,
+with the list of windows that it missed. It still counts in those of its windows that are open.
 """
 
 from __future__ import annotations
@@ -15,20 +14,25 @@ from typing import TYPE_CHECKING, Any, cast
 from onceflow.decisions.event_time.grace_period import (
     NOTHING_LATE,
     GraceWindows,
-    LateBounds,
-    judged,
-    late_headers,
+    LatenessCutoffs,
+    build_late_headers,
+    split_by_lateness,
 )
-from onceflow.decisions.event_time.versioned_values import History
+from onceflow.decisions.event_time.versioned_values import HistoryRetention
 from onceflow.decisions.joins.stream_join import JoinInterval
-from onceflow.engine.event_time.windowed_table import CLOSING, WindowSet, WindowWrapper
+from onceflow.engine.event_time.windowed_table import (
+    CLOSING_WINDOWED_KIND,
+    WindowSet,
+    WindowWrapper,
+)
 from onceflow.engine.execution.effect_admission import LATE_RECORD, admit_effect
 from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
-from onceflow.engine.execution.event import RecordEvent, current_record, passed_on
-from onceflow.engine.execution.stream_reader import Batch
-from onceflow.engine.stores.expiry import StoredGrace
-from onceflow.engine.stores.stored_table import StoredTable, given_ms
-from onceflow.engine.stores.table_partition import ABSENT, TablePartition
+from onceflow.engine.execution.event import RecordEvent, current_record, get_inherited_send_args
+from onceflow.engine.execution.stream_reader import InFlightBatch
+from onceflow.engine.stores.expiry import ClosedWindowsRecord
+from onceflow.engine.stores.stored_table import StoredTable, parse_duration_ms
+from onceflow.engine.stores.table_cell import ABSENT
+from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.errors import ConfigError
 from onceflow.state.keys import GRACE_KEY
 
@@ -37,8 +41,10 @@ if TYPE_CHECKING:
     from onceflow.decisions.event_time.sliding_windows import SlidingWindows
 
 
-def with_grace(table: StoredTable, grace: Any, *, has_key_index: bool) -> GraceWrapper:
-    """Let the windows of a table close for good ``grace`` after their end."""
+def configure_grace_period(
+    table: StoredTable, grace: Any, *, has_key_index: bool
+) -> GraceWindowWrapper:
+    """Make a table's windows close permanently ``grace`` after their end; return its wrapper."""
     is_plain = table.WindowWrapper is WindowWrapper and not table.is_global
     if table.expires or has_key_index or not is_plain:
         raise ConfigError(
@@ -46,29 +52,34 @@ def with_grace(table: StoredTable, grace: Any, *, has_key_index: bool) -> GraceW
             "tables or global tables. No records were processed. Remove grace= or the conflicting "
             "option. See app/docs/event-time.md."
         )
-    windows, grace_ms = cast("HoppingWindows", table.windows), given_ms(table.name, grace=grace)
+    windows, grace_ms = (
+        cast("HoppingWindows", table.windows),
+        parse_duration_ms(table.name, grace=grace),
+    )
     try:
         closing = GraceWindows(windows, grace_ms)
     except ConfigError as error:
         raise ConfigError(f"Table {table.name}: {error}") from error
-    table.become(CLOSING._replace(part=partial(GracePartition, closing), grace=closing))
-    return GraceWrapper(table)
+    table.set_kind(
+        CLOSING_WINDOWED_KIND._replace(part=partial(GraceWindowPartition, closing), grace=closing)
+    )
+    return GraceWindowWrapper(table)
 
 
-class GracePartition(TablePartition, is_undoable=True):
-    """One partition of a table whose windows close for good.
+class GraceWindowPartition(TablePartition, is_undoable=True):
+    """One partition of a table whose windows close permanently.
 
     Fields:
-        late: the times before which writes are late at present.
-        seen: the batch of the last write; its reader was checked.
-        set_aside: records that were set aside in this epoch.
+        late: the current bounds for late writes.
+        checked_batch: the batch of the last write, whose reader has been checked.
+        late_records: the records that were diverted as late in this epoch.
     """
 
-    __slots__ = ("late", "seen", "set_aside")
+    __slots__ = ("checked_batch", "late", "late_records")
 
     def __init__(
         self,
-        grace: GraceWindows | SlidingWindows | JoinInterval | History,
+        grace: GraceWindows | SlidingWindows | JoinInterval | HistoryRetention,
         codec: Any,
         number: int,
         store: Any,
@@ -76,21 +87,21 @@ class GracePartition(TablePartition, is_undoable=True):
         super().__init__(codec, number, store)
         self.grace = grace
         self.late = NOTHING_LATE
-        self.seen: Batch | None = None
-        self.set_aside: set[tuple[Batch, int]] = set()
-        self.closed = StoredGrace(store, codec.name, GRACE_KEY, grace.grace_ms)
+        self.checked_batch: InFlightBatch | None = None
+        self.late_records: set[tuple[InFlightBatch, int]] = set()
+        self.closed = ClosedWindowsRecord(store, codec.name, GRACE_KEY, grace.grace_ms)
 
-    def judge_by(self, clock_ms: int | None) -> None:
-        """Treat records as late for windows that are closed at this clock."""
-        self.late = self.grace.bounds(self.judging_ms(clock_ms))
+    def set_watermark(self, watermark_ms: int | None) -> None:
+        """Treat records as late for the windows that are closed at this watermark."""
+        self.late = self.grace.bounds(self.lateness_watermark_ms(watermark_ms))
 
-    def end(self) -> None:
+    def clear_epoch_state(self) -> None:
         """Forget the late records of the epoch."""
-        self.set_aside.clear()
+        self.late_records.clear()
 
 
 class GraceWindowSet(WindowSet):
-    """The windows of one key at the current record, of which some may be closed."""
+    """The windows of one key that contain the current record. Some may be closed."""
 
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
         """Change the key's value in every open window that the record falls into."""
@@ -100,21 +111,21 @@ class GraceWindowSet(WindowSet):
             part: TablePartition = table.part_for_write()
         except WrongThread as wrong:
             return wrong.loop.call(self.apply, op, value, event)
-        for window_range in wrapper.open_ranges(part, event or self.event):
-            cell = part.cell((self.key, window_range))
-            present = cell.value if cell.fresh else part.read(cell)
+        for window_range in wrapper.select_open_windows(part, event or self.event):
+            cell = part.cell_to_write((self.key, window_range))
+            present = cell.value if cell.fresh else part.decode_cell(cell)
             if present is ABSENT:
                 present = table.__missing__(self.key)
             part.write(cell, op(present, value))
         return self
 
 
-class MergedSet(WindowSet):
-    """One key at the current record, if its value there is made of several ones.
+class MergedWindowSet(WindowSet):
+    """A session or sliding table's window set, whose value merges several stored values.
 
-    The wrapper has two methods for it: ``at`` returns the value at a time, or ABSENT. ``change``
-    replaces that of a record by what a function returns; its argument is a function that returns
-    the present value.
+    It delegates to two methods of the wrapper. ``at`` returns the value at a time, or ABSENT.
+    ``change`` replaces a record's value with the result of a function, which receives a getter for
+    the current value.
     """
 
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
@@ -123,35 +134,37 @@ class MergedSet(WindowSet):
         wrapper.change(self.key, event or self.event, lambda present: op(present(), value))
         return self
 
-    def _at(self, timestamp: float) -> Any:
+    def _value_at(self, timestamp: float) -> Any:
         wrapper: Any = self.wrapper
         value = wrapper.at(self.key, timestamp)
         return cast("StoredTable", self.table).__missing__(self.key) if value is ABSENT else value
 
 
-class GraceWrapper(WindowWrapper):
-    """A windowed table whose windows close for good."""
+class GraceWindowWrapper(WindowWrapper):
+    """A windowed table whose windows close permanently."""
 
     ValueType = GraceWindowSet
 
-    def open_ranges(self, part: TablePartition, event: Any) -> list[WindowRange]:
-        """Return a record's open windows, oldest first; set the record aside for closed ones."""
+    def select_open_windows(self, part: TablePartition, event: Any) -> list[WindowRange]:
+        """Return a record's open windows, oldest first. If any of the record's windows is closed,
+        also report the record as late.
+        """
         timestamp = self.get_timestamp(event)
-        ranges, late = self.ranges(timestamp), self.late_bounds(part, event)
-        if timestamp >= late.some_before_s:
+        ranges, late = self.find_windows(timestamp), self.get_late_bounds(part, event)
+        if timestamp >= late.late_before_s:
             return ranges
-        found = judged(ranges, late)
+        found = split_by_lateness(ranges, late)
         if found.missed:
-            set_aside(cast("StoredTable", self.table), part, event, found.missed)
+            divert_late_record(cast("StoredTable", self.table), part, event, found.missed)
         return found.open
 
-    def late_bounds(self, part: TablePartition, event: Any) -> LateBounds:
-        """Return the times before which writes for a record are late."""
-        if event.__class__ is not RecordEvent or not isinstance(part, GracePartition):
-            return NOTHING_LATE  # an agent under test, without a clock
-        if event.batch is not part.seen:
-            check_reader(cast("StoredTable", self.table), event)
-            part.seen = event.batch
+    def get_late_bounds(self, part: TablePartition, event: Any) -> LatenessCutoffs:
+        """Return the bounds that decide whether a record's writes are late."""
+        if event.__class__ is not RecordEvent or not isinstance(part, GraceWindowPartition):
+            return NOTHING_LATE  # an agent under test has no watermark
+        if event.batch is not part.checked_batch:
+            check_write_has_single_record(cast("StoredTable", self.table), event)
+            part.checked_batch = event.batch
         return part.late
 
     @from_any_thread
@@ -159,14 +172,14 @@ class GraceWrapper(WindowWrapper):
         if isinstance(value, WindowSet):
             return
         part = cast("StoredTable", self.table).part_for_write()
-        for window_range in self.open_ranges(part, current_record()):
-            part.write(part.cell((key, window_range)), value)
+        for window_range in self.select_open_windows(part, current_record()):
+            part.write(part.cell_to_write((key, window_range)), value)
 
     @from_any_thread
     def __delitem__(self, key: Any) -> None:
         table = cast("StoredTable", self.table)
-        part = cast("GracePartition", table.part_for_write())
-        for window_range in self.open_ranges(part, current_record()):
+        part = cast("GraceWindowPartition", table.part_for_write())
+        for window_range in self.select_open_windows(part, current_record()):
             del table[(key, window_range)]
 
     def _relative_handler(self, relative_to: Any) -> Any:
@@ -180,35 +193,39 @@ class GraceWrapper(WindowWrapper):
         return handler
 
 
-def set_aside(table: StoredTable, part: Any, event: RecordEvent, missed: list[WindowRange]) -> None:
-    """Count a late record, and send it to the late topic as it is; once per table."""
+def divert_late_record(
+    table: StoredTable, part: Any, event: RecordEvent, missed: list[WindowRange]
+) -> None:
+    """Count a late record and send it unchanged to the late topic, once per table."""
     where = event.batch, event.index
-    if where in part.set_aside:
+    if where in part.late_records:
         return
     admit_effect(table.gate, event, LATE_RECORD, table.name)
-    part.set_aside.add(where)
-    table.context.count_late(table.name, 1)
+    part.late_records.add(where)
+    table.context.count_late_records(table.name, 1)
     if table.late is not None:
-        kept = passed_on(event)
-        headers = [*(kept["headers"] or ()), *late_headers(table.name, missed)]
+        forwarded = get_inherited_send_args(event)
+        headers = [*(forwarded["headers"] or ()), *build_late_headers(table.name, missed)]
         table.sender.send(
             table.late,
-            kept["key"],
+            forwarded["key"],
             event.batch.run.values[event.index],
-            timestamp=kept["timestamp"],
+            timestamp=forwarded["timestamp"],
             headers=headers,
         )
 
 
-def has_several(event: RecordEvent) -> bool:
-    """Return whether the agent has a list or batch of records in hand, of which this is one."""
+def is_part_of_batch(event: RecordEvent) -> bool:
+    """Return whether the agent received this record as part of a list or batch."""
     channel = event.channel
-    return channel.is_read and any(each.handed_out is not None for each in channel.cursor.readers)
+    return channel.is_read and any(
+        each.delivered_range is not None for each in channel.cursor.readers
+    )
 
 
-def check_reader(table: StoredTable, event: RecordEvent) -> None:
-    """Refuse writes for several records at once: they have one time, and would be late together."""
-    if has_several(event):
+def check_write_has_single_record(table: StoredTable, event: RecordEvent) -> None:
+    """Reject a write made for several records at once, since they would share a timestamp."""
+    if is_part_of_batch(event):
         raise ConfigError(
             f"Table {table.name} was written while processing a list or batch of records. All of "
             "them would get the timestamp of one record, which with grace= also determines whether "

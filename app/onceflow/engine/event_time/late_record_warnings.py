@@ -1,7 +1,7 @@
-"""Warns of records that are late because event time went on while nothing came.
+"""Warns about records that are late because the watermark advanced while a partition was idle.
 
-Late records are counted, and may have a topic of their own. But a program cannot see that the cause
-is a silence: the records would have been in time if they had come without a pause.
+Late records are counted and may go to a late topic, but neither shows that idleness was the cause:
+the records would have been on time had they arrived without a pause.
 """
 
 from __future__ import annotations
@@ -13,41 +13,43 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.watermarks import Feeds, TaskClock
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.event_time.state_view import StateView
+    from onceflow.decisions.event_time.watermarks import FeedingTopics, WatermarkState
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.event_time.state_view import EventTimeStateView
 
 log = EventLogger(__name__)
 
 
-class LateWarnings:
-    """Warns once per table."""
+class LateRecordWarner:
+    """Warns once per table about late records caused by an idle partition."""
 
-    def __init__(self, context: Context, state: StateView) -> None:
+    def __init__(self, context: WorkerContext, state: EventTimeStateView) -> None:
         self._context = context
         self._state = state
         self._warned: set[str] = set()
 
-    def judged(self, clocks: Iterable[TaskClock], feeds: Callable[[Any], Feeds]) -> None:
-        """Look at an epoch's late records."""
-        late = self._context.take_late()
-        for source in self._state.sources() if late else ():
+    def warn_if_late_due_to_idleness(
+        self, watermarks: Iterable[WatermarkState], feeds: Callable[[Any], FeedingTopics]
+    ) -> None:
+        """Consume the epoch's late record counts, and warn if an idle partition caused them."""
+        late = self._context.take_late_counts()
+        for source in self._state.list_state_sources() if late else ():
             if source.name not in late or source.name in self._warned:
                 continue
             topics = feeds(source)
-            silent = {
+            idle_topics = {
                 partition.topic
-                for clock in clocks
-                for partition, at in clock.inputs.items()
-                if partition.topic in topics and at.goes_on
+                for watermark_state in watermarks
+                for partition, at in watermark_state.inputs.items()
+                if partition.topic in topics and at.is_idle_advancing
             }
-            if silent:
+            if idle_topics:
                 self._warned.add(source.name)
                 log.warning(
                     LogEvent.LATE_AFTER_SILENCE,
                     table=source.name,
                     records=late[source.name],
-                    topics=sorted(silent),
+                    topics=sorted(idle_topics),
                     meaning="these records are late because the watermark advanced and closed "
                     "their windows while the partition was idle; further late records are counted "
                     "in onceflow_late_records_total",

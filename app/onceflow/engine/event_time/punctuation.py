@@ -1,10 +1,10 @@
 """Fires timers and closes windows between records, as soon as the watermark has passed them.
 
-If callbacks ran only at the end of an epoch (`closing`), results would depend on where commits
-fall: in a backlog, a payment would cancel a timer that was due long before it. So a reader asks the
-`Punctuator` before each record. If something is due, all readers of the worker pause between two
-records, and the callbacks run in the open transaction. The outcome is that of a commit after every
-record, without the commits. Kafka Streams calls this punctuation.
+If callbacks ran only at the end of an epoch (`window_closing`), results would depend on where
+commits fall: in a backlog, a payment would cancel a timer that was due long before it. So a reader
+checks with the `Punctuator` before each record. If something is due, all readers of the worker
+pause between two records, and the callbacks run in the open transaction. The outcome is that of a
+commit after every record, without the commits. Kafka Streams calls this punctuation.
 
 Only tasks in which the order can be observed pay for it: those with event-time timers, or with a
 window callback that uses another table. In other tasks a window's result is the same
@@ -21,80 +21,88 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import events as ev
-from onceflow.engine.event_time.callbacks import Callbacks, GivenUp
-from onceflow.engine.event_time.due_queues import DueQueue, queue_of
+from onceflow.engine.event_time.callbacks import CallbackRunner, SkippedCallbacks
+from onceflow.engine.event_time.due_queues import DueQueue, create_due_queue
 from onceflow.engine.event_time.reader_watermarks import (
     UNKNOWN_MS,
-    ReaderTime,
-    finished_position,
-    slowest_ms,
+    ReaderWatermark,
+    get_finished_offset,
+    min_reader_watermark_ms,
 )
-from onceflow.engine.event_time.timer_partition import TimedPartition
-from onceflow.engine.execution.effect_admission import fail_attempt
+from onceflow.engine.event_time.timer_partition import TimerOrSessionPartition
+from onceflow.engine.execution.effect_admission import mark_attempt_uncommittable
 from onceflow.engine.execution.event import current_record
-from onceflow.engine.execution.reader_lockstep import let_catch_up
-from onceflow.engine.execution.uncommitted_records import LatestTime
+from onceflow.engine.execution.reader_lockstep import let_other_readers_catch_up
+from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.topology.dataflow_graph import may_be_shared
+from onceflow.engine.topology.dataflow_graph import is_used_by_agents_of_same_topic
 from onceflow.environment import env
 from onceflow.errors import ProcessingError, StaleAttempt
 from onceflow.ids import Partition, TaskId
 from onceflow.observe import catalogue
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.event_time.state_view import StateView
-    from onceflow.engine.event_time.task_watermarks import TaskClocks
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.event_time.state_view import EventTimeStateView
+    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
     from onceflow.engine.execution.gate import Cursor, Gate
-    from onceflow.engine.execution.stream_reader import Batch
-    from onceflow.engine.failures.failure_handler import Failures
+    from onceflow.engine.execution.stream_reader import InFlightBatch
+    from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.output.sender import Sender
     from onceflow.engine.stores.table_partition import TablePartition
     from onceflow.engine.stores.task import Task
-    from onceflow.engine.topology.dataflow_graph import Graph
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 _TURN_S: Final = 0.005
-"""How long callbacks run before other tasks of the event loop do, and how often a paused reader
-checks whether the records in flight are finished."""
+"""How long callbacks may run before they yield to the event loop.
+
+A paused reader also checks at this interval whether the records in flight are finished.
+"""
 
 _COMMIT_DELAY_SHARE: Final = 1 / 3
-"""The share of ``record_bound_s`` for which callbacks between records may delay a commit."""
+"""How long callbacks may delay a commit, as a fraction of the processing timeout
+(``record_bound_s``).
+"""
 
 _CONCURRENT_EVERY: Final = 16
-"""Records between two updates of the watermark while other actors of the same agent are busy. Their
-order is undefined anyway, and an update has to look at each of them."""
+"""The number of records between watermark updates while an agent runs concurrently.
+
+Updating less often is harmless, because the order of concurrent records is undefined. It saves
+time, because an update inspects every instance of the agent.
+"""
 
 
 @dataclass(slots=True, eq=False)
-class _ClockedTable:
+class _ScheduledTable:
     """A table partition whose entries become due by the watermark of their task.
 
     Fields:
-        queue: None if the table has no callback of the application.
-        readers: those that move its watermark; empty if it moves only at the end of the epoch.
+        queue: the due queue; None if the table has no application callback.
+        readers: the readers that advance its watermark; empty if it moves only at the end of the
+            epoch.
     """
 
     table: StoredTable
     part: TablePartition
     queue: DueQueue | None
-    readers: Sequence[ReaderTime]
+    readers: Sequence[ReaderWatermark]
     watermark_ms: int
 
-    def judge_by(self, clock_ms: int) -> None:
-        self.part.judge_by(None if clock_ms == UNKNOWN_MS else clock_ms)
+    def set_watermark(self, watermark_ms: int) -> None:
+        self.part.set_watermark(None if watermark_ms == UNKNOWN_MS else watermark_ms)
 
 
 @dataclass(slots=True, eq=False)
-class _Schedule:
-    """The tables of one task in the order of `decisions.event_time.firing_order`, and its readers,
-    for one epoch.
+class _TaskCallbackSchedule:
+    """A task's readers and tables for one epoch. The tables are in firing order, see
+    `decisions.event_time.firing_order`.
     """
 
     task: Task
-    tables: Sequence[_ClockedTable]
-    readers: Sequence[ReaderTime]
+    tables: Sequence[_ScheduledTable]
+    readers: Sequence[ReaderWatermark]
 
-    def first_due(self) -> tuple[int, int] | None:
+    def find_first_due_entry(self) -> tuple[int, int] | None:
         """Return the due time of the next entry and the index of its table, if one is due."""
         first = None
         for rank, each in enumerate(self.tables):
@@ -104,7 +112,7 @@ class _Schedule:
         return first
 
     def waits_for_other_reader(self, cursor: Cursor, partition: Partition) -> bool:
-        """Return whether an entry will be due once the partition's other readers have caught up."""
+        """Return whether an entry will be due once the partition's other readers catch up."""
         for each in self.tables:
             rest = [
                 reader
@@ -112,7 +120,11 @@ class _Schedule:
                 if reader.cursor is cursor or reader.input.partition != partition
             ]
             is_shared = 0 < len(rest) < len(each.readers)
-            if is_shared and each.queue and each.queue.first_due_ms(slowest_ms(rest)) is not None:
+            if (
+                is_shared
+                and each.queue
+                and each.queue.first_due_ms(min_reader_watermark_ms(rest)) is not None
+            ):
                 return True
         return False
 
@@ -121,116 +133,131 @@ class _Schedule:
 class Punctuator:
     """Runs the callbacks that become due between the records of an epoch.
 
-    A reader calls `interrupts` before it takes a record. If that returns True, it awaits `step` and
-    starts over, because anything may have happened meanwhile.
+    A reader calls `should_pause` before it takes a record. If that returns True, it awaits
+    `fire_callbacks_or_wait` and starts over, because anything may have happened meanwhile.
 
     Fields:
         cursors: returns the cursors that read a partition.
-        given_up: the entries whose callbacks failed, here or at the end of an epoch.
+        skipped: the entries whose callbacks failed, here or at the end of an epoch.
     """
 
-    context: Context
-    state: StateView
+    context: WorkerContext
+    state: EventTimeStateView
     gate: Gate
     sender: Sender
-    failures: Failures
-    graph: Graph
-    clocks: TaskClocks
+    failures: FailureHandler
+    graph: DataflowGraph
+    watermarks: TaskWatermarks
     cursors: Callable[[Partition], list[Cursor]]
 
     def __post_init__(self) -> None:
-        self.given_up = GivenUp()
-        self._schedules: dict[Partition, _Schedule | None] = {}
-        self._callbacks: Callbacks | None = None
+        self.skipped = SkippedCallbacks()
+        self._schedules: dict[Partition, _TaskCallbackSchedule | None] = {}
+        self._callbacks: CallbackRunner | None = None
         self._fired = asyncio.Event()
         self._delaying_since_s: float | None = None
-        """Since when readers pause although the gate is closing."""
-        self._due: _Schedule | None = None
-        """The task for whose callbacks the readers pause."""
+        """The time when paused readers began to delay the closing gate."""
+        self._due: _TaskCallbackSchedule | None = None
+        """The task whose due callbacks keep the readers paused."""
         self._paused: tuple[Partition, float] | None = None
         """The partition whose reader paused first, and when."""
         self._priority: tuple[Sequence[Cursor], float] | None = None
-        """Readers that had to wait for a slow agent, and until when the others wait for them. Else
-        they would process one record per slow call for as long as they have timers to fire."""
+        """The readers that had to wait for a slow agent, and the time until which other readers
+        yield to them. Otherwise they would process only one record per slow call while they have
+        timers to fire.
+        """
         self._awaits_end = False
-        """Whether a commit or an abort was requested, before which no further callback runs."""
+        """Whether a commit or abort was requested. No more callbacks run until it happens."""
 
     @cached_property
     def partition_counts(self) -> frozenset[int]:
         """The partition counts of the tasks that need punctuation."""
-        return frozenset([each.partition_count for each in self._observing])
+        return frozenset([each.partition_count for each in self._order_sensitive_tables])
 
     @cached_property
-    def _observing(self) -> list[StoredTable]:
-        """The tables whose callbacks can observe, or be observed by, the records around them."""
+    def _order_sensitive_tables(self) -> list[StoredTable]:
+        """The tables for which the order of callbacks and records affects the results. These are
+        timer tables, and tables whose callback uses another table.
+        """
         return [
             table
-            for table in self.state.tables()
-            if _has_callback(table) and (_is_timers(table) or self.graph.used_by_callback(table))
+            for table in self.state.list_tables()
+            if _has_event_time_callback(table)
+            and (_is_timer_table(table) or self.graph.find_callback_tables(table))
         ]
 
     @property
     def is_needed(self) -> bool:
-        """Whether the readers of this application have to call `interrupts`."""
-        return bool(self._observing)
+        """Whether the readers of this application have to call `should_pause`."""
+        return bool(self._order_sensitive_tables)
 
-    def interrupts(self, cursor: Cursor, batch: Batch, index: int) -> bool:
-        """Return whether a reader must await `step` before it takes a record of a batch."""
+    def should_pause(self, cursor: Cursor, batch: InFlightBatch, index: int) -> bool:
+        """Return whether a reader must await `fire_callbacks_or_wait` before it takes a record of a
+        batch.
+        """
         gate = self.gate
         if gate.is_punctuating or (self._awaits_end and not gate.closed):
             return True
         is_due = (
             self._due is not None
-            or (self._priority is not None and self._yields(cursor))
-            or self._finds_due(cursor, batch.partition, batch.run.offsets[index], index)
+            or (self._priority is not None and self._should_yield_to_priority_readers(cursor))
+            or self._is_callback_due_before_record(
+                cursor, batch.partition, batch.run.offsets[index], index
+            )
         )
-        return is_due and not self._is_off(batch)
+        return is_due and not self._must_skip_pause(batch)
 
-    def _finds_due(self, cursor: Cursor, partition: Partition, offset: int, index: int) -> bool:
+    def _is_callback_due_before_record(
+        self, cursor: Cursor, partition: Partition, offset: int, index: int
+    ) -> bool:
         """Advance the watermarks; return whether callbacks have to run before a record."""
-        schedule = self._schedule_of(partition)
+        schedule = self._get_task_schedule(partition)
         if schedule is None or (cursor.in_progress and index % _CONCURRENT_EVERY):
             return False
-        self._advance(schedule, cursor, partition, offset)
-        if schedule.first_due() is not None:
+        self._advance_watermarks(schedule, cursor, partition, offset)
+        if schedule.find_first_due_entry() is not None:
             self._due, self._paused = schedule, (partition, env.monotonic())
             return True
         if len(schedule.readers) > 1 and schedule.waits_for_other_reader(cursor, partition):
-            let_catch_up(cursor, partition, self.cursors(partition))
+            let_other_readers_catch_up(cursor, partition, self.cursors(partition))
             return True
         return False
 
-    async def step(self) -> None:
-        """Run due callbacks if no record is in flight, else wait a moment.
+    async def fire_callbacks_or_wait(self) -> None:
+        """Run due callbacks if no record is in flight; otherwise wait briefly.
 
-        Must follow `interrupts` without a suspension in between.
+        Must follow `should_pause` without a suspension in between.
         """
         gate, schedule = self.gate, self._due
-        is_quiet = not (gate.is_punctuating or any(each.in_progress for each in gate.cursors))
+        is_idle = not (gate.is_punctuating or any(each.in_progress for each in gate.cursors))
         if gate.closed and self._delaying_since_s is None:
             self._delaying_since_s = env.monotonic()
-        if schedule is not None and is_quiet and (gate.closed or not self._awaits_end):
-            await self._fire(schedule)
+        if schedule is not None and is_idle and (gate.closed or not self._awaits_end):
+            await self._fire_due_entries(schedule)
             return
         with suppress(TimeoutError):
             async with asyncio.timeout(_TURN_S):
                 await self._fired.wait()
 
-    def _is_off(self, batch: Batch) -> bool:
+    def _must_skip_pause(self, batch: InFlightBatch) -> bool:
         """Return whether a reader takes its next record even if entries are due."""
         gate, record, since_s = self.gate, current_record(), self._delaying_since_s
         delay_s_max = self.context.settings.record_bound_s * _COMMIT_DELAY_SHARE
         return (
             gate.rejected is not None
             # A record in flight needs this one, so the pause would never end.
-            or batch.partition.topic in gate.asked
-            or (record is not None and not record.acked and record.batch.stamp is gate.stamp)
+            or batch.partition.topic in gate.awaited_topics
+            or (
+                record is not None
+                and not record.acked
+                and record.batch.attempt_id is gate.attempt_id
+            )
             # The reader has to catch up for a commit, which must not time out because of callbacks.
             or (since_s is not None and env.monotonic() - since_s > delay_s_max)
         )
 
-    def _yields(self, cursor: Cursor) -> bool:
-        """Return whether a reader leaves its turn to one that has priority."""
+    def _should_yield_to_priority_readers(self, cursor: Cursor) -> bool:
+        """Return whether a reader must yield to readers that have priority."""
         if self._priority is None:
             return False
         first, until_s = self._priority
@@ -240,163 +267,190 @@ class Punctuator:
             return False
         return cursor not in first
 
-    def _advance(
-        self, schedule: _Schedule, cursor: Cursor, partition: Partition, offset: int
+    def _advance_watermarks(
+        self, schedule: _TaskCallbackSchedule, cursor: Cursor, partition: Partition, offset: int
     ) -> None:
-        """Move the watermarks of a task; ``cursor`` is about to take the record at ``offset``."""
+        """Advance a task's watermarks before ``cursor`` takes the record at ``offset``."""
         is_simple = not (cursor.in_progress or cursor.collected)
         for reader in schedule.readers:
             own = reader.input.partition
             is_here = is_simple and reader.cursor is cursor and own == partition
-            reader.advance(offset if is_here else finished_position(reader.cursor, own))
+            reader.advance(offset if is_here else get_finished_offset(reader.cursor, own))
         for each in schedule.tables:
-            if each.readers and (reached_ms := slowest_ms(each.readers)) > each.watermark_ms:
-                bounded_ms = self.clocks.bounded_ms(each.table, schedule.task, reached_ms)
+            if (
+                each.readers
+                and (reached_ms := min_reader_watermark_ms(each.readers)) > each.watermark_ms
+            ):
+                bounded_ms = self.watermarks.limit_to_active_version(
+                    each.table, schedule.task, reached_ms
+                )
                 if bounded_ms is not None and bounded_ms > each.watermark_ms:
                     each.watermark_ms = bounded_ms
-                    each.judge_by(bounded_ms)
+                    each.set_watermark(bounded_ms)
 
-    async def _fire(self, schedule: _Schedule) -> None:
-        """Run the due callbacks of a task for one turn. The closing gate waits meanwhile."""
-        gate, stamp, now_s = self.gate, self.gate.stamp, env.monotonic()
+    async def _fire_due_entries(self, schedule: _TaskCallbackSchedule) -> None:
+        """Run a task's due callbacks for one time slice. A commit that is requested meanwhile
+        waits.
+        """
+        gate, attempt_id, now_s = self.gate, self.gate.attempt_id, env.monotonic()
         if self._paused is not None and (waited_s := now_s - self._paused[1]) > _TURN_S:
             self._priority = self.cursors(self._paused[0]), now_s + waited_s
         gate.is_punctuating, self._paused = True, None
         env.reach("punctuation")
         try:
-            while (first := schedule.first_due()) is not None and env.monotonic() < now_s + _TURN_S:
-                await self._call_back(schedule, *first)
-                if self._ends_epoch():
+            while (
+                first := schedule.find_first_due_entry()
+            ) is not None and env.monotonic() < now_s + _TURN_S:
+                await self._fire_entry(schedule, *first)
+                if self._end_epoch_if_callback_skipped():
                     break
         except (StaleAttempt, ProcessingError, asyncio.CancelledError) as error:
-            if gate.stamp is stamp:
-                self._fail(error)
+            if gate.attempt_id is attempt_id:
+                self._abort_attempt(error)
             if isinstance(error, asyncio.CancelledError):
                 raise
             return
         finally:
-            if gate.stamp is stamp:
-                self._resume(schedule)
+            if gate.attempt_id is attempt_id:
+                self._resume_records(schedule)
         if first is None:
             self._due = None
         else:
             await asyncio.sleep(0)
 
-    async def _call_back(self, schedule: _Schedule, due_ms: int, rank: int) -> None:
+    async def _fire_entry(self, schedule: _TaskCallbackSchedule, due_ms: int, rank: int) -> None:
         """Delete the first due entry of a task, and run its callback."""
         for other_rank, other in enumerate(schedule.tables):
             # As at the end of an epoch: windows whose turn comes later are still open.
-            other.judge_by(min(due_ms - (other_rank > rank), other.watermark_ms))
-            if isinstance(other.part, TimedPartition):
+            other.set_watermark(min(due_ms - (other_rank > rank), other.watermark_ms))
+            if isinstance(other.part, TimerOrSessionPartition):
                 other.part.closing_ms = other.watermark_ms
         due, context = schedule.tables[rank], self.context
         if due.queue is None:
             return
         arguments = due.queue.pop()
-        due.part.closes(due_ms)
+        due.part.record_closed(due_ms)
         context.metrics.update(catalogue.WINDOWS_CLOSED, 1, due.table.name)
         if self._callbacks is None:
-            self._callbacks = Callbacks(
-                context, self.state, self.sender, self.clocks.tasks, self.given_up
+            self._callbacks = CallbackRunner(
+                context, self.state, self.sender, self.watermarks.tasks, self.skipped
             )
-        await self._callbacks.call(due.table, due.part, arguments, arguments.moment_ms)
+        await self._callbacks.run_callback(due.table, due.part, arguments, arguments.timestamp_ms)
 
-    def _ends_epoch(self) -> bool:
-        """End the epoch because of a callback that ``on_error="skip"`` skips; return whether so.
+    def _end_epoch_if_callback_skipped(self) -> bool:
+        """End the epoch if ``on_error="skip"`` skipped a callback; return whether it ends.
 
-        Its effects need an abort. The next attempt commits as soon as it has left that callback
-        out: if it read on, it might meet another failure each time and never commit.
+        Only an abort can undo the failed callback's effects. The next attempt commits as soon as it
+        has skipped that callback: if it continued, it might hit another failure each time and never
+        commit.
         """
-        if self.given_up.has_new:
+        if self.skipped.has_new_failure:
             self._awaits_end = True
-            self.failures.inbox.post(ev.RecordFailed(self.gate.stamp))
-        elif self.given_up.has_left_out and not self._awaits_end:
+            self.failures.inbox.post(ev.RecordFailed(self.gate.attempt_id))
+        elif self.skipped.has_skipped and not self._awaits_end:
             self._awaits_end = True
             self.failures.inbox.post(ev.CommitDue(ev.CommitReason.ISOLATION))
         return self._awaits_end
 
-    def _fail(self, error: BaseException) -> None:
-        """Abort an attempt in which a callback did not run to its end."""
-        fail_attempt(self.gate, StaleAttempt(f"A callback did not finish. {error}"))
+    def _abort_attempt(self, error: BaseException) -> None:
+        """Abort an attempt in which a callback did not finish."""
+        mark_attempt_uncommittable(self.gate, StaleAttempt(f"A callback did not finish. {error}"))
         self._awaits_end = True
         if isinstance(error, ProcessingError):
-            self.failures.seal_failed(error)  # It is retried as at the end of an epoch.
+            self.failures.on_seal_failed(error)  # It is retried as at the end of an epoch.
         if self.gate.rejected is not None:
-            self.failures.inbox.refused(self.gate.rejected)
+            self.failures.inbox.on_send_rejected(self.gate.rejected)
 
-    def _resume(self, schedule: _Schedule) -> None:
-        """Let records be processed again, by the watermarks that the callbacks have run at."""
+    def _resume_records(self, schedule: _TaskCallbackSchedule) -> None:
+        """Resume record processing at the watermarks with which the callbacks ran."""
         for each in schedule.tables:
-            each.judge_by(each.watermark_ms)
-            if isinstance(each.part, TimedPartition):
+            each.set_watermark(each.watermark_ms)
+            if isinstance(each.part, TimerOrSessionPartition):
                 each.part.closing_ms = None
             if each.readers and each.watermark_ms != UNKNOWN_MS:
-                self.clocks.punctuated(each.table, schedule.task, each.watermark_ms)
+                self.watermarks.record_punctuation(each.table, schedule.task, each.watermark_ms)
         self.gate.is_punctuating = False
-        self.gate.progressed()
+        self.gate.signal_progress()
         self._fired.set()
         self._fired.clear()
 
-    def _schedule_of(self, partition: Partition) -> _Schedule | None:
+    def _get_task_schedule(self, partition: Partition) -> _TaskCallbackSchedule | None:
         """Return the schedule of a partition's task; None if the task needs no punctuation."""
         if partition not in self._schedules:
             count = self.context.partition_counts.get(partition.topic, 0)
-            task = self.clocks.tasks.get(TaskId(count, partition.number))
+            task = self.watermarks.tasks.get(TaskId(count, partition.number))
             self._schedules[partition] = None
             if (
                 task is not None
-                and partition in task.clock.inputs
+                and partition in task.watermarks.inputs
                 and count in self.partition_counts
             ):
-                self._schedules |= dict.fromkeys(task.clock.inputs, self._make_schedule(task))
+                self._schedules |= dict.fromkeys(
+                    task.watermarks.inputs, self._build_task_schedule(task)
+                )
         return self._schedules[partition]
 
-    def _make_schedule(self, task: Task) -> _Schedule:
-        clocks, context = self.clocks, self.context
-        bound_ms = clocks.wall_ms() + context.settings.clock_ahead_ms
-        times: dict[tuple[Partition, Cursor], ReaderTime] = {}
+    def _build_task_schedule(self, task: Task) -> _TaskCallbackSchedule:
+        watermarks, context = self.watermarks, self.context
+        limit_ms = watermarks.wall_ms() + context.settings.clock_ahead_ms
+        times: dict[tuple[Partition, Cursor], ReaderWatermark] = {}
 
-        def time_of(partition: Partition, cursor: Cursor, holding: set[Partition]) -> ReaderTime:
-            at, start_ms = clocks.progress.inputs[partition], task.clock.inputs[partition].clock_ms
-            latest = LatestTime(at.event_times, bound_ms) if clocks.follows_records(at) else None
+        def get_reader_time(
+            partition: Partition, cursor: Cursor, holding: set[Partition]
+        ) -> ReaderWatermark:
+            at, start_ms = (
+                watermarks.progress.inputs[partition],
+                task.watermarks.inputs[partition].watermark_ms,
+            )
+            latest = (
+                MaxEventTimeScanner(at.event_times, limit_ms)
+                if watermarks.is_record_driven(at)
+                else None
+            )
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
-            made = ReaderTime(at, cursor, latest, start_ms, is_idle=True)
+            made = ReaderWatermark(at, cursor, latest, start_ms, is_idle=True)
             reader = times.setdefault((partition, cursor), made)
             reader.is_idle &= partition not in holding
             return reader
 
-        tables: list[_ClockedTable] = []
+        tables: list[_ScheduledTable] = []
         # A record must be late for both writers of a window or for neither, so its watermark moves
-        # only at commits. So do those of the other windows, which its callback may write.
-        has_shared = any(each.name in self._shared for each, _ in clocks.parts(task))
-        for table, _ in clocks.parts(task):
+        # only at commits. The same holds for all other windows, which its callback may write.
+        has_shared = any(
+            each.name in self._shared_table_names for each, _ in watermarks.event_time_tables(task)
+        )
+        for table, _ in watermarks.event_time_tables(task):
             if not isinstance(table, StoredTable) or table.kind.due is None:
                 continue
-            feeds, part = clocks.feeds(table, task), table.parts[task.id.number]
-            read = {p: self.cursors(p) for p in task.clock.inputs if p.topic in feeds}
-            readers: list[ReaderTime] = []
+            feeds, part = watermarks.feeding_topics(table, task), table.parts[task.id.number]
+            read = {p: self.cursors(p) for p in task.watermarks.inputs if p.topic in feeds}
+            readers: list[ReaderWatermark] = []
             if (
-                _has_callback(table)
+                _has_event_time_callback(table)
                 and all(read.values())
-                and (_is_timers(table) or not has_shared)
+                and (_is_timer_table(table) or not has_shared)
             ):
-                holding = clocks.holding(task, feeds)
-                readers = [time_of(p, each, holding) for p in read for each in read[p]]
-            start_ms = clocks.bounded_ms(table, task, task.clock.reached_ms(feeds))
-            queue = queue_of(part) if _has_callback(table) else None
+                holding = watermarks.find_blocking_partitions(task, feeds)
+                readers = [get_reader_time(p, each, holding) for p in read for each in read[p]]
+            start_ms = watermarks.limit_to_active_version(
+                table, task, task.watermarks.table_watermark_ms(feeds)
+            )
+            queue = create_due_queue(part) if _has_event_time_callback(table) else None
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
-            tables.append(_ClockedTable(table, part, queue, readers, start_ms))
-        return _Schedule(task, tables, [*times.values()])
+            tables.append(_ScheduledTable(table, part, queue, readers, start_ms))
+        return _TaskCallbackSchedule(task, tables, [*times.values()])
 
     @cached_property
-    def _shared(self) -> frozenset[str]:
-        """The names of the windowed tables with a callback that two agents of a topic may use."""
+    def _shared_table_names(self) -> frozenset[str]:
+        """The names of windowed tables that have a callback and may be used by several agents of
+        one topic.
+        """
         agents = self.context.app.agents
         return frozenset(
             each.name
-            for each in self.state.tables()
-            if _has_callback(each) and not _is_timers(each)
-            if may_be_shared(self.graph, each, agents)
+            for each in self.state.list_tables()
+            if _has_event_time_callback(each) and not _is_timer_table(each)
+            if is_used_by_agents_of_same_topic(self.graph, each, agents)
         )
 
     def reset(self) -> None:
@@ -406,10 +460,10 @@ class Punctuator:
         self._due = self._paused = self._callbacks = self._delaying_since_s = None
 
 
-def _has_callback(table: StoredTable) -> bool:
-    """Return whether the application is called for the due entries of a table, in event time."""
-    return table.follows_clock and table.closes_windows() and table.alone_in is None
+def _has_event_time_callback(table: StoredTable) -> bool:
+    """Return whether a table has an application callback that fires on event time."""
+    return table.follows_clock and table.closes_windows() and table.unmatched_join is None
 
 
-def _is_timers(table: StoredTable) -> bool:
+def _is_timer_table(table: StoredTable) -> bool:
     return table.callback == "on_due"

@@ -1,8 +1,8 @@
 """The watermark of a table between two records of an epoch, for `punctuation`.
 
 It is the watermark that a commit at this point would compute (`decisions.event_time.watermarks`),
-as far as the records alone determine it. Two inputs need a look at Kafka and so change only when an
-epoch ends: which partitions are idle, and the progress of the sources of the application's own
+as far as the records alone determine it. Two inputs need a request to Kafka and so change only when
+an epoch ends: which partitions are idle, and the progress of the sources of the application's own
 topics.
 """
 
@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.engine.execution.uncommitted_records import LatestTime
+from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.gate import Cursor
-    from onceflow.engine.execution.input_partition import Input
+    from onceflow.engine.execution.input_partition import InputPartition
     from onceflow.ids import Partition
 
 UNKNOWN_MS = -1
@@ -24,44 +24,46 @@ UNKNOWN_MS = -1
 
 
 @dataclass(slots=True, eq=False)
-class ReaderTime:
-    """The event time of one reader in one partition: that of the records it has finished.
+class ReaderWatermark:
+    """One reader's watermark in one partition, based on the records that it has finished.
 
     Fields:
         latest: follows the reader's position; None if records do not move the partition's time.
         is_idle: whether the partition held no table back when the epoch began.
     """
 
-    input: Input
+    input: InputPartition
     cursor: Cursor
-    latest: LatestTime | None
+    latest: MaxEventTimeScanner | None
     time_ms: int
     is_idle: bool
 
     def advance(self, position: int | None) -> None:
-        """Count the records below a position."""
+        """Advance the watermark over the records below an offset."""
         if position is not None and self.latest is not None:
             self.time_ms = self.latest.advance(position, self.time_ms)
 
     @property
     def holds_back(self) -> bool:
-        """Whether tables wait for this reader."""
+        """Whether this reader holds back the watermark of the tables that it feeds."""
         return not self.is_idle or bool(self.input.unfinished)
 
 
-def finished_position(cursor: Cursor, partition: Partition) -> int | None:
-    """Return the offset below which a cursor has finished all records; None if that is unknown."""
-    position = cursor.position(partition)
+def get_finished_offset(cursor: Cursor, partition: Partition) -> int | None:
+    """Return the offset below which a cursor has finished all records, or None if unknown."""
+    position = cursor.get_position(partition)
     if not cursor.in_progress or position is None:
         return position
-    in_flight = [held.blamed for each in cursor.readers if (held := each.in_hand()) is not None]
+    in_flight = [
+        held.culprits for each in cursor.readers if (held := each.get_in_flight()) is not None
+    ]
     if len(in_flight) != cursor.in_progress:
         return None
     return min([position, *(each.offset for each in in_flight if each.partition == partition)])
 
 
-def slowest_ms(readers: Sequence[ReaderTime]) -> int:
-    """Return the watermark that these readers allow."""
+def min_reader_watermark_ms(readers: Sequence[ReaderWatermark]) -> int:
+    """Return the lowest watermark of the readers that hold their tables back."""
     if len(readers) == 1:
         return readers[0].time_ms
     return min([each.time_ms for each in readers if each.holds_back], default=UNKNOWN_MS)

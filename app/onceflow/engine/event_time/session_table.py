@@ -1,10 +1,10 @@
-"""Session windows: ``app.Table(...).session(gap, merge=...)``, one window per visit of a key.
+"""Session windows: ``app.Table(...).session(gap, merge=...)``, one window per burst of activity.
 
 `decisions.event_time.session_windows` says which records belong together. ``table[key]`` is the
 session of the current record: a write extends it, connects it with its neighbour, or begins a new
-one. The rows have the open sessions, not their records, so that a long session costs no more than a
-short one. A key has one row with its open sessions; if they are more than that takes, further ones,
-its *pages*.
+one. The rows store the open sessions, not their records, so that a long session costs no more than
+a short one. A key's open sessions share one row. If they do not fit, the key gets additional rows,
+called *pages*.
 """
 
 from __future__ import annotations
@@ -16,29 +16,45 @@ from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from faust.tables.wrappers import WindowWrapper as FaustWindowWrapper
 
-from onceflow.decisions.event_time.session_windows import FIRST, Pages, SessionWindows
-from onceflow.decisions.event_time.timer_index import Span, TimedRow, size_bytes
+from onceflow.decisions.event_time.session_windows import HEAD_PAGE, SessionPages, SessionWindows
+from onceflow.decisions.event_time.timer_index import (
+    TimerOrSession,
+    TimerOrSessionRow,
+    total_value_bytes,
+)
 from onceflow.engine.event_time.callbacks import CallbackArguments
-from onceflow.engine.event_time.grace_window_table import MergedSet, check_reader, set_aside
-from onceflow.engine.event_time.timer_partition import TimedCodec, TimedPartition, kind_of
+from onceflow.engine.event_time.grace_window_table import (
+    MergedWindowSet,
+    check_write_has_single_record,
+    divert_late_record,
+)
+from onceflow.engine.event_time.timer_partition import (
+    TimerOrSessionCodec,
+    TimerOrSessionPartition,
+    timed_table_kind,
+)
 from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
 from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
 from onceflow.engine.execution.event import RecordEvent, current_record
-from onceflow.engine.execution.stream_reader import Batch
-from onceflow.engine.stores.expiry import StoredGrace
-from onceflow.engine.stores.query_lookup import LookupsOfTable
-from onceflow.engine.stores.stored_table import StoredTable, check_merge, given_ms
-from onceflow.engine.stores.table_partition import ABSENT, Cell
+from onceflow.engine.execution.stream_reader import InFlightBatch
+from onceflow.engine.stores.expiry import ClosedWindowsRecord
+from onceflow.engine.stores.query_lookup import WrapperLookupMixin
+from onceflow.engine.stores.stored_table import (
+    StoredTable,
+    check_merge_is_callable,
+    parse_duration_ms,
+)
+from onceflow.engine.stores.table_cell import ABSENT, TableCell
 from onceflow.engine.stores.window_type import LatenessPolicy, RowFormat, WindowType
 from onceflow.errors import ConfigError
 from onceflow.state.keys import GRACE_KEY
-from onceflow.state.timer_rows import page_key, unpack
+from onceflow.state.timer_rows import session_page_key, unpack_timed_row
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import WindowRange
 
 
-def with_sessions(
+def configure_sessions(
     table: StoredTable, gap: Any, grace: Any, merge: Callable[[Any, Any], Any]
 ) -> Any:
     if table.WindowWrapper is not WindowWrapper or table.is_global or table.window is not None:
@@ -46,15 +62,18 @@ def with_sessions(
             f"Table {table.name}: session() cannot be combined with other windows, set tables or "
             "global tables. No records were processed. Use app.Table(...).session(...)."
         )
-    check_merge(table.name, merge)
-    gap_ms, grace_ms = given_ms(table.name, gap=gap), given_ms(table.name, grace=grace)
+    check_merge_is_callable(table.name, merge)
+    gap_ms, grace_ms = (
+        parse_duration_ms(table.name, gap=gap),
+        parse_duration_ms(table.name, grace=grace),
+    )
     try:
         windows = SessionWindows(gap_ms, grace_ms)
     except ConfigError as error:
         raise ConfigError(f"Table {table.name}: {error}") from error
-    kind = kind_of(partial(SessionPartition, windows, merge), windows)
-    table.become(kind._replace(window_type=SessionWindowType(windows)))
-    return SessionWrapper(table)
+    kind = timed_table_kind(partial(SessionPartition, windows, merge), windows)
+    table.set_kind(kind._replace(window_type=SessionWindowType(windows)))
+    return SessionWindowWrapper(table)
 
 
 @dataclass(frozen=True)
@@ -78,174 +97,200 @@ class SessionWindowType(WindowType):
     def late_before_ms(self, policy: LatenessPolicy, watermark_ms: int) -> float:
         """Return the event time before which a record is late unless it joins an open session."""
         del policy
-        return self.windows.over_ms(watermark_ms) + 1
+        return self.windows.closed_until_ms(watermark_ms) + 1
 
 
-Met: TypeAlias = "list[tuple[int, Span]]"
-"""Sessions with the pages that they are on."""
+TouchedSessions: TypeAlias = "list[tuple[int, TimerOrSession]]"
+"""The sessions that a record extends. Each is paired with the id of the row that stores it."""
 
-ReadRow: TypeAlias = "Callable[[int], TimedRow | None]"
-"""Returns a page of a key, or its first row."""
+PageReader: TypeAlias = "Callable[[int], TimerOrSessionRow | None]"
+"""A function that reads one of the rows that store a key's sessions. The id ``HEAD_PAGE`` selects
+the key's main row.
+"""
 
 
-class SessionPartition(TimedPartition):
+class SessionPartition(TimerOrSessionPartition):
     """One partition of a table with sessions.
 
     Fields:
         windows: gap and grace of the sessions.
-        merge: makes one value of the values of two sessions.
-        over_ms: sessions whose last record is at this time or earlier are over now.
-        seen: the batch of the last write; its reader was checked.
-        set_aside: records that were set aside as late in this epoch.
+        merge: combines the values of two sessions.
+        closed_until_ms: sessions whose last record is at this time or earlier are closed.
+        checked_batch: the batch of the last write; its reader was checked.
+        late_records: records that were diverted as late in this epoch.
     """
 
     __slots__ = (
+        "checked_batch",
+        "close_delay_ms",
+        "closed_until_ms",
+        "late_records",
         "merge",
-        "over_ms",
         "reach_ms",
-        "rest_ms",
-        "seen",
-        "set_aside",
         "windows",
     )
 
-    alarm = b"session"
-    written_by = "Update a session window with table[key], in the agent that reads the records."
+    index_entry_value = b"session"
+    write_hint = "Update a session window with table[key], in the agent that reads the records."
 
     def __init__(
         self,
         windows: SessionWindows,
         merge: Callable[[Any, Any], Any],
-        codec: TimedCodec,
+        codec: TimerOrSessionCodec,
         number: int,
         store: Any,
     ) -> None:
         super().__init__(codec, number, store)
         self.windows = windows
         self.merge = merge
-        self.rest_ms = self.reach_ms = windows.rest_ms
-        self.over_ms = windows.over_ms(None)
-        self.seen: Batch | None = None
-        self.set_aside: set[tuple[Batch, int]] = set()
-        self.closed = StoredGrace(store, codec.name, GRACE_KEY, windows.grace_ms)
+        self.close_delay_ms = self.reach_ms = windows.close_delay_ms
+        self.closed_until_ms = windows.closed_until_ms(None)
+        self.checked_batch: InFlightBatch | None = None
+        self.late_records: set[tuple[InFlightBatch, int]] = set()
+        self.closed = ClosedWindowsRecord(store, codec.name, GRACE_KEY, windows.grace_ms)
 
-    def judge_by(self, clock_ms: int | None) -> None:
-        super().judge_by(clock_ms)
-        self.over_ms = self.windows.over_ms(self.judging_ms(clock_ms))
+    def set_watermark(self, watermark_ms: int | None) -> None:
+        super().set_watermark(watermark_ms)
+        self.closed_until_ms = self.windows.closed_until_ms(
+            self.lateness_watermark_ms(watermark_ms)
+        )
 
-    def end(self) -> None:
-        super().end()
-        self.set_aside.clear()
+    def clear_epoch_state(self) -> None:
+        super().clear_epoch_state()
+        self.late_records.clear()
 
     # -- the sessions of a key --
 
-    def met(self, cell: Cell, at_ms: int) -> Met:
-        """Return the open sessions to which a record belongs; ``cell`` is that of its key."""
-        timed = cell.value if cell.fresh else self.read(cell)
-        return [] if timed is ABSENT else self._met(timed, partial(self._read, cell), at_ms)
+    def find_touched_sessions(self, cell: TableCell, at_ms: int) -> TouchedSessions:
+        """Return the open sessions that a record extends, given the cell of its key."""
+        timed = cell.value if cell.fresh else self.decode_cell(cell)
+        return (
+            []
+            if timed is ABSENT
+            else self._find_sessions_in_row(timed, partial(self._read_page, cell), at_ms)
+        )
 
-    def committed_met(self, key: Any, at_ms: int) -> Met:
+    def find_committed_sessions(self, key: Any, at_ms: int) -> TouchedSessions:
         """Return the sessions to which a record belongs, as of the last commit."""
-        read = partial(self._committed, self.committed_key(key))
-        timed = read(FIRST)
-        return [] if timed is None else self._met(timed, read, at_ms)
+        read = partial(self._read_committed_page, self.find_committed_key(key))
+        timed = read(HEAD_PAGE)
+        return [] if timed is None else self._find_sessions_in_row(timed, read, at_ms)
 
-    def _met(self, timed: TimedRow, read: ReadRow, at_ms: int) -> Met:
+    def _find_sessions_in_row(
+        self, timed: TimerOrSessionRow, read: PageReader, at_ms: int
+    ) -> TouchedSessions:
         if timed.pages:
-            return self._pages(timed, read).met(at_ms, self.over_ms)
-        begin, end = self.windows.met(timed.spans, at_ms, self.over_ms)
-        return [(FIRST, span) for span in timed.spans[begin:end]]
-
-    def all_spans(self, cell: Cell) -> tuple[Span, ...]:
-        return self._pages(self._read(cell, FIRST), partial(self._read, cell)).spans()
-
-    def committed_spans(self, key: Any) -> tuple[Span, ...]:
-        """Return all sessions of a key, as of the last commit."""
-        read = partial(self._committed, self.committed_key(key))
-        return self._pages(read(FIRST), read).spans()
-
-    def replace(self, cell: Cell, gone: Met, added: Span | None) -> None:
-        """Replace the sessions that `met` returned by one; None only deletes them."""
-        timed = self._read(cell, FIRST)
-        is_alone = timed is None or (not timed.pages and len(timed.spans) == len(gone))
-        if added is not None and is_alone:
-            self.keep(cell, (added,))
-            return
-        pages = self._pages(timed, partial(self._read, cell))
-        ends_ms, rows = pages.changed(gone, added, self.over_ms)
-        first = rows.pop(FIRST, None)
-        for end_ms, spans in rows.items():
-            self.keep(self._page(cell, end_ms), tuple(spans))
-        if ends_ms != pages.ends_ms:
-            self.keep(cell, self.spans(cell) if first is None else tuple(first), ends_ms)
-        elif first is not None:
-            grown_bytes = size_bytes(() if added is None else (added,)) - size_bytes(
-                span for end_ms, span in gone if end_ms == FIRST
+            return self._build_session_pages(timed, read).find_touched_sessions(
+                at_ms, self.closed_until_ms
             )
-            self.keep(cell, tuple(first), grown_bytes=grown_bytes)
+        begin, end = self.windows.find_touched_sessions(timed.spans, at_ms, self.closed_until_ms)
+        return [(HEAD_PAGE, span) for span in timed.spans[begin:end]]
 
-    def _pages(self, timed: TimedRow | None, read: ReadRow) -> Pages:
-        return Pages(self.windows, () if timed is None else timed.pages, read)
+    def read_all_spans(self, cell: TableCell) -> tuple[TimerOrSession, ...]:
+        return self._build_session_pages(
+            self._read_page(cell, HEAD_PAGE), partial(self._read_page, cell)
+        ).read_all_sessions()
 
-    def _page(self, cell: Cell, end_ms: int) -> Cell:
-        """Return the cell of a page; ``cell`` is that of the first row."""
-        if end_ms == FIRST:
+    def read_committed_spans(self, key: Any) -> tuple[TimerOrSession, ...]:
+        """Return all sessions of a key, as of the last commit."""
+        read = partial(self._read_committed_page, self.find_committed_key(key))
+        return self._build_session_pages(read(HEAD_PAGE), read).read_all_sessions()
+
+    def replace_sessions(
+        self, cell: TableCell, removed: TouchedSessions, added: TimerOrSession | None
+    ) -> None:
+        """Replace the ``removed`` sessions with ``added``, or just delete them if it is None."""
+        timed = self._read_page(cell, HEAD_PAGE)
+        is_alone = timed is None or (not timed.pages and len(timed.spans) == len(removed))
+        if added is not None and is_alone:
+            self.store_timers_or_sessions(cell, (added,))
+            return
+        pages = self._build_session_pages(timed, partial(self._read_page, cell))
+        ends_ms, rows = pages.plan_session_replacement(removed, added, self.closed_until_ms)
+        first = rows.pop(HEAD_PAGE, None)
+        for end_ms, spans in rows.items():
+            self.store_timers_or_sessions(self._get_page_cell(cell, end_ms), tuple(spans))
+        if ends_ms != pages.ends_ms:
+            self.store_timers_or_sessions(
+                cell, self.read_spans(cell) if first is None else tuple(first), ends_ms
+            )
+        elif first is not None:
+            grown_bytes = total_value_bytes(() if added is None else (added,)) - total_value_bytes(
+                span for end_ms, span in removed if end_ms == HEAD_PAGE
+            )
+            self.store_timers_or_sessions(cell, tuple(first), grown_bytes=grown_bytes)
+
+    def _build_session_pages(
+        self, timed: TimerOrSessionRow | None, read: PageReader
+    ) -> SessionPages:
+        return SessionPages(self.windows, () if timed is None else timed.pages, read)
+
+    def _get_page_cell(self, cell: TableCell, end_ms: int) -> TableCell:
+        """Return the cached cell of one of a key's session rows. ``cell`` is the cell of the key's
+        main row.
+        """
+        if end_ms == HEAD_PAGE:
             return cell
-        page = self.cell_at(page_key(cell.store_key, end_ms))
+        page = self.find_cell_by_store_key(session_page_key(cell.store_key, end_ms))
         page.mark = cell.mark
         self.by_store_key[page.store_key] = page
         return page
 
-    def _read(self, cell: Cell, end_ms: int) -> TimedRow | None:
-        page = self._page(cell, end_ms)
-        timed = page.value if page.fresh else self.read(page)
+    def _read_page(self, cell: TableCell, end_ms: int) -> TimerOrSessionRow | None:
+        page = self._get_page_cell(cell, end_ms)
+        timed = page.value if page.fresh else self.decode_cell(page)
         return None if timed is ABSENT else timed
 
-    def _committed(self, store_key: bytes, end_ms: int) -> TimedRow | None:
-        if end_ms != FIRST:
-            store_key = page_key(store_key, end_ms)
+    def _read_committed_page(self, store_key: bytes, end_ms: int) -> TimerOrSessionRow | None:
+        if end_ms != HEAD_PAGE:
+            store_key = session_page_key(store_key, end_ms)
         row = self.store.get(self.codec.name, store_key)
-        return None if row is None else unpack(row)
+        return None if row is None else unpack_timed_row(row)
 
-    def window(self, first_ms: int, last_ms: int) -> WindowRange:
-        """Return the bounds of a session, as they stand in keys."""
+    def session_window(self, first_ms: int, last_ms: int) -> WindowRange:
+        """Return a session's (start, end) in seconds, as used in window keys."""
         return first_ms / 1000, (last_ms + self.windows.gap_ms) / 1000
 
-    def merged(self, met: Met) -> Any:
-        """Return the value of sessions that a record connects, ABSENT if there are none."""
-        return reduce(self.merge, [self._value(span) for _, span in met]) if met else ABSENT
+    def merge_sessions(self, touched: TouchedSessions) -> Any:
+        """Return the merged value of these sessions, or ABSENT if there are none."""
+        return (
+            reduce(self.merge, [self._decode_value(span) for _, span in touched])
+            if touched
+            else ABSENT
+        )
 
-    def _value(self, span: Span) -> Any:
+    def _decode_value(self, span: TimerOrSession) -> Any:
         return self.codec.value_of(span.row or b"")
 
-    def inner(self, key: Any) -> Any:
+    def to_row_key(self, key: Any) -> Any:
         """Return the key without its window."""
         return key[0]
 
-    def shown(self, key: Any, span: Span) -> tuple[Any, Any]:
-        """Return (key, window) and the session's value."""
-        return (key, self.window(span.first_ms, span.last_ms)), self._value(span)
+    def span_to_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Any]:
+        """Convert a session to a table item: ((key, window), value)."""
+        return (key, self.session_window(span.first_ms, span.last_ms)), self._decode_value(span)
 
-    def arguments(self, key: Any, span: Span) -> CallbackArguments:
-        """Return the callback's record; its time is the session's end."""
-        found, value = self.shown(key, span)
+    def build_arguments(self, key: Any, span: TimerOrSession) -> CallbackArguments:
+        """Return the callback's arguments for a session. Their timestamp is the session's end."""
+        found, value = self.span_to_item(key, span)
         of_windows = self.codec.of_windows
         text = of_windows.changelog_key(of_windows.store_key(found))
         end_ms = span.last_ms + self.windows.gap_ms
         return CallbackArguments(found, value, end_ms, text, span.row, end_ms)
 
-    def waits_since(self, moment_ms: int) -> bool:
-        alarm_ms = self.first_alarm_ms()
-        return alarm_ms is not None and alarm_ms <= moment_ms + self.rest_ms
+    def has_pending_rows(self, timestamp_ms: int) -> bool:
+        index_time_ms = self.first_index_time_ms()
+        return index_time_ms is not None and index_time_ms <= timestamp_ms + self.close_delay_ms
 
 
-class SessionWrapper(LookupsOfTable, FaustWindowWrapper):
-    """A table with sessions."""
+class SessionWindowWrapper(WrapperLookupMixin, FaustWindowWrapper):
+    """A table with session windows."""
 
-    ValueType = MergedSet
+    ValueType = MergedWindowSet
 
     def get_timestamp(self, event: Any = None) -> float:
-        """Return the time of ``event`` in seconds (default: of the current record)."""
+        """Return the timestamp in seconds of ``event``, or by default of the current record."""
         event = event or current_record()
         return event.timestamp if event.__class__ is RecordEvent else super().get_timestamp(event)
 
@@ -258,7 +303,7 @@ class SessionWrapper(LookupsOfTable, FaustWindowWrapper):
             )
 
     def change(self, key: Any, event: Any, change: Callable[[Callable[[], Any]], Any]) -> None:
-        """Replace the value of a record's session; a late record is set aside."""
+        """Replace the value of a record's session, or divert the record if it is late."""
         table: Any = self.table
         try:
             part: SessionPartition = table.part_for_write()
@@ -268,21 +313,23 @@ class SessionWrapper(LookupsOfTable, FaustWindowWrapper):
         if event.__class__ is RecordEvent:
             batch = event.batch
             at_ms = batch.run.event_times[event.index]
-            if batch is not part.seen:
-                check_reader(table, event)
-                part.seen = batch
+            if batch is not part.checked_batch:
+                check_write_has_single_record(table, event)
+                part.checked_batch = batch
         else:
             at_ms = round(self.get_timestamp(event) * 1000)
-        cell = part.timed_cell(key)
-        touched = part.met(cell, at_ms)
+        cell = part.get_timed_cell(key)
+        touched = part.find_touched_sessions(cell, at_ms)
         first_ms = last_ms = at_ms
         if touched:
             first_ms, last_ms = min(touched[0][1][0], at_ms), max(touched[-1][1][1], at_ms)
-        elif at_ms <= part.over_ms:
-            set_aside(table, part, event, [part.window(at_ms, at_ms)])
+        elif at_ms <= part.closed_until_ms:
+            divert_late_record(table, part, event, [part.session_window(at_ms, at_ms)])
             return
-        value = change(lambda: part.merged(touched) if touched else table.__missing__(key))
-        part.replace(cell, touched, Span(first_ms, last_ms, part.codec.row_of(value)))
+        value = change(lambda: part.merge_sessions(touched) if touched else table.__missing__(key))
+        part.replace_sessions(
+            cell, touched, TimerOrSession(first_ms, last_ms, part.codec.row_of(value))
+        )
 
     @from_any_thread
     def at(self, key: Any, timestamp: float) -> Any:
@@ -291,11 +338,11 @@ class SessionWrapper(LookupsOfTable, FaustWindowWrapper):
         part = cast("SessionPartition | None", table.part_for_read())
         at_ms = round(timestamp * 1000)
         if part is not None:
-            return part.merged(part.met(part.timed_cell(key), at_ms))
+            return part.merge_sessions(part.find_touched_sessions(part.get_timed_cell(key), at_ms))
         for each in cast("Iterable[SessionPartition]", table.parts.values()):
-            touched = each.committed_met(key, at_ms)
+            touched = each.find_committed_sessions(key, at_ms)
             if touched:
-                return each.merged(touched)
+                return each.merge_sessions(touched)
         return ABSENT
 
     def __contains__(self, key: Any) -> bool:
@@ -308,7 +355,7 @@ class SessionWrapper(LookupsOfTable, FaustWindowWrapper):
     @from_any_thread
     def __delitem__(self, key: Any) -> None:
         part = cast("SessionPartition", cast("StoredTable", self.table).part_for_write())
-        cell = part.timed_cell(key)
-        touched = part.met(cell, round(self.get_timestamp() * 1000))
+        cell = part.get_timed_cell(key)
+        touched = part.find_touched_sessions(cell, round(self.get_timestamp() * 1000))
         if touched:
-            part.replace(cell, touched, None)
+            part.replace_sessions(cell, touched, None)

@@ -1,6 +1,6 @@
 """Windows that end at each record: tables with ``sliding(size, merge=)``.
 
-`decisions.event_time.sliding_windows` says in which blocks of time a key's values lie. Each block
+`decisions.event_time.sliding_windows` assigns a key's values to time blocks. Each block
 is a row, with the block as its window:
 ``[key,[start,end]]`` in the changelog. Its value is JSON: ``[[times],[values]]`` or, if the block
 is split, ``[[first times],[last times],[merged values]]``. Blocks are deleted like windows with
@@ -14,72 +14,82 @@ from dataclasses import dataclass
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.columns.json_parsing import plain_json
+from onceflow.columns.json_parsing import encode_plain_json
 from onceflow.decisions.event_time.sliding_windows import (
-    Block,
-    Blocks,
-    Content,
-    Read,
+    BlockReader,
+    SlidingBlockUpdater,
     SlidingWindows,
-    bounds_s,
-    values_between,
+    TimeBlock,
+    TimeBlockContent,
+    block_range_s,
+    read_values_between,
 )
 from onceflow.engine.event_time.grace_window_table import (
-    GracePartition,
-    GraceWrapper,
-    MergedSet,
-    set_aside,
+    GraceWindowPartition,
+    GraceWindowWrapper,
+    MergedWindowSet,
+    divert_late_record,
 )
 from onceflow.engine.event_time.windowed_table import (
-    CLOSING,
+    CLOSING_WINDOWED_KIND,
     WindowedCodec,
     WindowSet,
     WindowWrapper,
 )
 from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
 from onceflow.engine.execution.event import current_record
-from onceflow.engine.serde.json_codec import is_json
-from onceflow.engine.serde.object_state import ANY, Items, UnstorableError, capture, restore
+from onceflow.engine.serde.json_codec import is_json_serializer
+from onceflow.engine.serde.object_state import (
+    ANY,
+    SequenceForm,
+    UnstorableError,
+    capture_state,
+    restore_from_state,
+)
 from onceflow.engine.serde.typed_json import (
     BY_TYPE,
-    noted_row,
-    read_value,
-    state_in,
-    with_state,
-    write_value,
+    add_state_hint,
+    decode_typed_value,
+    encode_typed_value,
+    read_state_hint,
+    write_with_type_hint,
 )
 from onceflow.engine.stores.query_lookup import FoundRow
-from onceflow.engine.stores.stored_table import StoredTable, check_merge, given_ms
-from onceflow.engine.stores.table_partition import ABSENT, Cell
-from onceflow.engine.stores.typed_values import presented_row
+from onceflow.engine.stores.stored_table import (
+    StoredTable,
+    check_merge_is_callable,
+    parse_duration_ms,
+)
+from onceflow.engine.stores.table_cell import ABSENT, TableCell
+from onceflow.engine.stores.typed_values import encode_untyped_row
 from onceflow.engine.stores.window_type import RowFormat, WindowType
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import HoppingWindows
-    from onceflow.engine.stores.table_codec import PlainCodec
+    from onceflow.engine.stores.table_codec import PlainTableCodec
 
 
-def with_sliding(table: StoredTable, merge: Any, grace: Any) -> SlidingWrapper:
-    """Let the windows of a table end at each record."""
+def configure_sliding_windows(table: StoredTable, merge: Any, grace: Any) -> SlidingWindowWrapper:
+    """Give a table sliding windows, which end at each record, and return its wrapper."""
     is_plain = table.WindowWrapper is WindowWrapper and not table.is_global
-    if not is_plain or table.closes_windows() or not is_json(table.value_serializer):
+    if not is_plain or table.closes_windows() or not is_json_serializer(table.value_serializer):
         raise ConfigError(
             f"Table {table.name}: sliding windows cannot be combined with on_window_close (they "
             "never close), set tables, global tables, or values that are not stored as JSON. No "
             "records were processed. Remove the conflicting option."
         )
-    check_merge(table.name, merge)
+    check_merge_is_callable(table.name, merge)
     size_ms = int(cast("HoppingWindows", table.windows).size_s) * 1000
-    grace_ms = given_ms(table.name, grace=grace)
+    grace_ms = parse_duration_ms(table.name, grace=grace)
     try:
         windows = SlidingWindows(size_ms, merge, grace_ms)
     except ConfigError as error:
         raise ConfigError(f"Table {table.name}: {error}") from error
     part = partial(SlidingPartition, windows)
-    kind = CLOSING._replace(part=part, codec=SlidingCodec, grace=windows)
-    table.become(kind._replace(window_type=SlidingWindowType(windows)))
-    return SlidingWrapper(table)
+    kind = CLOSING_WINDOWED_KIND._replace(part=part, codec=SlidingCodec, grace=windows)
+    table.set_kind(kind._replace(window_type=SlidingWindowType(windows)))
+    return SlidingWindowWrapper(table)
 
 
 @dataclass(frozen=True)
@@ -116,90 +126,92 @@ class SlidingWindowType(WindowType):
             newest_ms = max(content.lasts[-1] for content in contents.values())
             end_ms = newest_ms if at_ms is None else at_ms
             start_ms = end_ms - windows.size_ms
-            values = values_between(contents.get, windows.size_ms, start_ms, end_ms)
+            values = read_values_between(contents.get, windows.size_ms, start_ms, end_ms)
             if values:
-                value = merged(windows.merge, values)
+                value = merge_frozen_values(windows.merge, values)
                 yield FoundRow(value, (start_ms / 1000, end_ms / 1000), partition)
 
 
-class Encoded(NamedTuple):
-    """A mutable value as a row with its decoder, so that each merge gets its own copy."""
+class EncodedValue(NamedTuple):
+    """An encoded mutable value with its decoder, so that each merge gets its own copy."""
 
     row: bytes
     read: Callable[[bytes], Any]
 
 
-_FIXED = frozenset({int, float, bool, str})
-"""Classes of immutable values."""
+_IMMUTABLE_TYPES = frozenset({int, float, bool, str})
+"""The value types that are immutable, and so need no copy."""
 
 
-_EXACT = frozenset({int, str, bytes})
-"""Classes of keys that are encoded alike if they are equal."""
+_CACHEABLE_KEY_TYPES = frozenset({int, str, bytes})
+"""The key types for which equal keys always have the same encoding."""
 
 
-def released(value: Any) -> Any:
-    """Return the value that `SlidingCodec.held` was given, or one that equals it."""
-    return value.read(value.row) if value.__class__ is Encoded else value
+def decode_frozen_value(value: Any) -> Any:
+    """Return a value equal to the one that was passed to `SlidingCodec.freeze_value`."""
+    return value.read(value.row) if value.__class__ is EncodedValue else value
 
 
-def merged(merge: Callable[[Any, Any], Any], values: list[Any]) -> Any:
-    """Merge held values, at least one, in their order."""
-    if Encoded not in map(type, values):
+def merge_frozen_values(merge: Callable[[Any, Any], Any], values: list[Any]) -> Any:
+    """Decode and merge a non-empty list of a time block's stored values, in order."""
+    if EncodedValue not in map(type, values):
         return reduce(merge, values)
-    return reduce(merge, map(released, values))
+    return reduce(merge, map(decode_frozen_value, values))
 
 
 class SlidingCodec(WindowedCodec):
-    """Encodes blocks, and the values in them."""
+    """Encodes the time blocks of a sliding-window table, and the values in them."""
 
-    def __init__(self, plain: PlainCodec) -> None:
-        super().__init__(plain, self._row_of, self._content_of)
+    def __init__(self, plain: PlainTableCodec) -> None:
+        super().__init__(plain, self._encode_block, self._decode_block)
         self._declared = declared = plain.values.declared
-        self._write = write_value if declared is None else declared.written
-        self._read = read_value if declared is None else declared.read
-        values = Items(list, ANY if declared is None else declared.form)
-        self._forms = {times: Items(list, values, (ANY,) * times) for times in (1, 2)}
-        """The forms of a block's row, by the number of its lists of times."""
+        self._write = encode_typed_value if declared is None else declared.encode_with_copy
+        self._read = decode_typed_value if declared is None else declared.decode_value
+        values = SequenceForm(list, ANY if declared is None else declared.form)
+        self._forms = {times: SequenceForm(list, values, (ANY,) * times) for times in (1, 2)}
+        """The type forms of a block's row, keyed by its number of timestamp lists (1 or 2)."""
 
-    def held(self, value: Any) -> Any:
-        """Return a value as blocks hold it."""
+    def freeze_value(self, value: Any) -> Any:
+        """Return a value in the form that blocks store: unchanged if immutable, else encoded."""
         cls = value.__class__
-        # JSON has only finite numbers, whose difference to themselves is 0.
-        if cls in _FIXED and (cls is not float or value - value == 0.0):
+        # JSON has only finite numbers, for which x - x is 0.
+        if cls in _IMMUTABLE_TYPES and (cls is not float or value - value == 0.0):
             return value
-        return Encoded(self._write(value)[0], self._read)
+        return EncodedValue(self._write(value)[0], self._read)
 
-    def held_merged(self, merge: Callable[[Any, Any], Any], values: list[Any]) -> Any:
-        return self.held(merged(merge, values))
+    def merge_and_freeze(self, merge: Callable[[Any, Any], Any], values: list[Any]) -> Any:
+        return self.freeze_value(merge_frozen_values(merge, values))
 
-    def _row_of(self, content: Content) -> bytes:
+    def _encode_block(self, content: TimeBlockContent) -> bytes:
         firsts, lasts, values = content
         times = [firsts] if firsts is lasts else [firsts, lasts]
         if self._declared is not None:
-            return self._declared_row(times, [*map(released, values)])
-        if Encoded not in map(type, values):
-            return plain_json([*times, values])
-        return write_value([*times, list(map(released, values))])[0]
+            return self._encode_typed_block(times, [*map(decode_frozen_value, values)])
+        if EncodedValue not in map(type, values):
+            return encode_plain_json([*times, values])
+        return encode_typed_value([*times, list(map(decode_frozen_value, values))])[0]
 
-    def _declared_row(self, times: list[list[int]], values: list[Any]) -> bytes:
+    def _encode_typed_block(self, times: list[list[int]], values: list[Any]) -> bytes:
         block = [*times, values]
-        row = presented_row(block)
+        row = encode_untyped_row(block)
         try:
-            return with_state(row, capture(block, self._forms[len(times)]), BY_TYPE)
+            return add_state_hint(row, capture_state(block, self._forms[len(times)]), BY_TYPE)
         except UnstorableError:
-            return row  # The class's own library restores the values, as `held` has checked.
+            return row  # The class's own library restores the values; `freeze_value` checked.
 
-    def _content_of(self, row: bytes) -> Content:
-        found = None if self._declared is None else state_in(row, BY_TYPE)
-        block = read_value(row) if found is None else found[0]
-        *times, values = block if found is None else restore(block, self._forms[len(block) - 1])
+    def _decode_block(self, row: bytes) -> TimeBlockContent:
+        found = None if self._declared is None else read_state_hint(row, BY_TYPE)
+        block = decode_typed_value(row) if found is None else found[0]
+        *times, values = (
+            block if found is None else restore_from_state(block, self._forms[len(block) - 1])
+        )
         if found is None and self._declared is not None:
-            values = [self._read(noted_row(each)) for each in values]
-        return Content(times[0], times[-1], list(map(self.held, values)))
+            values = [self._read(write_with_type_hint(each)) for each in values]
+        return TimeBlockContent(times[0], times[-1], list(map(self.freeze_value, values)))
 
 
-class SlidingPartition(GracePartition):
-    """One partition of a table with sliding windows. The value of a cell is a `Content`."""
+class SlidingPartition(GraceWindowPartition):
+    """One partition of a table with sliding windows. Each cell holds a `TimeBlockContent`."""
 
     __slots__ = ("keys", "windows")
     has_blocks = has_contents = True
@@ -207,74 +219,76 @@ class SlidingPartition(GracePartition):
     def __init__(self, windows: SlidingWindows, codec: Any, number: int, store: Any) -> None:
         super().__init__(windows, codec, number, store)
         self.windows = windows
-        self.keys: dict[Any, KeyBlocks] = {}
+        self.keys: dict[Any, KeyTimeBlocks] = {}
 
-    def of_key(self, key: Any) -> KeyBlocks:
+    def get_key_blocks(self, key: Any) -> KeyTimeBlocks:
         cls = key.__class__
-        if cls not in _EXACT:
-            return KeyBlocks(self, key)
+        if cls not in _CACHEABLE_KEY_TYPES:
+            return KeyTimeBlocks(self, key)
         found = self.keys.get((cls, key))
         if found is None:
-            found = self.keys[cls, key] = KeyBlocks(self, key)
+            found = self.keys[cls, key] = KeyTimeBlocks(self, key)
         return found
 
-    def end(self) -> None:
-        """Forget the blocks whose cells are forgotten."""
-        super().end()
+    def clear_epoch_state(self) -> None:
+        """Drop the cached blocks once their cells have been evicted."""
+        super().clear_epoch_state()
         if not self.by_store_key:
             self.keys.clear()
 
 
-class KeyBlocks:
-    """The blocks of one key in a partition."""
+class KeyTimeBlocks:
+    """Reads and updates the time blocks that store one key's sliding-window values."""
 
     __slots__ = ("_blocks", "_cells", "_key", "_part")
 
     def __init__(self, part: SlidingPartition, key: Any) -> None:
         self._part = part
         self._key = key
-        self._cells: dict[Block, Cell] = {}
+        self._cells: dict[TimeBlock, TableCell] = {}
         windows = part.windows
-        merge = partial(cast("SlidingCodec", part.codec).held_merged, windows.merge)
-        self._blocks = Blocks(self.read, merge, windows.size_ms)
+        merge = partial(cast("SlidingCodec", part.codec).merge_and_freeze, windows.merge)
+        self._blocks = SlidingBlockUpdater(self.read, merge, windows.size_ms)
 
-    def _cell(self, block: Block) -> Cell:
-        cell = self._cells[block] = self._part.cell((self._key, bounds_s(block)))
+    def _load_cell(self, block: TimeBlock) -> TableCell:
+        cell = self._cells[block] = self._part.cell_to_write((self._key, block_range_s(block)))
         return cell
 
-    def read(self, block: Block) -> Content | None:
-        """Return the content of a block; None if it is not there."""
-        cell = self._cells.get(block) or self._cell(block)
-        content = cell.value if cell.fresh else self._part.read(cell)
+    def read(self, block: TimeBlock) -> TimeBlockContent | None:
+        """Return a block's content, or None if the block does not exist."""
+        cell = self._cells.get(block) or self._load_cell(block)
+        content = cell.value if cell.fresh else self._part.decode_cell(cell)
         return None if content is ABSENT else content
 
-    def change(self, at_ms: int, change: Callable[[Any], Any]) -> None:
-        """Replace the value at a time, as `Blocks.changed`."""
-        for block, content in self._blocks.changed(at_ms, change).items():
-            self._part.hold(self._cells.get(block) or self._cell(block), content)
+    def update_value(self, at_ms: int, change: Callable[[Any], Any]) -> None:
+        """Replace the value at ``at_ms`` with ``change(value)``; see `SlidingBlockUpdater`."""
+        for block, content in self._blocks.plan_update(at_ms, change).items():
+            self._part.set_content(self._cells.get(block) or self._load_cell(block), content)
 
 
-class SlidingWrapper(GraceWrapper):
+class SlidingWindowWrapper(GraceWindowWrapper):
     """A table with windows that end at each record."""
 
-    ValueType = MergedSet
+    ValueType = MergedWindowSet
 
-    def values_at(self, key: Any, timestamp: float) -> list[Any]:
-        """Return the values of the window that ends at a time, as they are held."""
+    def read_window_values(self, key: Any, timestamp: float) -> list[Any]:
+        """Return a key's values in the window that ends at a time, in their stored form."""
         table = self.table
         part = table.part_for_read()
-        read = _committed(table, key) if part is None else part.of_key(key).read
+        read = (
+            _committed_block_reader(table, key) if part is None else part.get_key_blocks(key).read
+        )
         last_ms, size_ms = round(timestamp * 1000), table.grace.size_ms
-        return values_between(read, size_ms, last_ms - size_ms, last_ms)
+        return read_values_between(read, size_ms, last_ms - size_ms, last_ms)
 
     @from_any_thread
     def at(self, key: Any, timestamp: float) -> Any:
         """Return the value of the window that ends at a time, or ABSENT."""
-        values = self.values_at(key, timestamp)
-        return merged(self.table.grace.merge, values) if values else ABSENT
+        values = self.read_window_values(key, timestamp)
+        return merge_frozen_values(self.table.grace.merge, values) if values else ABSENT
 
     def change(self, key: Any, event: Any, change: Callable[[Callable[[], Any]], Any]) -> None:
-        """Replace the value at the time of a record; a late record is set aside."""
+        """Replace the value at a record's timestamp, or divert the record if it is late."""
         table = self.table
         try:
             part = table.part_for_write()
@@ -283,22 +297,28 @@ class SlidingWrapper(GraceWrapper):
             return
         timestamp = self.get_timestamp(event)
         at_ms = round(timestamp * 1000)
-        if timestamp < self.late_bounds(part, event).some_before_s:
-            set_aside(table, part, event, [((at_ms - part.windows.size_ms) / 1000, timestamp)])
+        if timestamp < self.get_late_bounds(part, event).late_before_s:
+            divert_late_record(
+                table, part, event, [((at_ms - part.windows.size_ms) / 1000, timestamp)]
+            )
             return
 
-        def changed(present: Any) -> Any:
-            value = part.codec.held(
-                change(lambda: table.__missing__(key) if present is None else released(present))
+        def apply_change(present: Any) -> Any:
+            value = part.codec.freeze_value(
+                change(
+                    lambda: (
+                        table.__missing__(key) if present is None else decode_frozen_value(present)
+                    )
+                )
             )
-            if value.__class__ is Encoded:
+            if value.__class__ is EncodedValue:
                 part.changed_bytes += len(value.row)
             return value
 
-        part.of_key(key).change(at_ms, changed)
+        part.get_key_blocks(key).update_value(at_ms, apply_change)
 
     def __contains__(self, key: Any) -> bool:
-        return bool(self.values_at(key, self.get_timestamp()))
+        return bool(self.read_window_values(key, self.get_timestamp()))
 
     def __setitem__(self, key: Any, value: Any) -> None:
         if not isinstance(value, WindowSet):
@@ -313,11 +333,11 @@ class SlidingWrapper(GraceWrapper):
         )
 
 
-def _committed(table: Any, key: Any) -> Read:
+def _committed_block_reader(table: Any, key: Any) -> BlockReader:
     """Return the function that reads the committed blocks of a key."""
 
-    def read(block: Block) -> Content | None:
-        content = table.committed((key, bounds_s(block)))
+    def read(block: TimeBlock) -> TimeBlockContent | None:
+        content = table.committed((key, block_range_s(block)))
         return None if content is ABSENT else content
 
     return read

@@ -6,22 +6,22 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from onceflow.engine.stores.expiry import Clocked
+    from onceflow.engine.stores.expiry import EventTimeTable
     from onceflow.engine.stores.stored_table import StoredTable
 
 
-class StateView(Protocol):
+class EventTimeStateView(Protocol):
     """Lists tables and aggregates; implemented by `tables.state_registry.StateRegistry`."""
 
     @property
-    def aggregates(self) -> Sequence[Clocked]:
+    def aggregates(self) -> Sequence[EventTimeTable]:
         """The columnar aggregates."""
         ...
 
-    def tables(self) -> list[StoredTable]:
+    def list_tables(self) -> list[StoredTable]:
         """Return the tables."""
         ...
 
-    def sources(self) -> Sequence[Clocked]:
+    def list_state_sources(self) -> Sequence[EventTimeTable]:
         """Return the tables, then the aggregates."""
         ...

@@ -1,8 +1,9 @@
-"""The event time of this worker's tasks: computed per epoch, committed with it.
+"""The watermarks of this worker's tasks, computed for each epoch and committed with it.
 
-`decisions.event_time.watermarks` decides, in applications that have a table with ``grace``. The
-last epoch's clocks decide which records are late; the epoch's own clocks close windows. Each table
-has the clock of the topics that feed it, as `topology.dataflow_graph` finds them.
+`decisions.event_time.watermarks` has the rules, which apply if the application has a table with
+``grace``. The previous epoch's watermarks decide which records are late; the current epoch's close
+windows. Each table uses the watermark of the topics that feed it, according to
+`topology.dataflow_graph`.
 """
 
 from __future__ import annotations
@@ -12,121 +13,124 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.decisions.commit.events import Start
-from onceflow.decisions.commit.marker import MarkerClock
-from onceflow.decisions.event_time.bounded_run import Closing, Dues
+from onceflow.decisions.commit.events import StartPosition
+from onceflow.decisions.commit.marker import MarkerWatermark
+from onceflow.decisions.event_time.bounded_run import ClosingTarget, DueTimeRange
 from onceflow.decisions.event_time.watermarks import (
-    Feeds,
-    InputClock,
-    Patience,
+    FeedingTopics,
+    IdleTimeout,
+    InputWatermark,
     Progress,
-    TaskClock,
-    slowest,
+    WatermarkState,
+    min_watermark,
 )
-from onceflow.decisions.upgrade.cutover import Closed
-from onceflow.engine.clients.context import Context, wall_ms
-from onceflow.engine.event_time.close_delay import windows_of
-from onceflow.engine.event_time.late_record_warnings import LateWarnings
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
+from onceflow.decisions.upgrade.cutover import WindowClosingProgress
+from onceflow.engine.clients.context import WorkerContext, wall_ms
+from onceflow.engine.event_time.close_delay import get_window_timing
+from onceflow.engine.event_time.late_record_warnings import LateRecordWarner
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
 from onceflow.environment import env
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.observe import catalogue
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.state_view import StateView
-    from onceflow.engine.event_time.upstream_watermarks import Following
-    from onceflow.engine.execution.input_partition import Input
+    from onceflow.engine.event_time.state_view import EventTimeStateView
+    from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
+    from onceflow.engine.execution.input_partition import InputPartition
     from onceflow.engine.execution.read_progress import ReadProgress
-    from onceflow.engine.stores.expiry import ByClock, Clocked
+    from onceflow.engine.stores.expiry import EventTimeTable, ExpiringPartition
     from onceflow.engine.stores.task import OpenTasks, Task
-    from onceflow.engine.topology.dataflow_graph import Graph
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.ids import Offset
 
-_RENEWED_MS = 60_000
-"""How often the clocks of quiet partitions are committed while they have open windows. After a
-kill, a window may close later by as much."""
+_IDLE_COMMIT_INTERVAL_MS = 60_000
+"""How often the watermarks of idle partitions are committed while they have open windows. After a
+crash, a window may close that much later.
+"""
 
-_PASSED_ON_MS = 1_000
-"""The same for partitions whose records go on to others of the application: those are as far as
-these clocks."""
+_PROPAGATION_INTERVAL_MS = 1_000
+"""How often an idle partition's watermark is committed if downstream partitions depend on it."""
 
 
-def _process_ms() -> int:
+def _monotonic_ms() -> int:
     return int(env.monotonic() * 1000)
 
 
-class ShownClock(NamedTuple):
-    """A partition's clock as people see it."""
+class WatermarkStatus(NamedTuple):
+    """A partition's watermark for status output, with the source that it waits for."""
 
     partition: Partition
-    clock_s: float | None
+    watermark_s: float | None
     waits_for: str
 
 
-class TaskClocks(EndsWithEpoch):
-    """The clocks of the open tasks.
+class TaskWatermarks(EpochListener):
+    """Tracks the watermarks of the open tasks.
 
     Fields:
-        tasks: the open tasks of this worker. Those whose windows are closed first come first.
-        progress: knows which partitions are caught up.
-        closing: up to when everything is to be closed, because all input is read; None while a
-            worker just runs.
-        process_ms: a clock that never goes back.
-        wall_ms: the time of day.
-        age_ms: returns how long ago an event time is.
-        passed_on_ms: how often clocks are committed that others of the application go by.
-        recorded: returns how far a table was, by its task and topics, while the past is replayed.
+        tasks: this worker's open tasks, in the order in which their windows are closed.
+        progress: reports which partitions are caught up.
+        closing: the closing target once a bounded run has read all input; otherwise None.
+        process_ms: returns monotonic time.
+        wall_ms: returns wall-clock time.
+        age_ms: returns the age of an event time.
+        propagation_interval_ms: how often watermarks that downstream partitions depend on are
+            committed.
+        recorded: during a point-in-time replay, returns the recorded watermark for a task and its
+            feeding topics.
     """
 
     def __init__(
         self,
-        context: Context,
-        state: StateView,
-        graph: Graph,
-        following: Following,
+        context: WorkerContext,
+        state: EventTimeStateView,
+        graph: DataflowGraph,
+        upstream: UpstreamWatermarks,
         progress: ReadProgress,
         tasks: OpenTasks,
     ) -> None:
         self.tasks = tasks
         self.progress = progress
-        self.closing: Closing | None = None
-        self.process_ms: Callable[[], int] = _process_ms
+        self.closing: ClosingTarget | None = None
+        self.process_ms: Callable[[], int] = _monotonic_ms
         self.wall_ms: Callable[[], int] = wall_ms
         self.age_ms: Callable[[int], int] = self._age_ms
-        self.passed_on_ms = _PASSED_ON_MS
-        self.recorded: Callable[[TaskId, Feeds], int | None] | None = None
+        self.propagation_interval_ms = _PROPAGATION_INTERVAL_MS
+        self.recorded: Callable[[TaskId, FeedingTopics], int | None] | None = None
         self._context = context
         self._state = state
         self._graph = graph
-        self._following = following
-        self._late = LateWarnings(context, state)
+        self._upstream = upstream
+        self._late_warner = LateRecordWarner(context, state)
         self._is_pending = self._is_due = False
         self._has_moved = False
-        """Whether a clock has moved since the last commit that others of the application go by."""
+        """Whether a watermark with downstream dependents has advanced since the last commit.
+        """
         self._committed_ms = 0
-        self._counted: list[tuple[Input, int]] = []
-        """Withheld times that the epoch counts; if it is aborted, they are withheld again."""
-        self._searched: list[tuple[ByClock, int | None]] = []
-        """Parts with nothing due at a clock; still so if the epoch writes nothing."""
+        self._counted: list[tuple[InputPartition, int]] = []
+        """The withheld event times that this epoch applied. An abort withholds them again."""
+        self._searched: list[tuple[ExpiringPartition, int | None]] = []
+        """Table partitions with nothing due at a watermark, unless the epoch writes to them.
+        """
 
-    # -- which tasks --
+    # -- task lookup --
 
-    def _task(self, partition: Partition) -> Task | None:
+    def _find_task(self, partition: Partition) -> Task | None:
         count = self._context.partition_counts[partition.topic]
         return self.tasks.get(TaskId(count, partition.number))
 
-    def timed(self) -> list[Task]:
-        """Return the tasks whose clocks are known."""
-        return [task for task in self.tasks.values() if task.clock.inputs]
+    def tasks_with_watermarks(self) -> list[Task]:
+        """Return the tasks that have input watermarks."""
+        return [task for task in self.tasks.values() if task.watermarks.inputs]
 
-    def pending(self) -> list[Task]:
-        """Return the tasks whose clocks are decided with this epoch."""
+    def pending_tasks(self) -> list[Task]:
+        """Return the tasks for which this epoch has computed new watermarks."""
         return [task for task in self.tasks.values() if task.pending is not None]
 
-    def parts(self, task: Task) -> list[tuple[Clocked, ByClock]]:
-        """Return what follows the clock of a task: tables by their ``turn``, then aggregates."""
-        tables = sorted(self._state.tables(), key=attrgetter("turn"))
-        sources: list[Clocked] = [*tables, *self._state.aggregates]
+    def event_time_tables(self, task: Task) -> list[tuple[EventTimeTable, ExpiringPartition]]:
+        """Return a task's (table, partition) pairs in firing order, with aggregates last."""
+        tables = sorted(self._state.list_tables(), key=attrgetter("firing_rank"))
+        sources: list[EventTimeTable] = [*tables, *self._state.aggregates]
         return [
             (table, table.parts[task.id.number])
             for table in sources
@@ -135,222 +139,255 @@ class TaskClocks(EndsWithEpoch):
             and task.id.number in table.parts
         ]
 
-    def feeds(self, table: Any, task: Task) -> Feeds:
-        """Return the topics of a task that feed a table; all of them if none is known to."""
-        topics = frozenset([partition.topic for partition in task.clock.inputs])
-        return self._graph.feeds(table) & topics or topics
+    def feeding_topics(self, table: Any, task: Task) -> FeedingTopics:
+        """Return the task's topics that feed a table, or all its topics if none is known to."""
+        topics = frozenset([partition.topic for partition in task.watermarks.inputs])
+        return self._graph.get_feeding_topics(table) & topics or topics
 
-    def reached_ms(self, table: Any, number: int) -> int | None:
-        """Return how far a partition of a table is with this epoch; None if it is unknown."""
+    def pending_watermark_ms(self, table: Any, number: int) -> int | None:
+        """Return a table partition's watermark as of this epoch, or None if it is unknown."""
         task = self.tasks.get(TaskId(table.partition_count, number))
         if task is None or task.pending is None:
             return None
-        return self._bounded_ms(table, task, task.pending)
+        return self._table_watermark_ms(table, task, task.pending)
 
-    def _bounded_ms(self, table: Any, task: Task, clock: TaskClock) -> int | None:
-        """Return how far a table is by the clocks of its task, and by another version's."""
-        return self.bounded_ms(table, task, clock.reached_ms(self.feeds(table, task)))
+    def _table_watermark_ms(self, table: Any, task: Task, watermarks: WatermarkState) -> int | None:
+        """Return a table's watermark, limited by the active version's during an upgrade."""
+        return self.limit_to_active_version(
+            table, task, watermarks.table_watermark_ms(self.feeding_topics(table, task))
+        )
 
-    def bounded_ms(self, table: Any, task: Task, reached_ms: int | None) -> int | None:
-        """Return the watermark of a table, limited by that of another version that is active."""
-        succession = self._context.succession
-        if not succession.is_silent:
+    def limit_to_active_version(self, table: Any, task: Task, reached_ms: int | None) -> int | None:
+        """Limit a table's watermark to the active version's while this one is in shadow mode."""
+        upgrade = self._context.upgrade
+        if not upgrade.is_shadow:
             return reached_ms
         place = task.id.number, table.partition_count
-        return succession.bounded_ms(table.name, place, windows_of(table), reached_ms)
+        return upgrade.cap_watermark_ms(table.name, place, get_window_timing(table), reached_ms)
 
-    def holding(self, task: Task, feeds: Feeds) -> set[Partition]:
+    def find_blocking_partitions(self, task: Task, feeds: FeedingTopics) -> set[Partition]:
         """Return the partitions of these topics that were not idle when the epoch began."""
-        return task.clock.holding(feeds, self.process_ms(), self._patience)
+        return task.watermarks.find_blocking_partitions(
+            feeds, self.process_ms(), self._get_idle_timeout
+        )
 
-    def follows_records(self, at: Input) -> bool:
-        """Return whether the time of a partition is simply that of its newest record."""
+    def is_record_driven(self, at: InputPartition) -> bool:
+        """Return whether a partition's watermark is simply its newest record's timestamp."""
         topic, context = at.partition.topic, self._context
-        is_own = topic in self._graph.origins or topic in self._graph.find_causes()
-        return not (is_own or context.regrouping or context.stands_still)
+        is_own = topic in self._graph.origins or topic in self._graph.find_internal_topic_sources()
+        return not (is_own or context.pending_repartitions or context.is_event_time_frozen)
 
-    def punctuated(self, table: Any, task: Task, watermark_ms: int) -> None:
-        """Commit at least this watermark with the epoch, because callbacks have run at it."""
-        feeds = self.feeds(table, task)
+    def record_punctuation(self, table: Any, task: Task, watermark_ms: int) -> None:
+        """Record that callbacks have run at this watermark. The epoch will commit a watermark that
+        is at least as high.
+        """
+        feeds = self.feeding_topics(table, task)
         task.punctuated[feeds] = max(task.punctuated.get(feeds, watermark_ms), watermark_ms)
 
-    def closed(self) -> dict[str, Closed]:
-        """Return up to when this epoch closes the rows of each table."""
-        closed: dict[str, Closed] = {}
-        for task in self.pending():
-            for table, _ in self.parts(task):
-                reached_ms = self.reached_ms(table, task.id.number)
+    def closing_progress(self) -> dict[str, WindowClosingProgress]:
+        """Return, per table, the watermarks up to which this epoch closes windows."""
+        closed: dict[str, WindowClosingProgress] = {}
+        for task in self.pending_tasks():
+            for table, _ in self.event_time_tables(task):
+                reached_ms = self.pending_watermark_ms(table, task.id.number)
                 at = closed.setdefault(
-                    table.name, Closed(windows_of(table), table.partition_count, {})
+                    table.name,
+                    WindowClosingProgress(get_window_timing(table), table.partition_count, {}),
                 )
                 if reached_ms is not None and not task.has_due_left:
                     cast("dict[int, int]", at.clocks_ms)[task.id.number] = reached_ms
         return closed
 
-    def _patience(self, topic: str) -> Patience:
-        """Return how long the silence of a topic says nothing about its time."""
-        given = self._context.patience.get(topic)
-        return Patience(self._context.settings.idle_after_ms) if given is None else given
+    def _get_idle_timeout(self, topic: str) -> IdleTimeout:
+        """Return a topic's idle timeout."""
+        configured = self._context.idle_timeouts.get(topic)
+        return (
+            IdleTimeout(self._context.settings.idle_after_ms) if configured is None else configured
+        )
 
-    def delay_ms(self, partition: Partition) -> int | None:
-        """Return how late the data of a partition is, to be noted; None if it is not known."""
-        task = self._task(partition)
-        clock = None if task is None else task.clock.inputs.get(partition)
-        return clock.delay_ms if clock is not None and clock.ages_ms else None
+    def measured_delay_ms(self, partition: Partition) -> int | None:
+        """Return the measured delay of a partition's data, or None if it has not been sampled."""
+        task = self._find_task(partition)
+        watermark = None if task is None else task.watermarks.inputs.get(partition)
+        return watermark.delay_ms if watermark is not None and watermark.ages_ms else None
 
     def _age_ms(self, at_ms: int) -> int:
         return max(0, self.wall_ms() - at_ms)
 
-    def claimed(
-        self, starts: Mapping[Partition, Start], delays_ms: Mapping[Partition, int | None]
+    def restore_watermarks(
+        self, starts: Mapping[Partition, StartPosition], delays_ms: Mapping[Partition, int | None]
     ) -> None:
-        """Go on with the clocks in the markers of these partitions."""
+        """Restore the watermarks of newly claimed partitions from their commit markers."""
         if not self._context.has_event_time:
             return
-        self._settle()
+        self._adopt_pending_watermarks()
         for partition, start in starts.items():
             if partition.topic.endswith(LEADER_SUFFIX):
                 continue  # no agent reads it
-            at_ms = None if start.clock is None else start.clock.clock_ms
+            at_ms = None if start.watermark is None else start.watermark.clock_ms
             age_ms, delay_ms = 0, delays_ms.get(partition)
             if at_ms is not None:
                 age_ms = self.age_ms(at_ms)
-            task = self._task(partition)
+            task = self._find_task(partition)
             if task is not None:
-                task.has_marked_due |= start.clock is not None and start.clock.has_due_left
+                task.has_marked_due |= start.watermark is not None and start.watermark.has_due_left
                 if task.is_running:
                     self._context.joined_topics.add(partition.topic)
-                restored = InputClock.restored(at_ms, age_ms, delay_ms)
-                inputs = {**task.clock.inputs, partition: restored}
-                task.clock = replace(task.clock, inputs=inputs)
-        self._graph.find_causes()  # before anything is sent
+                restored = InputWatermark.from_takeover(at_ms, age_ms, delay_ms)
+                inputs = {**task.watermarks.inputs, partition: restored}
+                task.watermarks = replace(task.watermarks, inputs=inputs)
+        self._graph.find_internal_topic_sources()  # before anything is sent
 
-    def leave(self, partitions: frozenset[Partition]) -> None:
-        """Forget the clocks of partitions that leave while their task stays, as it never had them.
+    def drop_partitions(self, partitions: frozenset[Partition]) -> None:
+        """Drop the watermarks of partitions that were revoked before they joined a running task.
 
-        That is a topic that a task was to read as well, until a rebalance came in between.
+        This happens when a task was about to read an additional topic and a rebalance intervened.
         """
         if self._context.has_event_time:
-            self._settle()
-            for task in self.timed():
-                left = {p: at for p, at in task.clock.inputs.items() if p not in partitions}
-                task.clock = replace(task.clock, inputs=left)
+            self._adopt_pending_watermarks()
+            for task in self.tasks_with_watermarks():
+                left = {p: at for p, at in task.watermarks.inputs.items() if p not in partitions}
+                task.watermarks = replace(task.watermarks, inputs=left)
 
-    # -- an epoch, in its order --
+    # -- the steps of an epoch, in order --
 
-    def drained(self, offsets: Mapping[Partition, Offset]) -> None:
-        """Compute the event time, now that everything below ``offsets`` is processed."""
+    def advance_watermarks(self, offsets: Mapping[Partition, Offset]) -> None:
+        """Compute the epoch's watermarks, now that all records below ``offsets`` are processed."""
         if not self._context.has_event_time:
             return
         now_ms = self.process_ms()
-        bound_ms = self.wall_ms() + self._context.settings.clock_ahead_ms
-        timed = self.timed()
-        self._late.judged([task.clock for task in timed], self._graph.feeds)
+        limit_ms = self.wall_ms() + self._context.settings.clock_ahead_ms
+        timed = self.tasks_with_watermarks()
+        self._late_warner.warn_if_late_due_to_idleness(
+            [task.watermarks for task in timed], self._graph.get_feeding_topics
+        )
         self._is_pending = True
         for task in timed:
-            task.has_due_left, clock = False, task.clock
-            if clock.inputs.keys() <= offsets.keys():
+            task.has_due_left, watermarks = False, task.watermarks
+            if watermarks.inputs.keys() <= offsets.keys():
                 progress = {
-                    p: self._progress(p, at, offsets[p], bound_ms) for p, at in clock.inputs.items()
+                    p: self._compute_partition_progress(p, at, offsets[p], limit_ms)
+                    for p, at in watermarks.inputs.items()
                 }
-                feeds = {self.feeds(table, task) for table, _ in self.parts(task)}
-                after = clock
+                feeds = {
+                    self.feeding_topics(table, task) for table, _ in self.event_time_tables(task)
+                }
+                after = watermarks
                 if self.recorded is not None:
                     times = {each: self.recorded(task.id, each) for each in feeds}
                     reached = {each: at_ms for each, at_ms in times.items() if at_ms is not None}
-                    after = replace(clock, reached=reached)
-                elif not self._context.stands_still:
-                    after = clock.advanced(progress, now_ms, self._patience, feeds)
-                task.read = after = after.at_least(task.punctuated)
-                dues = None if self.closing is None else self.dues(task)
+                    after = replace(watermarks, table_watermarks=reached)
+                elif not self._context.is_event_time_frozen:
+                    after = watermarks.after_epoch(progress, now_ms, self._get_idle_timeout, feeds)
+                task.read = after = after.with_tables_advanced(task.punctuated)
+                dues = None if self.closing is None else self.due_time_range(task)
                 if self.closing is not None and dues is not None:
-                    # No further than to the last stored row: later runs go on from there.
-                    after = after.raised(
-                        {each: min(self.closing.until_ms_of(each), dues.last_ms) for each in feeds}
+                    # No further than to the last stored row: later runs continue from there.
+                    after = after.with_final_watermarks(
+                        {each: min(self.closing.get_limit_ms(each), dues.last_ms) for each in feeds}
                     )
                 task.pending = after
-        self._note_moved()
-        is_marked = any(task.has_marked_due for task in self.pending())
-        self._is_due = self._find_due() or is_marked or self._is_renewal_due(now_ms, bound_ms)
+        self._track_source_watermark_advance()
+        is_marked = any(task.has_marked_due for task in self.pending_tasks())
+        self._is_due = (
+            self._has_due_entries() or is_marked or self._is_idle_commit_due(now_ms, limit_ms)
+        )
 
-    def adopt(self, clocks: Mapping[Partition, tuple[int, int | None]]) -> bool:
-        """Raise partitions to another version's stream time and delay; return whether any moved."""
+    def adopt_watermarks(self, watermarks: Mapping[Partition, tuple[int, int | None]]) -> bool:
+        """Adopt another version's watermarks and delays. Return whether any advanced."""
         has_moved = False
-        for task in self.pending():
-            known = cast("TaskClock", task.pending)
-            raised = {
-                partition: InputClock.restored(clock_ms, self.age_ms(clock_ms), delay_ms)
-                for partition in known.inputs.keys() & clocks.keys()
-                for clock_ms, delay_ms in [clocks[partition]]
-                if clock_ms > (known.inputs[partition].clock_ms or -1)
+        for task in self.pending_tasks():
+            known = cast("WatermarkState", task.pending)
+            advanced = {
+                partition: InputWatermark.from_takeover(
+                    watermark_ms, self.age_ms(watermark_ms), delay_ms
+                )
+                for partition in known.inputs.keys() & watermarks.keys()
+                for watermark_ms, delay_ms in [watermarks[partition]]
+                if watermark_ms > (known.inputs[partition].watermark_ms or -1)
             }
-            if raised:
-                task.pending, has_moved = known.with_inputs(raised), True
+            if advanced:
+                task.pending, has_moved = known.with_input_watermarks(advanced), True
         return has_moved
 
     @property
-    def read_ms(self) -> int:
-        """How far any table is by its records: up to there, windows close anyway."""
-        read = [task.read for task in self.pending()]
-        return max([at_ms for each in read for at_ms in each.reached.values()] or [0])
-
-    def are_behind(self) -> bool:
-        """Return whether partitions that the application fills have yet to reach their sources.
-
-        To be asked while this worker has all partitions, and nothing is left to read.
+    def max_read_watermark_ms(self) -> int:
+        """The highest table watermark that reading the input has reached. Windows up to this time
+        close even without the final advance of a bounded run.
         """
-        inputs = {p: at for task in self.timed() for p, at in task.clock.inputs.items()}
-        causes = {topic: each.topics for topic, each in self._graph.find_causes().items()}
+        read = [task.read for task in self.pending_tasks()]
+        return max([at_ms for each in read for at_ms in each.table_watermarks.values()] or [0])
+
+    def is_propagation_pending(self) -> bool:
+        """Return whether any downstream partition has yet to reach the watermark of its sources.
+
+        Call this only while this worker has all partitions, and nothing is left to read.
+        """
+        inputs = {
+            p: at
+            for task in self.tasks_with_watermarks()
+            for p, at in task.watermarks.inputs.items()
+        }
+        causes = {
+            topic: each.topics for topic, each in self._graph.find_internal_topic_sources().items()
+        }
         for topic, sources in (causes | self._graph.origins).items():
-            source_ms = slowest(at.clock_ms for p, at in inputs.items() if p.topic in sources)
+            source_ms = min_watermark(
+                at.watermark_ms for p, at in inputs.items() if p.topic in sources
+            )
             if source_ms is None:
                 continue
             for partition, at in inputs.items():
-                own_ms = source_ms if at.follows else min(source_ms, at.rested_ms or 0)
-                if partition.topic == topic and (at.clock_ms or 0) < own_ms:
+                own_ms = source_ms if at.follows_upstream else min(source_ms, at.base_ms or 0)
+                if partition.topic == topic and (at.watermark_ms or 0) < own_ms:
                     return True
         return False
 
-    def closed_to(self, clock_ms: int) -> None:
-        """Commit no later clock than this one, unless more was read: later rows were not closed.
+    def cap_watermarks(self, watermark_ms: int) -> None:
+        """Lower this epoch's watermarks to the time up to which windows were closed. A watermark
+        never drops below the time that reading the input has reached.
 
         Example: a bounded run has read up to 13:00, and this epoch closed windows up to 12:10. If
         it committed 13:00, their results would be late for a window that ends at 12:15.
         """
         for task in self.tasks.values():
             if task.pending is not None:
-                task.pending = task.pending.lowered(clock_ms, task.read)
+                task.pending = task.pending.with_tables_capped(watermark_ms, task.read)
 
-    def dues(self, *tasks: Task) -> Dues | None:
-        """Return when the first and the last row of some tasks are due; None if they have no rows.
+    def due_time_range(self, *tasks: Task) -> DueTimeRange | None:
+        """Return the first and last due time of these tasks' entries, or None if they have none.
 
         Only rows with a callback or an output count.
 
-        Rows that begin more than ``clock_ahead_ms`` after the present have a wrong time, and stay.
+        Rows that begin more than ``clock_ahead_ms`` after the present have a wrong timestamp and
+        are ignored.
         """
-        bound_ms = self.wall_ms() + self._context.settings.clock_ahead_ms
+        limit_ms = self.wall_ms() + self._context.settings.clock_ahead_ms
         # Rows without a callback stay: later runs may still need them.
         parts = [
-            part for task in tasks for table, part in self.parts(task) if table.closes_windows()
+            part
+            for task in tasks
+            for table, part in self.event_time_tables(task)
+            if table.closes_windows()
         ]
-        dues = [found for part in parts if (found := part.dues(bound_ms)) is not None]
+        dues = [found for part in parts if (found := part.due_time_range(limit_ms)) is not None]
         if not dues:
             return None
-        return Dues(min(each.first_ms for each in dues), max(each.last_ms for each in dues))
+        return DueTimeRange(min(each.first_ms for each in dues), max(each.last_ms for each in dues))
 
-    def _progress(
-        self, partition: Partition, clock: InputClock, position: int, bound_ms: int
+    def _compute_partition_progress(
+        self, partition: Partition, watermark: InputWatermark, position: int, limit_ms: int
     ) -> Progress:
         at = self.progress.inputs[partition]
-        latest_ms, ahead, first_ms = at.event_times.take(position, bound_ms)
+        latest_ms, future_count, first_ms = at.event_times.pop_summary_below(position, limit_ms)
         if partition.topic in self._graph.origins:
-            return self._following.progress(partition, position, self.age_ms)
-        if ahead:
-            self._context.metrics.update(catalogue.RECORDS_AHEAD, ahead, partition.topic)
+            return self._upstream.compute_progress(partition, position, self.age_ms)
+        if future_count:
+            self._context.metrics.update(catalogue.RECORDS_AHEAD, future_count, partition.topic)
         if at.withheld_ms is not None:
             self._counted.append((at, at.withheld_ms))
             latest_ms, at.withheld_ms = max(at.withheld_ms, latest_ms or 0), None
-        if self._context.regrouping:
+        if self._context.pending_repartitions:
             at.withheld_ms = latest_ms
             return Progress()
         return Progress(
@@ -358,44 +395,50 @@ class TaskClocks(EndsWithEpoch):
             self.progress.is_caught_up(at, position),
             None if first_ms is None else self.age_ms(first_ms),
             None if latest_ms is None else self.age_ms(latest_ms),
-            self._following.limit_ms(
-                partition, position, self._patience(partition.topic), clock.delay_ms
+            self._upstream.watermark_limit_ms(
+                partition, position, self._get_idle_timeout(partition.topic), watermark.delay_ms
             ),
         )
 
-    def _find_due(self) -> bool:
-        """Return whether a stored window is over. An epoch with writes is committed anyway."""
-        for task in self.pending():
-            for table, part in self.parts(task):
-                clock_ms = self.reached_ms(table, task.id.number)
-                if part.is_due(clock_ms):
+    def _has_due_entries(self) -> bool:
+        """Return whether any stored window or timer is due. This epoch's writes need no check,
+        because an epoch with writes is always committed.
+        """
+        for task in self.pending_tasks():
+            for table, part in self.event_time_tables(task):
+                watermark_ms = self.pending_watermark_ms(table, task.id.number)
+                if part.has_due_rows(watermark_ms):
                     return True
-                self._searched.append((part, clock_ms))
+                self._searched.append((part, watermark_ms))
         return False
 
-    def _note_moved(self) -> None:
-        """Notice clocks that have moved, and that others of the application go by."""
-        causes = [each.topics for each in self._graph.find_causes().values()]
-        followed = set[str]().union(*self._graph.origins.values(), *causes)
-        if followed and not self._has_moved:
+    def _track_source_watermark_advance(self) -> None:
+        """Record whether a watermark that downstream partitions depend on has advanced."""
+        causes = [each.topics for each in self._graph.find_internal_topic_sources().values()]
+        source_topics = set[str]().union(*self._graph.origins.values(), *causes)
+        if source_topics and not self._has_moved:
             self._has_moved = any(
-                partition.topic in followed and at.clock_ms != task.clock.inputs[partition].clock_ms
+                partition.topic in source_topics
+                and at.watermark_ms != task.watermarks.inputs[partition].watermark_ms
                 for task in self.tasks.values()
                 if task.pending is not None
                 for partition, at in task.pending.inputs.items()
             )
 
-    def _is_renewal_due(self, now_ms: int, bound_ms: int) -> bool:
-        """Return whether the clocks are to be committed although nothing happened.
+    def _is_idle_commit_due(self, now_ms: int, limit_ms: int) -> bool:
+        """Return whether the watermarks must be committed although the epoch is empty.
 
         Otherwise a worker that is started again every hour would never close a window of two hours.
-        A window that begins beyond ``bound_ms`` has a wrong time, and may stay for years.
+        A window that begins beyond ``limit_ms`` has a wrong time, and may stay for years.
         """
-        if now_ms - self._committed_ms < (self.passed_on_ms if self._has_moved else _RENEWED_MS):
+        if now_ms - self._committed_ms < (
+            self.propagation_interval_ms if self._has_moved else _IDLE_COMMIT_INTERVAL_MS
+        ):
             return False
         self._committed_ms = now_ms
         return self._has_moved or any(
-            task.pending.reached and any(part.waits_since(bound_ms) for _, part in self.parts(task))
+            task.pending.table_watermarks
+            and any(part.has_pending_rows(limit_ms) for _, part in self.event_time_tables(task))
             for task in self.tasks.values()
             if task.pending is not None
         )
@@ -405,93 +448,99 @@ class TaskClocks(EndsWithEpoch):
         """Whether the epoch has something to commit because time has passed."""
         return self._is_due
 
-    def markers(self) -> dict[Partition, MarkerClock]:
-        """Return the clocks that the epoch commits."""
+    def marker_watermarks(self) -> dict[Partition, MarkerWatermark]:
+        """Return the watermarks to store in the epoch's commit markers."""
         return {
-            partition: MarkerClock(at.clock_ms, has_due_left=task.has_due_left)
+            partition: MarkerWatermark(at.watermark_ms, has_due_left=task.has_due_left)
             for task in self.tasks.values()
             if task.pending is not None
             for partition, at in task.pending.inputs.items()
-            if at.clock_ms is not None
+            if at.watermark_ms is not None
         }
 
-    def committed(self, ended: EpochEnded) -> None:
-        """Mark the epoch's changes as committed."""
+    def on_commit(self, ended: EpochEnded) -> None:
+        """Adopt the watermarks of the committed epoch."""
         del ended
         if self._is_pending:
             self._committed_ms, self._has_moved = self.process_ms(), False
-            for task in self.pending():
+            for task in self.pending_tasks():
                 task.has_marked_due = task.has_due_left
             self._searched.clear()
-            self._settle()
+            self._adopt_pending_watermarks()
 
     def opened(self) -> None:
-        """Let the last epoch's clocks decide lateness."""
+        """Apply the previous epoch's watermarks to the tables, to decide which records are late."""
         if not self._context.has_event_time:
             return
-        self._settle()
-        for task in self.timed():
-            for table, part in self.parts(task):
-                part.judge_by(self._bounded_ms(table, task, task.clock))
+        self._adopt_pending_watermarks()
+        for task in self.tasks_with_watermarks():
+            for table, part in self.event_time_tables(task):
+                part.set_watermark(self._table_watermark_ms(table, task, task.watermarks))
 
-    def _settle(self) -> None:
-        """Adopt the clocks of the last epoch.
+    def _adopt_pending_watermarks(self) -> None:
+        """Adopt the pending watermarks of the last epoch.
 
-        An epoch in which nothing happened was not committed, but its clocks are valid all the same.
+        An empty epoch is not committed, but its watermarks are valid all the same.
         """
-        for part, clock_ms in self._searched:
-            part.nothing_due(clock_ms)
+        for part, watermark_ms in self._searched:
+            part.mark_nothing_due(watermark_ms)
         self._searched.clear()
         self._counted.clear()
         for task in self.tasks.values():
             task.punctuated.clear()
             if task.pending is not None:
-                task.clock, task.pending = task.pending, None
+                task.watermarks, task.pending = task.pending, None
         self._is_pending = self._is_due = False
 
-    def aborted(self, ended: EpochEnded) -> None:
-        """Forget the clocks of an aborted attempt, and its late records."""
+    def on_abort(self, ended: EpochEnded) -> None:
+        """Discard the watermarks and late record counts of an aborted attempt."""
         del ended
-        self._context.take_late()
+        self._context.take_late_counts()
         for at in self.progress.inputs.values():
-            at.event_times.drop()
+            at.event_times.clear()
         for at, withheld_ms in self._counted:
             at.withheld_ms = withheld_ms
         for task in self.tasks.values():
             task.pending = None
         self._searched.clear()
-        self._settle()
+        self._adopt_pending_watermarks()
 
-    async def look(self) -> None:
-        """Look how far the sources of partitions behind ``group_by`` are, about once a second."""
+    async def poll_upstream(self) -> None:
+        """Poll the watermarks of sources upstream of ``group_by``. Called about once a second."""
         if self._context.has_event_time:
-            await self._following.look(self._clocks_ms, self.process_ms(), self.age_ms)
+            await self._upstream.poll_sources(
+                self._input_watermarks_ms, self.process_ms(), self.age_ms
+            )
 
-    def _clocks_ms(self) -> dict[Partition, int | None]:
+    def _input_watermarks_ms(self) -> dict[Partition, int | None]:
         return {
-            partition: at.clock_ms
+            partition: at.watermark_ms
             for task in self.tasks.values()
-            for partition, at in task.clock.inputs.items()
+            for partition, at in task.watermarks.inputs.items()
         }
 
-    # -- for people --
+    # -- status output --
 
-    def shown(self) -> Iterator[ShownClock]:
+    def iter_watermark_statuses(self) -> Iterator[WatermarkStatus]:
         now_ms = self.process_ms()
-        for task in self.timed():
+        for task in self.tasks_with_watermarks():
             waits = {
-                feeds: self._waits_for(task.clock, feeds, now_ms)
-                for feeds in {self.feeds(table, task) for table, _ in self.parts(task)}
+                feeds: self._describe_watermark_blocker(task.watermarks, feeds, now_ms)
+                for feeds in {
+                    self.feeding_topics(table, task) for table, _ in self.event_time_tables(task)
+                }
             }
-            for partition, at in task.clock.inputs.items():
-                clock_s = None if at.clock_ms is None else at.clock_ms / 1000
+            for partition, at in task.watermarks.inputs.items():
+                watermark_s = None if at.watermark_ms is None else at.watermark_ms / 1000
                 fed = [each for feeds, each in waits.items() if partition.topic in feeds and each]
-                yield ShownClock(partition, clock_s, min(fed, default=""))
+                yield WatermarkStatus(partition, watermark_s, min(fed, default=""))
 
-    def _waits_for(self, clock: TaskClock, feeds: Feeds, now_ms: int) -> str:
-        if self._context.regrouping:
-            return f"agent {min(self._context.regrouping)}"
-        holder = clock.holder(feeds, now_ms, self._patience)
+    def _describe_watermark_blocker(
+        self, watermarks: WatermarkState, feeds: FeedingTopics, now_ms: int
+    ) -> str:
+        if self._context.pending_repartitions:
+            return f"agent {min(self._context.pending_repartitions)}"
+        holder = watermarks.find_slowest_partition(feeds, now_ms, self._get_idle_timeout)
         if holder is not None:
-            holder = self._following.holder(holder.partition.topic, holder)
+            holder = self._upstream.find_blocking_source(holder.partition.topic, holder)
         return "" if holder is None else f"{holder.partition.topic}[{holder.partition.number}]"

@@ -1,7 +1,7 @@
-"""One partition of timers or sessions: a row per key, and an alarm that sorts by time.
+"""One partition of timers or sessions: a row per key, and a timer index sorted by time.
 
-An epoch finds what is due by its alarms alone, whatever number of keys there is. Rows and alarms
-are those of `state.timer_rows`; both are in the changelog, so that they move with their partition.
+An epoch finds the due keys through the index alone, however many keys there are. `state.timer_rows`
+defines the rows and index entries. Both are in the changelog, so they move with their partition.
 """
 
 from __future__ import annotations
@@ -10,196 +10,217 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, ClassVar, cast
 
-from onceflow.decisions.event_time.bounded_run import Dues
-from onceflow.decisions.event_time.timer_index import Span, TimedRow, size_bytes
+from onceflow.decisions.event_time.bounded_run import DueTimeRange
+from onceflow.decisions.event_time.timer_index import (
+    TimerOrSession,
+    TimerOrSessionRow,
+    total_value_bytes,
+)
 from onceflow.engine.event_time.callbacks import CallbackArguments
-from onceflow.engine.event_time.due_rows import MORE, Due
+from onceflow.engine.event_time.due_rows import MORE_DUE_KEY, DueRows
 from onceflow.engine.event_time.windowed_table import WindowedCodec
 from onceflow.engine.stores.epoch_seal import SealedRows
-from onceflow.engine.stores.expiry import Clock
-from onceflow.engine.stores.stored_table import Grace, StoredTable, TableKind
-from onceflow.engine.stores.table_codec import PlainCodec
-from onceflow.engine.stores.table_partition import ABSENT, Cell, TableCodec, TablePartition
-from onceflow.state.keys import BOUNDS_BYTES, to_changelog, to_changelog_many
+from onceflow.engine.stores.expiry import TimeSource
+from onceflow.engine.stores.stored_table import GracePolicy, StoredTable, TableKind
+from onceflow.engine.stores.table_cell import ABSENT, TableCell
+from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.table_partition import TableCodec, TablePartition
+from onceflow.state.keys import BOUNDS_BYTES, to_changelog_key, to_changelog_keys
 from onceflow.state.restore import KeyLayout
 from onceflow.state.timer_rows import (
     ROWS_FROM,
-    alarm_key,
-    alarms_before,
-    key_text,
-    pack,
-    split_alarm,
-    unpack,
-    without_page,
+    extract_key_json,
+    pack_timed_row,
+    split_timer_index_key,
+    timer_index_horizon,
+    timer_index_key,
+    to_main_row_key,
+    unpack_timed_row,
 )
 
 
-def kind_of(
-    part: Callable[[Any, int, Any], TimedPartition],
-    grace: Grace | None = None,
-    clock: Clock = Clock.TASK,
+def timed_table_kind(
+    part: Callable[[Any, int, Any], TimerOrSessionPartition],
+    grace: GracePolicy | None = None,
+    time_source: TimeSource = TimeSource.TASK,
 ) -> TableKind:
-    """Return a kind of table whose keys have rows with alarms."""
-    return TableKind(part, TimedCodec, KeyLayout.WINDOWED, clock, grace, DueTimed, key_text)
+    """Return the `TableKind` of a timer or session table."""
+    return TableKind(
+        part,
+        TimerOrSessionCodec,
+        KeyLayout.WINDOWED,
+        time_source,
+        grace,
+        DueTimers,
+        extract_key_json,
+    )
 
 
-class TimedCodec:
-    """Codec of keys with `TimedRow` as values; the values within are encoded as in any table."""
+class TimerOrSessionCodec:
+    """The codec for tables of timers or sessions. The value of each timer or session is encoded as
+    in any other table.
+    """
 
     windowed = False
-    encode_value = staticmethod(pack)
-    decode_value = staticmethod(unpack)
+    encode_value = staticmethod(pack_timed_row)
+    decode_value = staticmethod(unpack_timed_row)
 
-    def __init__(self, plain: PlainCodec) -> None:
+    def __init__(self, plain: PlainTableCodec) -> None:
         windowed = WindowedCodec(plain)
         self.name = windowed.name
         self.of_windows = windowed
-        self._key_of_text = plain.key_of_inner
+        self._key_of_text = plain.decode_inner_key
         self.variety, self.marks_keys = plain.variety, plain.marks_keys
-        self.text_of = windowed.inner_key
+        self.text_of = windowed.encode_inner_key
         self.row_of = windowed.encode_value
         self.value_of = windowed.decode_value
 
     def store_key(self, key: Any) -> bytes:
         return ROWS_FROM + self.text_of(key)
 
-    def former_key(self, key: Any) -> bytes | None:
-        """Return None: there is no earlier form."""
+    def legacy_key(self, key: Any) -> bytes | None:
+        """Return None, because timer keys have no legacy encoding."""
         del key
 
-    def key_mark(self, key: Any) -> bytes:
-        """Return the note on keys that JSON does not restore."""
-        return self.of_windows.key_mark((key,))
+    def key_type_hint(self, key: Any) -> bytes:
+        """Return the type hint for a key that JSON does not round-trip."""
+        return self.of_windows.key_type_hint((key,))
 
     def changelog_key(self, store_key: bytes) -> bytes:
-        """Return the key in the changelog, spelled like the keys of windows."""
-        return to_changelog(store_key)
+        """Return the changelog key, in the same format as window keys."""
+        return to_changelog_key(store_key)
 
-    def key_of(self, store_key: bytes, row: bytes = b"") -> Any:
-        """Return the key as the agent gave it."""
-        return self._key_of_text(without_page(store_key)[BOUNDS_BYTES:], row)
+    def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
+        """Decode a store key into the key that the agent passed."""
+        return self._key_of_text(to_main_row_key(store_key)[BOUNDS_BYTES:], row)
 
 
-class TimedPartition(TablePartition):
-    """Timers or sessions of one partition, and their alarms.
+class TimerOrSessionPartition(TablePartition):
+    """The timers or sessions of one partition, with their timer index.
 
     Fields:
-        codec: also that of the values within rows.
-        alarms: what the epoch does to alarms, by store key: their value, or None to delete them.
-        clock_ms: the clock by which writes are late at present; None if it is unknown.
-        closing_ms: the clock up to which the epoch closes spans; None before it begins to.
-        changed: store keys of rows that were written since `take_changed`; None while nobody
-            asks for them.
+        codec: encodes the rows and the values within them.
+        index_changes: this epoch's changes to the timer index, by store key; None deletes an entry.
+        watermark_ms: the watermark that currently decides which writes are late; None if unknown.
+        closing_ms: the watermark up to which the epoch closes spans; None until closing starts.
+        changed: the store keys of the rows written since `take_changed_row_keys`; None while
+            tracking is off.
     """
 
-    __slots__ = ("alarms", "changed", "clock_ms", "closing_ms")
+    __slots__ = ("changed", "closing_ms", "index_changes", "watermark_ms")
 
-    codec: TimedCodec
+    codec: TimerOrSessionCodec
     rows_from = ROWS_FROM
     has_contents = True
-    written_by: ClassVar[str]
-    """How users write to it, for an error."""
-    rest_ms = 0
-    """How long after its last moment a span is due, in ms."""
+    write_hint: ClassVar[str]
+    """The sentence of an error message that explains how to write to this kind of table."""
+    close_delay_ms = 0
+    """The time from the last timestamp of a timer or session until it is due, in ms."""
     reach_ms = 0
-    """How long after its record a span is due, in ms."""
+    """The time from a record until the timer or session that it creates is due, in ms."""
 
-    def __init__(self, codec: TimedCodec, number: int, store: Any) -> None:
+    def __init__(self, codec: TimerOrSessionCodec, number: int, store: Any) -> None:
         super().__init__(cast("TableCodec", codec), number, store)
-        self.alarms: dict[bytes, bytes | None] = {}
-        self.clock_ms: int | None = None
+        self.index_changes: dict[bytes, bytes | None] = {}
+        self.watermark_ms: int | None = None
         self.closing_ms: int | None = None
         self.changed: list[bytes] | None = None
 
-    # -- what the kinds differ in --
+    # -- implemented by subclasses --
 
     @abstractmethod
-    def arguments(self, key: Any, span: Span) -> CallbackArguments:
-        """Return the callback's arguments for a span."""
+    def build_arguments(self, key: Any, span: TimerOrSession) -> CallbackArguments:
+        """Return the callback's arguments for a timer or session."""
 
     @abstractmethod
-    def shown(self, key: Any, span: Span) -> tuple[Any, Any]:
-        """Return key and value as reads of the table give them."""
+    def span_to_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Any]:
+        """Return the (key, value) pair that table reads show for a timer or session."""
 
     # -- rows --
 
-    def cell(self, key: Any) -> Cell:
-        """Refuse to write a row as that of any table."""
+    def cell_to_write(self, key: Any) -> TableCell:
+        """Raise an error: timers and sessions cannot be written like plain table entries."""
         del key
-        message = f"{self.codec.name}: nothing was written. {self.written_by}"
+        message = f"{self.codec.name}: nothing was written. {self.write_hint}"
         raise NotImplementedError(message)
 
-    def timed_cell(self, key: Any) -> Cell:
-        return super().cell(key)
+    def get_timed_cell(self, key: Any) -> TableCell:
+        return super().cell_to_write(key)
 
-    def cell_at(self, store_key: bytes) -> Cell:
-        return super().cell_at(store_key) or Cell(store_key, None)
+    def find_cell_by_store_key(self, store_key: bytes) -> TableCell:
+        return super().find_cell_by_store_key(store_key) or TableCell(store_key, None)
 
-    def spans(self, cell: Cell) -> tuple[Span, ...]:
-        timed = cell.value if cell.fresh else self.read(cell)
+    def read_spans(self, cell: TableCell) -> tuple[TimerOrSession, ...]:
+        timed = cell.value if cell.fresh else self.decode_cell(cell)
         return () if timed is ABSENT else timed.spans
 
-    def all_spans(self, cell: Cell) -> tuple[Span, ...]:
-        """Return all spans of a key; ``cell`` is that of its first row."""
-        return self.spans(cell)
+    def read_all_spans(self, cell: TableCell) -> tuple[TimerOrSession, ...]:
+        """Return the timer or all sessions of a key, given the cell of its main row."""
+        return self.read_spans(cell)
 
-    def keep(
+    def store_timers_or_sessions(
         self,
-        cell: Cell,
-        spans: tuple[Span, ...],
+        cell: TableCell,
+        spans: tuple[TimerOrSession, ...],
         pages: tuple[int, ...] | None = None,
         grown_bytes: int | None = None,
     ) -> None:
-        """Replace the spans of a row. Its alarm moves only if a new span is due earlier.
+        """Replace the timer or sessions (the *spans*) that a row stores. The row's entry in the
+        timer index is updated only if the row is now due earlier.
 
         Args:
-            cell: of the row.
-            spans: the new ones; without any, the row is deleted.
-            pages: the further rows of its key; None if they stay as they are.
-            grown_bytes: by how much the values are more than before, if that is known; with many
-                spans it takes long to find out.
+            cell: the row's cell.
+            spans: the new spans. If there are none, the row is deleted.
+            pages: the key's additional rows; None leaves them unchanged.
+            grown_bytes: the change in the total size of the values, if known. Computing it is slow
+                with many spans.
         """
-        timed = cell.value if cell.fresh else self.read(cell)
+        timed = cell.value if cell.fresh else self.decode_cell(cell)
         if spans:
-            alarm_ms = self.due_ms(spans)
-            # After a change to a shorter grace the alarm rings later than the old spans are due.
+            index_time_ms = self.due_ms(spans)
+            # After a change to a shorter grace the index entry is later than the old spans' due
+            # time.
             if timed is not ABSENT and (
-                alarm_ms > timed.alarm_ms or alarm_ms >= self.due_ms(timed.spans)
+                index_time_ms > timed.index_time_ms or index_time_ms >= self.due_ms(timed.spans)
             ):
-                alarm_ms = timed.alarm_ms
+                index_time_ms = timed.index_time_ms
             if pages is None and timed is not ABSENT:
                 pages = timed.pages
-            self._put(cell, TimedRow(alarm_ms, spans, pages or ()), grown_bytes)
+            self._write_row(cell, TimerOrSessionRow(index_time_ms, spans, pages or ()), grown_bytes)
         elif timed is not ABSENT:
-            self.alarms[alarm_key(cell.store_key, timed.alarm_ms)] = None
+            self.index_changes[timer_index_key(cell.store_key, timed.index_time_ms)] = None
             self.delete(cell)
 
-    def begin(self, key: Any, span: Span) -> None:
-        """Keep the first span of a key that never had one, without looking for others."""
+    def store_first_span(self, key: Any, span: TimerOrSession) -> None:
+        """Store the first timer or session of a new key, without reading the store."""
         store_key = self.codec.store_key(key)
-        cell = self.by_store_key[store_key] = Cell(store_key, None)
-        self._put(cell, TimedRow(span.last_ms + self.rest_ms, (span,)))
+        cell = self.by_store_key[store_key] = TableCell(store_key, None)
+        self._write_row(cell, TimerOrSessionRow(span.last_ms + self.close_delay_ms, (span,)))
 
-    def due_ms(self, spans: tuple[Span, ...]) -> int:
-        """Return the clock at which the first of a key's spans is due."""
-        return spans[0][1] + self.rest_ms
+    def due_ms(self, spans: tuple[TimerOrSession, ...]) -> int:
+        """Return the watermark at which a key's timer or earliest session is due."""
+        return spans[0][1] + self.close_delay_ms
 
-    def _put(self, cell: Cell, timed: TimedRow, grown_bytes: int | None = None) -> None:
-        before, alarm_ms = cell.value, timed.alarm_ms
-        if before is ABSENT or before.alarm_ms != alarm_ms:
+    def _write_row(
+        self, cell: TableCell, timed: TimerOrSessionRow, grown_bytes: int | None = None
+    ) -> None:
+        before, index_time_ms = cell.value, timed.index_time_ms
+        if before is ABSENT or before.index_time_ms != index_time_ms:
             if before is not ABSENT:
-                self.alarms[alarm_key(cell.store_key, before.alarm_ms)] = None
-            self.alarms[alarm_key(cell.store_key, alarm_ms)] = self.alarm
+                self.index_changes[timer_index_key(cell.store_key, before.index_time_ms)] = None
+            self.index_changes[timer_index_key(cell.store_key, index_time_ms)] = (
+                self.index_entry_value
+            )
         if not cell.dirty or before is ABSENT:
-            grown_bytes = size_bytes(timed.spans)
+            grown_bytes = total_value_bytes(timed.spans)
         elif grown_bytes is None:
-            grown_bytes = size_bytes(timed.spans) - size_bytes(before.spans)
+            grown_bytes = total_value_bytes(timed.spans) - total_value_bytes(before.spans)
         self.changed_bytes += grown_bytes
-        self.hold(cell, timed)
+        self.set_content(cell, timed)
         if self.changed is not None:
             self.changed.append(cell.store_key)
 
-    def take_changed(self) -> Iterable[bytes]:
+    def take_changed_row_keys(self) -> Iterable[bytes]:
         """Return the keys of the rows that were written since the last call, each once."""
         changed = self.changed
         if not changed:
@@ -207,162 +228,180 @@ class TimedPartition(TablePartition):
         self.changed = []
         return dict.fromkeys(changed)
 
-    def take_first(self, cell: Cell) -> Span:
-        """Delete and return the earliest span of a row."""
-        spans = self.spans(cell)
-        self.keep(cell, spans[1:], grown_bytes=-len(spans[0].row or b""))
+    def pop_first_span(self, cell: TableCell) -> TimerOrSession:
+        """Delete and return the timer or the earliest session of a row."""
+        spans = self.read_spans(cell)
+        self.store_timers_or_sessions(cell, spans[1:], grown_bytes=-len(spans[0].row or b""))
         return spans[0]
 
     # -- reads of the table --
 
-    def inner(self, key: Any) -> Any:
-        """Return the key of the row that has the answer."""
+    def to_row_key(self, key: Any) -> Any:
+        """Return the key of the row that holds the value of a table key."""
         return key
 
-    def value(self, key: Any) -> Any:
-        return self._among(key, self.all_spans(self.cell_to_read(self.inner(key))))
+    def get_value(self, key: Any) -> Any:
+        return self._find_value(key, self.read_all_spans(self.cell_to_read(self.to_row_key(key))))
 
-    def committed(self, key: Any) -> Any:
-        return self._among(key, self.committed_spans(self.inner(key)))
+    def read_committed(self, key: Any) -> Any:
+        return self._find_value(key, self.read_committed_spans(self.to_row_key(key)))
 
-    def committed_spans(self, key: Any) -> tuple[Span, ...]:
-        row = self.store.get(self.codec.name, self.committed_key(key))
-        return () if row is None else unpack(row).spans
+    def read_committed_spans(self, key: Any) -> tuple[TimerOrSession, ...]:
+        row = self.store.get(self.codec.name, self.find_committed_key(key))
+        return () if row is None else unpack_timed_row(row).spans
 
-    def _among(self, key: Any, spans: tuple[Span, ...]) -> Any:
-        shown = [self.shown(self.inner(key), span) for span in spans]
-        return next((value for each, value in shown if each == key), ABSENT)
+    def _find_value(self, key: Any, spans: tuple[TimerOrSession, ...]) -> Any:
+        items = [self.span_to_item(self.to_row_key(key), span) for span in spans]
+        return next((value for each, value in items if each == key), ABSENT)
 
-    def pairs(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Iterator[tuple[Any, Any]]:
+    def iter_pairs(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Iterator[tuple[Any, Any]]:
         """Iterate over (key, value) of rows; a key may have several."""
         for store_key, row, timed in rows:
-            key = self.codec.key_of(store_key, row)
+            key = self.codec.decode_key(store_key, row)
             for span in timed.spans:
-                yield self.shown(key, span)
+                yield self.span_to_item(key, span)
 
-    # -- by the clock --
+    # -- event time --
 
-    def judge_by(self, clock_ms: int | None) -> None:
-        """Treat records as late for times that are over at this clock."""
-        self.clock_ms = clock_ms
+    def set_watermark(self, watermark_ms: int | None) -> None:
+        """Set the watermark that decides which writes are late."""
+        self.watermark_ms = watermark_ms
 
-    def horizon(self, clock_ms: int | None) -> bytes:
-        """Return the store key before which all alarms ring at a clock."""
-        return b"" if clock_ms is None else alarms_before(clock_ms)
+    def horizon_key(self, watermark_ms: int | None) -> bytes:
+        """Return the store key below which all index entries are due at a watermark."""
+        return b"" if watermark_ms is None else timer_index_horizon(watermark_ms)
 
-    def due_at(self, row_key: bytes) -> int | None:
-        """Return when the first span of a row is due; None if there is no such row.
+    def get_due_ms(self, row_key: bytes) -> int | None:
+        """Return when a row's timer or earliest session is due; None if there is no such row.
 
-        A shorter grace than that of the program that set the alarm counts from its next alarm on.
+        If the grace period was shortened, the change takes effect only with the row's next index
+        entry.
         """
-        cell = self.cell_at(row_key)
-        timed = cell.value if cell.fresh else self.read(cell)
-        return None if timed is ABSENT else max(timed.alarm_ms, self.due_ms(timed.spans))
+        cell = self.find_cell_by_store_key(row_key)
+        timed = cell.value if cell.fresh else self.decode_cell(cell)
+        return None if timed is ABSENT else max(timed.index_time_ms, self.due_ms(timed.spans))
 
-    def put_off(self, row_key: bytes) -> None:
-        """Let the alarm of a row ring again when it is due."""
-        due_ms, cell = self.due_at(row_key), self.cell_at(row_key)
-        if due_ms is not None and cell.value.alarm_ms < due_ms:
-            self._put(cell, cell.value._replace(alarm_ms=due_ms), 0)
+    def postpone_index_entry(self, row_key: bytes) -> None:
+        """Move a row's index entry forward to the row's actual due time."""
+        due_ms, cell = self.get_due_ms(row_key), self.find_cell_by_store_key(row_key)
+        if due_ms is not None and cell.value.index_time_ms < due_ms:
+            self._write_row(cell, cell.value._replace(index_time_ms=due_ms), 0)
 
-    def first_alarm_ms(self) -> int | None:
-        """Return when the first stored alarm rings."""
+    def first_index_time_ms(self) -> int | None:
+        """Return the time of the earliest stored index entry, or None."""
         found = self.store.scan_keys(self.codec.name, self.expiry.floor or None, ROWS_FROM)
-        return next((split_alarm(key)[0] for key in found), None)
+        return next((split_timer_index_key(key)[0] for key in found), None)
 
-    def dues(self, moment_ms: int) -> Dues | None:
-        """Return when alarms ring for records up to a moment; None if there are no alarms.
+    def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
+        """Return the first and last due time of the stored timers or sessions, or None.
 
-        An alarm is that of the first span in its row. In the last row, the other spans count too.
+        Only entries from records up to ``timestamp_ms`` count. The timer index covers only the
+        first session of each row, so the last row's other sessions are read too.
         """
-        moment_ms += self.reach_ms
-        first_ms = self.first_alarm_ms()
-        if first_ms is None or first_ms > moment_ms:
+        timestamp_ms += self.reach_ms
+        first_ms = self.first_index_time_ms()
+        if first_ms is None or first_ms > timestamp_ms:
             return None
-        last = self.store.last_key(self.codec.name, alarms_before(moment_ms))
+        last = self.store.last_key(self.codec.name, timer_index_horizon(timestamp_ms))
         if last is None:
-            return Dues(first_ms, first_ms)
-        last_ms, row_key = split_alarm(last)
+            return DueTimeRange(first_ms, first_ms)
+        last_ms, row_key = split_timer_index_key(last)
         row = self.store.get(self.codec.name, row_key)
-        spans = () if row is None else unpack(row).spans
-        dues_ms = [span.last_ms + self.rest_ms for span in spans]
-        return Dues(first_ms, max([last_ms, *(each for each in dues_ms if each <= moment_ms)]))
+        spans = () if row is None else unpack_timed_row(row).spans
+        dues_ms = [span.last_ms + self.close_delay_ms for span in spans]
+        return DueTimeRange(
+            first_ms, max([last_ms, *(each for each in dues_ms if each <= timestamp_ms)])
+        )
 
     # -- end of the epoch --
 
     def seal(self) -> SealedRows:
-        """Return the changed rows, and the alarms."""
+        """Return the changed rows and timer index entries."""
         rows = super().seal()
-        rows.store_keys += self.alarms
-        rows.changelog_keys += to_changelog_many(self.alarms)
-        rows.values += self.alarms.values()
-        rung = min((key for key, row in self.alarms.items() if row is not None), default=None)
-        if rung is not None:
-            self.expiry.find_again(rung)
+        rows.store_keys += self.index_changes
+        rows.changelog_keys += to_changelog_keys(self.index_changes)
+        rows.values += self.index_changes.values()
+        earliest_index_key = min(
+            (key for key, row in self.index_changes.items() if row is not None), default=None
+        )
+        if earliest_index_key is not None:
+            self.expiry.rewind_to(earliest_index_key)
         return rows
 
-    def end(self) -> None:
-        """Forget what belongs to an epoch that ended."""
-        self.alarms.clear()
+    def clear_epoch_state(self) -> None:
+        """Clear the per-epoch state."""
+        self.index_changes.clear()
         self.changed = self.closing_ms = None
 
 
-class DueTimed(Due):
-    """The timers or sessions of one partition that are due by a clock."""
+class DueTimers(DueRows):
+    """The timers or sessions of one partition that are due at a watermark."""
 
-    part: TimedPartition
+    part: TimerOrSessionPartition
 
-    def __init__(self, table: StoredTable, part: TimedPartition, clock_ms: int) -> None:
-        self._rung: list[bytes] = []
-        super().__init__(table, part, clock_ms)
-        part.closing_ms, part.changed = clock_ms, []
+    def __init__(
+        self, table: StoredTable, part: TimerOrSessionPartition, watermark_ms: int
+    ) -> None:
+        self._visited_keys: list[bytes] = []
+        super().__init__(table, part, watermark_ms)
+        part.closing_ms, part.changed = watermark_ms, []
 
-    def heard(self) -> Iterator[tuple[int, bytes]]:
-        """Yield the alarms, and remember them: they ring again later if no span was due."""
-        for alarm in self.alarms:
-            if alarm[1] != MORE:
-                self._rung.append(alarm[1])
-            yield alarm
+    def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
+        """Iterate over the due index entries, recording them so `finish` can postpone them."""
+        for entry in self.index_entries:
+            if entry[1] != MORE_DUE_KEY:
+                self._visited_keys.append(entry[1])
+            yield entry
 
-    def alarm_of(self, store_key: bytes) -> tuple[int, bytes]:
-        """Return the time at which an alarm rings, and the key of its row."""
-        return split_alarm(store_key)
+    def parse_index_key(self, store_key: bytes) -> tuple[int, bytes]:
+        """Return the time and row key of a timer index entry."""
+        return split_timer_index_key(store_key)
 
-    def ringing(self) -> set[bytes]:
-        """Return the alarms up to the clock, as the epoch sees them."""
-        alarms, horizon = self.part.alarms, self.horizon
-        found = {key for key in self.stored if alarms.get(key, self.part.alarm) is not None}
-        return found | {key for key, row in alarms.items() if row is not None and key < horizon}
+    def due_index_keys(self) -> set[bytes]:
+        """Return the keys of the due index entries, including this epoch's changes."""
+        index_changes, horizon = self.part.index_changes, self.horizon
+        found = {
+            key
+            for key in self.stored
+            if index_changes.get(key, self.part.index_entry_value) is not None
+        }
+        return found | {
+            key for key, row in index_changes.items() if row is not None and key < horizon
+        }
 
-    def due_at(self, row_key: bytes) -> int | None:
-        """Return when the first span of a row is due; None if there is no such row."""
-        return self.part.due_at(row_key)
+    def get_due_ms(self, row_key: bytes) -> int | None:
+        """Return when a row's timer or earliest session is due; None if there is no such row."""
+        return self.part.get_due_ms(row_key)
 
-    def take(self, row_key: bytes) -> CallbackArguments | None:
-        """Delete a key's earliest due span; return it if the table has a callback."""
+    def pop_due(self, row_key: bytes) -> CallbackArguments | None:
+        """Delete a key's timer or earliest session. Return the arguments for the table's callback,
+        or None if there is no callback.
+        """
         part = self.part
-        cell = part.cell_at(row_key)
-        span = part.take_first(cell)
-        self.closed += 1
+        cell = part.find_cell_by_store_key(row_key)
+        span = part.pop_first_span(cell)
+        self.closed_count += 1
         if not self.table.closes_windows():
-            self.look_again(self.clock_ms)  # as after a callback
+            self.requeue_written_rows(self.watermark_ms)  # as after a callback
             return None
-        return part.arguments(part.codec.key_of(row_key, cell.mark), span)
+        return part.build_arguments(part.codec.decode_key(row_key, cell.mark), span)
 
-    def look_again(self, clock_ms: int) -> None:
+    def requeue_written_rows(self, watermark_ms: int) -> None:
         """Put the keys that a callback changed back into the queue."""
-        del clock_ms
-        for row_key in self.part.take_changed():
-            self.entries.look_again(row_key)
+        del watermark_ms
+        for row_key in self.part.take_changed_row_keys():
+            self.entries.requeue(row_key)
 
-    def fire_past_timers_at(self, clock_ms: int) -> None:
-        self.part.closing_ms = min(clock_ms, self.clock_ms)
+    def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
+        self.part.closing_ms = min(watermark_ms, self.watermark_ms)
 
     def finish(self, *, is_left: bool) -> None:
-        """Put alarms off that rang too early, and let the next epoch go on with the others."""
+        """Move timer index entries that were too early to their actual due time. Leave the due
+        entries that were not handled to the next epoch.
+        """
         del is_left
-        for row_key in self._rung:
-            self.part.put_off(row_key)
-        left = min(self.ringing(), default=None)
+        for row_key in self._visited_keys:
+            self.part.postpone_index_entry(row_key)
+        left = min(self.due_index_keys(), default=None)
         if left is not None:
-            self.part.expiry.stop_at(left)
+            self.part.expiry.resume_at(left)

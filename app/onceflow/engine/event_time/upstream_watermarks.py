@@ -1,7 +1,7 @@
-"""How far the sources are of partitions that the application fills itself.
+"""Tracks the source watermarks of partitions that the application itself produces to.
 
-`decisions.event_time.watermark_propagation` decides. Kafka is asked about once a second, for all of
-them together, and not at all without such partitions.
+`decisions.event_time.watermark_propagation` has the rules. Kafka is polled about once a second for
+all such partitions together, and never if there are none.
 """
 
 from __future__ import annotations
@@ -11,169 +11,210 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.commit.marker import CommittedOffset
-from onceflow.decisions.event_time.watermark_propagation import Look, Marks, SourceClocks
-from onceflow.decisions.event_time.watermarks import HOLD_MS_MAX, Holder, Patience, Progress
-from onceflow.engine.clients.end_offsets import LogEnds
+from onceflow.decisions.event_time.watermark_propagation import (
+    PendingWatermarks,
+    SourcePartitionSnapshot,
+    SourceWatermarks,
+)
+from onceflow.decisions.event_time.watermarks import (
+    HOLD_MS_MAX,
+    BlockingPartition,
+    IdleTimeout,
+    Progress,
+)
+from onceflow.engine.clients.end_offsets import EndOffsetTracker
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import Stability
-from onceflow.kafka.statistics import ANSWER_AGE_S_MAX
+from onceflow.kafka.offsets import OffsetStability
+from onceflow.kafka.statistics import RESPONSE_AGE_S_MAX
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.execution.input_partition import Inputs
-    from onceflow.engine.topology.dataflow_graph import Graph
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.execution.input_partition import InputPartitions
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 
-class Following:
-    """How far this worker's partitions may be if they follow others."""
+class UpstreamWatermarks:
+    """Derives the watermarks of this worker's downstream partitions from their sources."""
 
-    def __init__(self, context: Context, clients: Clients, graph: Graph, inputs: Inputs) -> None:
+    def __init__(
+        self,
+        context: WorkerContext,
+        clients: KafkaClients,
+        graph: DataflowGraph,
+        inputs: InputPartitions,
+    ) -> None:
         self._context = context
         self._clients = clients
         self._graph = graph
-        self._ends = LogEnds(clients)
+        self._ends = EndOffsetTracker(clients)
         self._inputs = inputs
-        self._sources: dict[str, SourceClocks] = {}
-        """By the topic that the records of the sources go to."""
-        self._looking = asyncio.Lock()
+        self._sources: dict[str, SourceWatermarks] = {}
+        """The combined source watermark, by destination topic."""
+        self._poll_lock = asyncio.Lock()
 
-    async def look(
+    async def poll_sources(
         self,
-        clocks: Callable[[], Mapping[Partition, int | None]],
+        watermarks: Callable[[], Mapping[Partition, int | None]],
         now_ms: int,
         age_ms: Callable[[int], int],
     ) -> None:
-        """Look at the sources of those partitions once more that have clocks when it begins."""
-        filled = self._graph.origins.keys() | self._graph.find_causes().keys()
-        if any(partition.topic in filled for partition in clocks()):
-            async with self._looking:
-                own = {each: at for each, at in clocks().items() if each.topic in filled}
-                # Sources count as quiet only as long as brokers answer, like other partitions.
-                silent = asyncio.get_running_loop().call_later(ANSWER_AGE_S_MAX, self._unseen)
-                try:
-                    await self._look(own, now_ms, age_ms)
-                except OnceflowError as error:
-                    self._unseen()
-                    self._context.trouble.note_or_raise(error)
-                finally:
-                    silent.cancel()
+        """Fetch the watermarks of the sources that feed this worker's downstream partitions.
 
-    def _unseen(self) -> None:
+        Only the downstream partitions that ``watermarks`` returns at the start of the poll are
+        included.
+        """
+        filled = self._graph.origins.keys() | self._graph.find_internal_topic_sources().keys()
+        if any(partition.topic in filled for partition in watermarks()):
+            async with self._poll_lock:
+                own = {each: at for each, at in watermarks().items() if each.topic in filled}
+                # Sources count as idle only while brokers respond, like other partitions.
+                timeout = asyncio.get_running_loop().call_later(
+                    RESPONSE_AGE_S_MAX, self._on_poll_failed
+                )
+                try:
+                    await self._fetch_source_state(own, now_ms, age_ms)
+                except OnceflowError as error:
+                    self._on_poll_failed()
+                    self._context.transient_errors.record_or_raise(error)
+                finally:
+                    timeout.cancel()
+
+    def _on_poll_failed(self) -> None:
         for at in self._inputs.values():
             if at.marks is not None:
-                at.marks.unseen()
-        self._sources = {topic: known.unseen() for topic, known in self._sources.items()}
+                at.marks.clear_idle_state()
+        self._sources = {topic: known.after_failed_poll() for topic, known in self._sources.items()}
 
-    async def _look(
+    async def _fetch_source_state(
         self, own: Mapping[Partition, int | None], now_ms: int, age_ms: Callable[[int], int]
     ) -> None:
-        # Partitions that are revoked meanwhile and come again get new marks.
-        marks = {partition: self._marks_of(partition) for partition in own}
-        origins, causes = self._graph.origins, self._graph.find_causes()
+        # A partition that is revoked and reassigned meanwhile gets new pending watermarks.
+        pending = {partition: self._get_pending_watermarks(partition) for partition in own}
+        origins, causes = self._graph.origins, self._graph.find_internal_topic_sources()
         topics = {each.topic for each in own}
-        behind = self._graph.before(topics.union(*[each.topics for each in causes.values()]))
-        sources = {topic: self._sources_of(topic) for topic in behind & origins.keys() | topics}
-        markers = await self._clients.read_offsets(
-            frozenset(own).union(*sources.values()), Stability.LATEST
+        upstream_topics = self._graph.find_origin_topics(
+            topics.union(*[each.topics for each in causes.values()])
         )
-        ends = await self._ends.look(
+        sources = {
+            topic: self._source_partitions(topic)
+            for topic in upstream_topics & origins.keys() | topics
+        }
+        markers = await self._clients.read_offsets(
+            frozenset(own).union(*sources.values()), OffsetStability.LATEST
+        )
+        ends = await self._ends.fetch_end_offsets(
             {
                 partition: at.offset
                 for partition, at in markers.items()
                 if at.offset is not None
-                and (partition in own or partition.topic not in origins or _clock_ms(at) is None)
+                and (
+                    partition in own
+                    or partition.topic not in origins
+                    or _marker_watermark_ms(at) is None
+                )
             }
         )
-        patience = Patience(self._context.settings.idle_after_ms)
+        idle_timeout = IdleTimeout(self._context.settings.idle_after_ms)
         for topic, partitions in sources.items():
             if partitions:
-                looks = {p: self._looked(p, markers[p], ends, topic) for p in partitions}
-                known = self._sources.get(topic) or SourceClocks.none()
-                self._sources[topic] = known.looked(looks, now_ms, age_ms, patience)
+                snapshots = {
+                    p: self._build_source_snapshot(p, markers[p], ends, topic) for p in partitions
+                }
+                known = self._sources.get(topic) or SourceWatermarks.initial()
+                self._sources[topic] = known.after_poll(snapshots, now_ms, age_ms, idle_timeout)
         for partition, at_ms in own.items():
-            marks[partition].forget(at_ms)
+            pending[partition].discard_reached_watermarks(at_ms)
             known = self._sources.get(partition.topic)
             if known is not None and partition in ends:
-                marks[partition].add(ends[partition], known)
+                pending[partition].add(ends[partition], known)
 
-    def _marks_of(self, partition: Partition) -> Marks:
+    def _get_pending_watermarks(self, partition: Partition) -> PendingWatermarks:
         at = self._inputs[partition]
-        at.marks = at.marks or Marks()
+        at.marks = at.marks or PendingWatermarks()
         return at.marks
 
-    def _sources_of(self, topic: str) -> list[Partition]:
-        """Return all partitions whose records go to a topic; none before they are known."""
+    def _source_partitions(self, topic: str) -> list[Partition]:
+        """Return the source partitions of a topic; empty until their counts are known."""
         counts = self._context.partition_counts
-        names = self._graph.origins.get(topic) or self._graph.find_causes()[topic].topics
+        names = (
+            self._graph.origins.get(topic)
+            or self._graph.find_internal_topic_sources()[topic].topics
+        )
         if not names <= counts.keys():
             return []
         return [Partition(name, number) for name in names for number in range(counts[name])]
 
-    def _looked(
+    def _build_source_snapshot(
         self, partition: Partition, at: CommittedOffset, ends: Mapping[Partition, int], target: str
-    ) -> Look:
+    ) -> SourcePartitionSnapshot:
         """Return the state of a source partition of the topic ``target``."""
-        clock_ms, topic = _clock_ms(at), partition.topic
-        may_be_quiet = topic not in self._graph.origins or (
-            clock_ms is None and self._is_unused(topic)
+        watermark_ms, topic = _marker_watermark_ms(at), partition.topic
+        may_be_idle = topic not in self._graph.origins or (
+            watermark_ms is None and self._never_had_source_records(topic)
         )
         is_read = (
-            may_be_quiet
+            may_be_idle
             and at.offset is not None
-            and self._ends.passed(partition, at.offset) >= ends[partition]
+            and self._ends.skip_empty_tail(partition, at.offset) >= ends[partition]
         )
-        has_due_left = target in self._graph.result_topics and _has_due_left(at)
-        return Look(at.offset, clock_ms, is_read, has_due_left)
+        has_due_left = target in self._graph.result_topics and _marker_has_unsent_results(at)
+        return SourcePartitionSnapshot(at.offset, watermark_ms, is_read, has_due_left)
 
-    def _is_unused(self, topic: str) -> bool:
-        """Return whether no source of a topic ever had a record, so that it cannot get a clock."""
+    def _never_had_source_records(self, topic: str) -> bool:
+        """Return whether no source of a topic ever had a record, so it cannot get a watermark."""
         known = self._sources.get(topic)
-        return known is not None and known.clock_ms is None and known.holder is None
+        return known is not None and known.watermark_ms is None and known.holder is None
 
-    def progress(
+    def compute_progress(
         self, partition: Partition, position: int, age_ms: Callable[[int], int]
     ) -> Progress:
-        """Return how far event time is in a partition that is processed up to ``position``."""
-        marks = self._inputs[partition].marks
-        if marks is None:
+        """Return a downstream partition's event-time progress at ``position``."""
+        pending = self._inputs[partition].marks
+        if pending is None:
             return Progress()
-        found = marks.passed(self._ends.passed(partition, position))
+        found = pending.progress_at(self._ends.skip_empty_tail(partition, position))
         return Progress(
-            followed=found,
-            latest_age_ms=None if found.clock_ms is None else age_ms(found.clock_ms),
+            upstream=found,
+            latest_age_ms=None if found.watermark_ms is None else age_ms(found.watermark_ms),
         )
 
-    def limit_ms(
-        self, partition: Partition, position: int, patience: Patience, delay_ms: int
+    def watermark_limit_ms(
+        self, partition: Partition, position: int, idle_timeout: IdleTimeout, delay_ms: int
     ) -> int | None:
-        """Return how far event time may be at most, as the application itself sends records here.
+        """Return the watermark limit of a partition that the application also produces to.
 
         Returns:
-            0 as long as it is not known; None if nothing limits it.
+            The limit: 0 while it is unknown, or None if there is no limit.
         """
-        causes = self._graph.find_causes().get(partition.topic)
+        causes = self._graph.find_internal_topic_sources().get(partition.topic)
         if causes is None:
             return None
-        marks, sources = self._inputs[partition].marks, self._sources.get(partition.topic)
-        if marks is None or sources is None:
+        pending, sources = self._inputs[partition].marks, self._sources.get(partition.topic)
+        if pending is None or sources is None:
             return 0
-        clock_ms, quiet_ms = marks.passed(self._ends.passed(partition, position))
-        holds_ms = patience.holds_ms(delay_ms) if clock_ms is None else HOLD_MS_MAX
-        if quiet_ms is not None and sources.looked_ms - quiet_ms >= holds_ms:
+        watermark_ms, idle_since_ms = pending.progress_at(
+            self._ends.skip_empty_tail(partition, position)
+        )
+        holds_ms = idle_timeout.hold_back_ms(delay_ms) if watermark_ms is None else HOLD_MS_MAX
+        if idle_since_ms is not None and sources.polled_ms - idle_since_ms >= holds_ms:
             return None
-        return 0 if clock_ms is None else max(0, clock_ms - causes.later_ms)
+        return 0 if watermark_ms is None else max(0, watermark_ms - causes.later_ms)
 
-    def holder(self, topic: str, known: Holder) -> Holder | None:
-        """Return the source that the partitions of a topic wait for, else ``known``."""
+    def find_blocking_source(
+        self, topic: str, known: BlockingPartition
+    ) -> BlockingPartition | None:
+        """Return the source partition that holds back a topic's watermark. Return ``known`` if the
+        topic's sources are not tracked.
+        """
         sources = self._sources.get(topic)
-        return known if sources is None else sources.awaited()
+        return known if sources is None else sources.find_blocking_source()
 
 
-def _has_due_left(at: CommittedOffset) -> bool:
+def _marker_has_unsent_results(at: CommittedOffset) -> bool:
     return at.marker is not None and at.marker.clock is not None and at.marker.clock.has_due_left
 
 
-def _clock_ms(at: CommittedOffset) -> int | None:
+def _marker_watermark_ms(at: CommittedOffset) -> int | None:
     return None if at.marker is None or at.marker.clock is None else at.marker.clock.clock_ms

@@ -1,22 +1,22 @@
-"""Deletes due windows, timers and other rows when an epoch ends, and calls back for them, in order.
+"""Deletes due windows, timers and other entries at the end of an epoch, and runs callbacks.
 
-Windows, sessions, timers, histories and joins all close this way, by the clock that
-`TableKind.clock` names:
+Windows, sessions, timers, histories and joins all close this way, by the time source that
+`TableKind.time_source` names:
 
-- The task's clock closes windows for good, even without another record. All tables of a task close
-  in the order of event time: a callback's writes have the time of its window's last moment, and may
-  go into every window whose turn comes later (`decisions.event_time.firing_order`).
-- Windows with ``expires=`` go by the newest record of their partition, so that a replay closes the
-  same ones. If a late record makes such a window again, it is closed again.
-- Timers of the wall clock fire before the task's clock closes anything, like records of the epoch.
+- The task's watermark closes windows permanently, even without another record. All tables of a task
+  close in event-time order: a callback's writes carry the last timestamp of its window, and may go
+  into any window that fires later (`decisions.event_time.firing_order`).
+- Windows with ``expires=`` use the newest record of their partition, so that reprocessing closes
+  the same ones. If a late record recreates such a window, it is closed again.
+- Wall-clock timers fire before the watermark closes anything, like records of the epoch.
 
-Each row is deleted and given to its callback in one epoch: an abort undoes both. An epoch closes a
-bounded number of rows and calls back for a bounded time. The remaining rows stay in the store, and
-come first in the next epochs.
+Each entry is deleted and passed to its callback in the same epoch, so an abort undoes both. An
+epoch closes a limited number of entries and runs callbacks for a limited time. The remaining
+entries stay in the store and come first in the next epochs.
 
-Each task closes by its own clock. Only at the end of a bounded run are there no more records that
-hold the clocks back. Then event time advances in all tasks together, and waits wherever results
-have to be processed first (`decisions.event_time.bounded_run.Closing`).
+Each task closes by its own watermark. The exception is the end of a bounded run, when no records
+remain to hold the watermarks back. Event time then advances in all tasks together, and waits
+wherever results must be processed first (`decisions.event_time.bounded_run.ClosingTarget`).
 """
 
 from __future__ import annotations
@@ -27,76 +27,82 @@ from heapq import heapify, heappop, heapreplace
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.event_time.bounded_run import Closing, second_after
-from onceflow.decisions.event_time.firing_order import Agenda
-from onceflow.decisions.upgrade.cutover import Stage
-from onceflow.engine.event_time.callbacks import CallbackArguments, Callbacks
-from onceflow.engine.event_time.due_rows import MORE, Due
-from onceflow.engine.stores.expiry import Clock
+from onceflow.decisions.event_time.bounded_run import ClosingTarget, round_up_to_second
+from onceflow.decisions.event_time.firing_order import FiringQueue
+from onceflow.decisions.upgrade.cutover import UpgradeStage
+from onceflow.engine.event_time.callbacks import CallbackArguments, CallbackRunner
+from onceflow.engine.event_time.due_rows import MORE_DUE_KEY, DueRows
+from onceflow.engine.stores.expiry import TimeSource
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.environment import env
 from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
 from onceflow.observe import catalogue
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.event_time.state_view import StateView
-    from onceflow.engine.event_time.task_watermarks import TaskClocks
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.event_time.state_view import EventTimeStateView
+    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
     from onceflow.engine.stores.task import Task
 
 
-async def close_due(callbacks: Callbacks, clocks: TaskClocks) -> None:
-    """Delete the rows that are due by the clocks of this epoch, and call back for them.
+async def close_due_entries(callbacks: CallbackRunner, watermarks: TaskWatermarks) -> None:
+    """Delete the entries that are due at this epoch's watermarks, and run their callbacks.
 
     Raises:
         ProcessingError: a callback failed; the worker stops and nothing of the epoch is committed.
         StaleAttempt: the epoch was aborted while a callback ran.
     """
-    expired = await _close_expired(callbacks)
-    timers = wall_timers(callbacks.context, callbacks.state)
-    by_wall = _InOrder(list(_by_wall(timers, clocks.wall_ms())))
-    if by_wall.exists():
-        await _close(by_wall, callbacks, callbacks.called)
-    if clocks.closing is None:
-        await _close_tasks(callbacks, clocks)
+    expired = await _close_expired_windows(callbacks)
+    timers = get_wall_clock_timers(callbacks.context, callbacks.state)
+    by_wall = _DueEntryCloser(list(_iter_due_wall_timers(timers, watermarks.wall_ms())))
+    if by_wall.has_due_entries():
+        await _close_due_entries_of_task(by_wall, callbacks, callbacks.call_count)
+    if watermarks.closing is None:
+        await _close_due_entries_of_all_tasks(callbacks, watermarks)
     else:
-        await _close_together(clocks.closing, callbacks, clocks)
+        await _close_entries_at_end_of_input(watermarks.closing, callbacks, watermarks)
     for due in expired:  # rows that callbacks wrote into them since are left to the next epoch
         due.finish(callbacks)
 
 
-async def _close_tasks(callbacks: Callbacks, clocks: TaskClocks) -> None:
-    called_before = callbacks.called
-    for task in clocks.pending():
-        if callbacks.called > called_before and callbacks.is_over:
+async def _close_due_entries_of_all_tasks(
+    callbacks: CallbackRunner, watermarks: TaskWatermarks
+) -> None:
+    called_before = callbacks.call_count
+    for task in watermarks.pending_tasks():
+        if callbacks.call_count > called_before and callbacks.is_out_of_time:
             # Searching this task would take longer than closing its windows.
             task.has_due_left = True
             continue
-        due, called = _InOrder(_due_in(clocks, task)), callbacks.called
-        if due.exists() and await _close(due, callbacks, called_before):
+        due, called = _DueEntryCloser(_collect_due_rows(watermarks, task)), callbacks.call_count
+        if due.has_due_entries() and await _close_due_entries_of_task(
+            due, callbacks, called_before
+        ):
             task.has_due_left = True
-        if callbacks.called > called and task.id in clocks.tasks:
-            clocks.tasks[task.id] = clocks.tasks.pop(task.id)  # comes last in the next epoch
+        if callbacks.call_count > called and task.id in watermarks.tasks:
+            watermarks.tasks[task.id] = watermarks.tasks.pop(
+                task.id
+            )  # comes last in the next epoch
 
 
-def wall_timers(context: Context, state: StateView) -> list[StoredTable]:
-    """Return the wall-clock timers that may fire. Only the active version of an upgrade has any."""
-    if context.succession.role.stage is not Stage.SPEAKS:
+def get_wall_clock_timers(context: WorkerContext, state: EventTimeStateView) -> list[StoredTable]:
+    """Return the wall-clock timer tables. In an upgrade, only the active version has any."""
+    if context.upgrade.role.stage is not UpgradeStage.ACTIVE:
         return []
-    return [each for each in state.tables() if each.kind.clock is Clock.WALL]
+    return [each for each in state.list_tables() if each.kind.time_source is TimeSource.WALL]
 
 
-def is_wall_due(timers: Iterable[StoredTable], wall_ms: int) -> bool:
+def is_wall_clock_timer_due(timers: Iterable[StoredTable], wall_ms: int) -> bool:
     """Return whether one of the wall-clock timers is due."""
     by_wall = [each.parts.values() for each in timers]
     for part in chain.from_iterable(by_wall):
-        if part.is_due(wall_ms):
+        if part.has_due_rows(wall_ms):
             return True
-        part.nothing_due(wall_ms)  # else an idle worker steps over deleted timers each time
+        part.mark_nothing_due(wall_ms)  # else an idle worker steps over deleted timers each time
     return False
 
 
-def _by_wall(tables: Iterable[StoredTable], wall_ms: int) -> Iterator[Due]:
+def _iter_due_wall_timers(tables: Iterable[StoredTable], wall_ms: int) -> Iterator[DueRows]:
     """Yield the timers that are due by the wall clock, per partition."""
     for table in tables:
         if table.kind.due is not None:
@@ -104,154 +110,184 @@ def _by_wall(tables: Iterable[StoredTable], wall_ms: int) -> Iterator[Due]:
                 yield table.kind.due(table, part, wall_ms)
 
 
-async def _close_expired(callbacks: Callbacks) -> list[_InOrder]:
-    """Close windows with ``expires=``; return them, to be finished when all callbacks have run."""
-    found: list[_InOrder] = []
-    if callbacks.context.is_settling:
+async def _close_expired_windows(callbacks: CallbackRunner) -> list[_DueEntryCloser]:
+    """Close the expired windows of tables with ``expires=``. The caller must call ``finish`` on the
+    returned objects after all callbacks have run.
+    """
+    found: list[_DueEntryCloser] = []
+    if callbacks.context.is_rescale_moving_state:
         return found
-    for table in callbacks.context.unfrozen(callbacks.state.tables()):
-        for part in list(table.parts.values()) if table.kind.clock is Clock.PARTITION else ():
+    for table in callbacks.context.exclude_frozen_tables(callbacks.state.list_tables()):
+        for part in (
+            list(table.parts.values()) if table.kind.time_source is TimeSource.PARTITION else ()
+        ):
             if part.newest_ms is None:
                 part.expiry.backlog = False  # An abort has emptied the table.
             if not part.is_dirty or part.newest_ms is None or table.kind.due is None:
                 continue
-            due = _InOrder([table.kind.due(table, part, part.newest_ms)])
-            if due.exists():
+            due = _DueEntryCloser([table.kind.due(table, part, part.newest_ms)])
+            if due.has_due_entries():
                 found.append(due)
                 await due.close_all(callbacks, 0)
     return found
 
 
-def _due_in(clocks: TaskClocks, task: Task) -> list[Due]:
-    """Return the due rows of a task, per table. Aggregates close columns of windows themselves."""
+def _collect_due_rows(watermarks: TaskWatermarks, task: Task) -> list[DueRows]:
+    """Return the due rows of each table of a task. Aggregates are left out, because they close
+    their own windows.
+    """
     return [
-        table.kind.due(table, part, clock_ms)
-        for table, part in clocks.parts(task)
+        table.kind.due(table, part, watermark_ms)
+        for table, part in watermarks.event_time_tables(task)
         if isinstance(table, StoredTable)
         and table.kind.due is not None
-        and (clock_ms := clocks.reached_ms(table, task.id.number)) is not None
+        and (watermark_ms := watermarks.pending_watermark_ms(table, task.id.number)) is not None
     ]
 
 
-class _InOrder:
-    """The rows of several tables that are due, each by its clock, in the order of time."""
+class _DueEntryCloser:
+    """Closes the due entries of several table partitions in firing order."""
 
-    def __init__(self, parts: Sequence[Due]) -> None:
-        self.agenda = Agenda([each.entries for each in parts])
-        self.turn = self.agenda.next_turn()
+    def __init__(self, parts: Sequence[DueRows]) -> None:
+        self.queue = FiringQueue([each.entries for each in parts])
+        self.next_position = self.queue.peek_next()
         self._parts = parts
-        self._judged = self.agenda.now
-        self._clocks_ms: list[int] = []
-        self._is_cut = False
+        self._last_position = self.queue.now
+        self._watermarks_ms: list[int] = []
+        self._has_more_stored = False
         """Whether the store has more due rows than the epoch has read."""
 
-    def exists(self) -> bool:
-        """Return whether any alarm rings."""
-        return any(each.alarms for each in self._parts)
+    def has_due_entries(self) -> bool:
+        """Return whether any partition has a due index entry."""
+        return any(each.index_entries for each in self._parts)
 
-    async def close_next(self, callbacks: Callbacks) -> bool:
-        """Delete the next due row, and call back for it; return whether there was one."""
-        if self.turn is None:
+    async def close_next(self, callbacks: CallbackRunner) -> bool:
+        """Delete the next due entry and run its callback. Return whether there was one."""
+        if self.next_position is None:
             return False
-        now, store_key = self._parts[self.turn.rank], self.agenda.take(self.turn)
-        self._is_cut = store_key == MORE
-        if self._is_cut:
+        due_rows, store_key = (
+            self._parts[self.next_position.rank],
+            self.queue.pop(self.next_position),
+        )
+        self._has_more_stored = store_key == MORE_DUE_KEY
+        if self._has_more_stored:
             return False
-        taken = now.take(store_key)
-        if taken is not None:
-            await self._call(callbacks, now, taken)
-        self.turn = self.agenda.next_turn()
+        arguments = due_rows.pop_due(store_key)
+        if arguments is not None:
+            await self._run_callback(callbacks, due_rows, arguments)
+        self.next_position = self.queue.peek_next()
         return True
 
-    async def _call(self, callbacks: Callbacks, now: Due, taken: CallbackArguments) -> None:
-        agenda, parts = self.agenda, self._parts
-        if agenda.now != self._judged:
-            self._judged = agenda.now
-            self._clocks_ms = agenda.clocks_ms()
-            for each, clock_ms in zip(parts, self._clocks_ms, strict=True):
-                each.part.judge_by(min(clock_ms, each.clock_ms))
-        await callbacks.call(now.table, now.part, taken, now.record_ms(taken))
-        for each, clock_ms in zip(parts, self._clocks_ms, strict=True):
-            each.look_again(clock_ms)
+    async def _run_callback(
+        self, callbacks: CallbackRunner, due_rows: DueRows, arguments: CallbackArguments
+    ) -> None:
+        queue, parts = self.queue, self._parts
+        if queue.now != self._last_position:
+            self._last_position = queue.now
+            self._watermarks_ms = queue.callback_watermarks_ms()
+            for each, watermark_ms in zip(parts, self._watermarks_ms, strict=True):
+                each.part.set_watermark(min(watermark_ms, each.watermark_ms))
+        await callbacks.run_callback(
+            due_rows.table, due_rows.part, arguments, due_rows.callback_time_ms(arguments)
+        )
+        for each, watermark_ms in zip(parts, self._watermarks_ms, strict=True):
+            each.requeue_written_rows(watermark_ms)
 
-    async def close_all(self, callbacks: Callbacks, called_before: int) -> None:
-        """Call back for all due rows, as far as this epoch may.
+    async def close_all(self, callbacks: CallbackRunner, called_before: int) -> None:
+        """Close due entries until none are left or the epoch's count or time limit is reached.
 
-        At least one callback runs for all tasks together, besides the first ``called_before``,
-        which were for other tables.
+        The time limit applies only once at least one callback has run beyond the first
+        ``called_before``, which belonged to other tables. This minimum is shared by all tasks.
         """
         for _ in range(env.limit("due_rows", EXPIRED_ROWS_PER_EPOCH)):
-            if callbacks.called > called_before and callbacks.is_over:
+            if callbacks.call_count > called_before and callbacks.is_out_of_time:
                 break
             if not await self.close_next(callbacks):
                 break
 
-    def fire_past_timers_at(self, clock_ms: int) -> None:
-        """Let timers that a callback sets for the past fire at this clock, not the epoch's."""
+    def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
+        """Set the firing time for timers that a callback schedules in the past. By default, such
+        timers fire at the epoch's watermark.
+        """
         for each in self._parts:
-            each.fire_past_timers_at(clock_ms)
+            each.set_overdue_timer_firing_time(watermark_ms)
 
     def finish(
-        self, callbacks: Callbacks, committed: Callable[[StoredTable], int | None] | None = None
+        self,
+        callbacks: CallbackRunner,
+        committed: Callable[[StoredTable], int | None] | None = None,
     ) -> bool:
-        """Leave the remaining rows to the next epoch; return whether it must follow at once."""
-        turn = self.agenda.next_turn()
-        is_left = self._is_cut or turn is not None
-        for each, late_ms in zip(self._parts, self.agenda.clocks_ms(), strict=True):
+        """Leave the remaining rows to the next epoch. Return whether a backlog remains."""
+        position = self.queue.peek_next()
+        is_left = self._has_more_stored or position is not None
+        for each, late_ms in zip(self._parts, self.queue.callback_watermarks_ms(), strict=True):
             each.finish(is_left=is_left)
-            clock_ms = None if committed is None else committed(each.table)
-            if each.closed:
-                closed_ms = each.clock_ms if clock_ms is None else clock_ms
+            watermark_ms = None if committed is None else committed(each.table)
+            if each.closed_count:
+                closed_ms = each.watermark_ms if watermark_ms is None else watermark_ms
                 if is_left:  # The next epochs' callbacks may write into later, open windows.
                     closed_ms = min(closed_ms, late_ms)
-                each.part.closes(closed_ms)
-                if each.table.alone_in is not None:  # no partner may come later
-                    each.table.alone_in.parts[each.part.number].closes(closed_ms)
-            callbacks.context.metrics.update(catalogue.WINDOWS_CLOSED, each.closed, each.table.name)
-            if clock_ms is not None:
-                # Rows due after ``clock_ms`` are written where this epoch searched already.
-                each.part.expiry.stop_at(each.part.horizon(clock_ms))
-                is_due = turn is not None and turn.due_ms <= clock_ms
-                each.part.expiry.backlog = self._is_cut or is_due
+                each.part.record_closed(closed_ms)
+                if each.table.unmatched_join is not None:  # no match may arrive later
+                    each.table.unmatched_join.parts[each.part.number].record_closed(closed_ms)
+            callbacks.context.metrics.update(
+                catalogue.WINDOWS_CLOSED, each.closed_count, each.table.name
+            )
+            if watermark_ms is not None:
+                # Rows due after the watermark may be written into the range already scanned.
+                each.part.expiry.resume_at(each.part.horizon_key(watermark_ms))
+                is_due = position is not None and position.due_ms <= watermark_ms
+                each.part.expiry.backlog = self._has_more_stored or is_due
         return any(each.part.expiry.backlog for each in self._parts)
 
 
-async def _close(due: _InOrder, callbacks: Callbacks, called_before: int) -> bool:
+async def _close_due_entries_of_task(
+    due: _DueEntryCloser, callbacks: CallbackRunner, called_before: int
+) -> bool:
     """Close the due rows of one task; return whether some are left for the next epoch."""
     await due.close_all(callbacks, called_before)
     return due.finish(callbacks)
 
 
-async def _close_together(closing: Closing, callbacks: Callbacks, clocks: TaskClocks) -> None:
-    """Close the rows that are left at the end of a bounded run, as far as this epoch may."""
-    due = {task: _InOrder(_due_in(clocks, task)) for task in clocks.pending()}
-    closing.until_ms = max(closing.until_ms, clocks.read_ms)
-    clocks.closed_to(await _close_in_order(list(due.values()), closing, callbacks))
+async def _close_entries_at_end_of_input(
+    closing: ClosingTarget, callbacks: CallbackRunner, watermarks: TaskWatermarks
+) -> None:
+    """Close the rows that remain at the end of a bounded run, up to this epoch's limits."""
+    due = {
+        task: _DueEntryCloser(_collect_due_rows(watermarks, task))
+        for task in watermarks.pending_tasks()
+    }
+    closing.until_ms = max(closing.until_ms, watermarks.max_read_watermark_ms)
+    watermarks.cap_watermarks(
+        await _close_entries_in_time_order(list(due.values()), closing, callbacks)
+    )
     for task, each in due.items():
-        if each.finish(callbacks, partial(clocks.reached_ms, number=task.id.number)):
+        if each.finish(callbacks, partial(watermarks.pending_watermark_ms, number=task.id.number)):
             task.has_due_left = True
 
 
-async def _close_in_order(tasks: Sequence[_InOrder], closing: Closing, callbacks: Callbacks) -> int:
-    """Call back for the due rows of several tasks; return the clock up to which that is done."""
-    sender, called_before = callbacks.sender, callbacks.called
-    queue = [(each.turn, n) for n, each in enumerate(tasks) if each.turn]
+async def _close_entries_in_time_order(
+    tasks: Sequence[_DueEntryCloser], closing: ClosingTarget, callbacks: CallbackRunner
+) -> int:
+    """Close the due entries of several tasks in time order. Return the watermark reached."""
+    sender, called_before = callbacks.sender, callbacks.call_count
+    queue = [(each.next_position, n) for n, each in enumerate(tasks) if each.next_position]
     heapify(queue)
-    until_ms = min([closing.until_ms, *(each.agenda.known_ms() for each in tasks)])
+    until_ms = min([closing.until_ms, *(each.queue.complete_until_ms() for each in tasks)])
     for _ in range(len(tasks) * env.limit("due_rows", EXPIRED_ROWS_PER_EPOCH)):
         if not queue or queue[0][0].due_ms > until_ms:
             return until_ms
         (due_ms, _), number = queue[0]
         due = tasks[number]
-        due.fire_past_timers_at(second_after(due_ms))
-        if (callbacks.called > called_before and callbacks.is_over) or not await due.close_next(
-            callbacks
-        ):
+        due.set_overdue_timer_firing_time(round_up_to_second(due_ms))
+        if (
+            callbacks.call_count > called_before and callbacks.is_out_of_time
+        ) or not await due.close_next(callbacks):
             return due_ms
-        closing.called(due_ms, sender.produced)
-        until_ms = min(until_ms, closing.until_ms, due.agenda.known_ms())
-        if due.turn is None:
+        closing.limit_after_callback(due_ms, sender.produced)
+        until_ms = min(until_ms, closing.until_ms, due.queue.complete_until_ms())
+        if due.next_position is None:
             heappop(queue)
         else:
-            heapreplace(queue, (due.turn, number))
+            heapreplace(queue, (due.next_position, number))
     return min([until_ms, *(turn.due_ms for turn, _ in queue[:1])])

@@ -19,21 +19,22 @@ from faust.types import EventT
 from faust.utils import iso8601
 from mode.utils.times import want_seconds
 
-from onceflow.columns.timestamps import PLAUSIBLE_UNTIL_MS, is_digits, ms_of
+from onceflow.columns.timestamps import PLAUSIBLE_UNTIL_MS, is_long_number, parse_timestamp_ms
 from onceflow.decisions.event_time.grace_period import ExpiringWindows
 from onceflow.engine.event_time.callbacks import CallbackArguments
-from onceflow.engine.event_time.due_rows import MORE, DueWindows
+from onceflow.engine.event_time.due_rows import MORE_DUE_KEY, DueWindows
 from onceflow.engine.execution.engine_loop import WrongThread
-from onceflow.engine.execution.event import RecordEvent, present_ref
-from onceflow.engine.stores.expiry import Clock
-from onceflow.engine.stores.query_lookup import LookupsOfTable
+from onceflow.engine.execution.event import RecordEvent, get_current_ref
+from onceflow.engine.stores.expiry import TimeSource
+from onceflow.engine.stores.query_lookup import WrapperLookupMixin
 from onceflow.engine.stores.stored_table import StoredTable, TableKind
-from onceflow.engine.stores.table_codec import PlainCodec
-from onceflow.engine.stores.table_partition import ABSENT, Cell, KeyConflict, TablePartition
+from onceflow.engine.stores.table_cell import ABSENT, TableCell
+from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.table_partition import KeyConflict, TablePartition
 from onceflow.errors import DeserializationError
-from onceflow.state.keys import BEHIND, split_window_key, to_changelog, window_key
+from onceflow.state.keys import AFTER_WINDOWS_KEY, split_window_key, to_changelog_key, window_key
 from onceflow.state.restore import KeyLayout
-from onceflow.state.set_rows import BYTES_SHOWN
+from onceflow.state.set_rows import BYTES_REPR_PREFIXES
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import HoppingWindows
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
 _new: Final = cast("Callable[[type[Any]], WindowSet]", object.__new__)
 
 _BOUNDS: Final = 2
-"""A window is named by its start and its end."""
+"""The length of a window tuple: (start, end)."""
 
 
 class WindowedCodec:
@@ -50,17 +51,17 @@ class WindowedCodec:
 
     Args:
         plain: the codec of the same table without windows.
-        encode, decode: turn the content of a row into bytes, and back, if it is more than a value.
+        encode, decode: convert a row's content to and from bytes, if it is not a single value.
 
     Fields:
-        row_of, value_of: encode a value, and decode it.
+        row_of, value_of: encode and decode a single value.
     """
 
     windowed = True
 
     def __init__(
         self,
-        plain: PlainCodec,
+        plain: PlainTableCodec,
         encode: Callable[[Any], bytes] | None = None,
         decode: Callable[[bytes], Any] | None = None,
     ) -> None:
@@ -68,100 +69,108 @@ class WindowedCodec:
         self.stable = plain.stable
         self._plain = plain
         self.variety, self.marks_keys = plain.variety, plain.marks_keys
-        self.written = plain.written
+        self.encode_with_copy = plain.encode_with_copy
         self.row_of, self.value_of = plain.encode_value, plain.decode_value
         self.encode_value, self.decode_value = encode or self.row_of, decode or self.value_of
 
-    def inner_key(self, inner: Any) -> bytes:
-        text = self._plain.inner_key(inner)
-        if inner.__class__ is str and text.startswith(BYTES_SHOWN):
-            # The same text in JSON, but other bytes than those of a key of bytes.
+    def encode_inner_key(self, inner: Any) -> bytes:
+        text = self._plain.encode_inner_key(inner)
+        if inner.__class__ is str and text.startswith(BYTES_REPR_PREFIXES):
+            # Escape the "b": the JSON string is the same, but cannot collide with a bytes key.
             return b'"\\u0062' + text[2:]
         return text
 
     def store_key(self, key: Any) -> bytes:
-        """Return the window's bounds, then the key as JSON."""
+        """Return the store key: the window's bounds, followed by the key as JSON."""
         inner, (start_s, end_s) = key
-        return window_key(self.inner_key(inner), start_s, end_s)
+        return window_key(self.encode_inner_key(inner), start_s, end_s)
 
-    def former_key(self, key: Any) -> bytes | None:
-        """Return the store key that an earlier version wrote for bytes; None for other keys."""
+    def legacy_key(self, key: Any) -> bytes | None:
+        """Return the store key that earlier versions wrote for a bytes key; otherwise None."""
         inner, (start_s, end_s) = key
-        former = self._plain.former_inner_key(inner)
+        former = self._plain.legacy_inner_key(inner)
         return None if former is None else window_key(former, start_s, end_s)
 
-    def key_mark(self, key: Any) -> bytes:
-        """Return the note on keys that JSON does not restore; bytes are known by their text."""
-        return b"" if key[0].__class__ in (str, bytes) else self._plain.key_mark(key[0])
+    def key_type_hint(self, key: Any) -> bytes:
+        """Return the type hint for a key that JSON does not round-trip. Bytes keys need none."""
+        return b"" if key[0].__class__ in (str, bytes) else self._plain.key_type_hint(key[0])
 
     def changelog_key(self, store_key: bytes) -> bytes:
         """Return Faust's key: ``[key,[start,end]]`` as JSON."""
-        return to_changelog(store_key)
+        return to_changelog_key(store_key)
 
-    def key_of(self, store_key: bytes, row: bytes = b"") -> Any:
-        """Return (key, (start, end))."""
+    def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
+        """Decode a store key into (key, (start, end))."""
         parts = split_window_key(store_key)
-        return self._plain.key_of_inner(parts.inner, row), (parts.start_s, parts.end_s)
+        return self._plain.decode_inner_key(parts.inner, row), (parts.start_s, parts.end_s)
 
 
-WINDOWS: Final = TableKind(codec=WindowedCodec, layout=KeyLayout.WINDOWED)
-"""The kind of tables with a value per key and window, for ever."""
+WINDOWED_KIND: Final = TableKind(codec=WindowedCodec, layout=KeyLayout.WINDOWED)
+"""The table kind with one value per key and window, retained forever."""
 
-CLOSING: Final = WINDOWS._replace(clock=Clock.TASK, due=DueWindows)
-"""The same for windows that close for good; their `TableKind.grace` says when."""
+CLOSING_WINDOWED_KIND: Final = WINDOWED_KIND._replace(time_source=TimeSource.TASK, due=DueWindows)
+"""The table kind whose windows close permanently, as `TableKind.grace` specifies."""
 
 
-def expiring(kind: TableKind, windows: HoppingWindows) -> TableKind:
+def with_window_expiry(kind: TableKind, windows: HoppingWindows) -> TableKind:
     """Return a kind of windows that are deleted some time after their end (``expires=``).
 
-    The newest record of a partition is its clock. A late record makes a window again.
+    Expiry follows the newest record of the partition. A late record recreates its window.
     """
     grace = ExpiringWindows(windows)
 
-    def part(codec: Any, number: int, store: Any) -> TablePartition:
+    def create_partition(codec: Any, number: int, store: Any) -> TablePartition:
         made = kind.part(codec, number, store)
         made.grace = grace
-        newest, oldest = store.last_key(codec.name, BEHIND), store.first_key(codec.name)
+        newest, oldest = store.last_key(codec.name, AFTER_WINDOWS_KEY), store.first_key(codec.name)
         if newest is not None and oldest is not None:
             # Event time had reached the newest stored window, at least.
             made.stream_time = made.settled_time = split_window_key(newest).start_s
-            made.expiry.backlog = oldest < made.horizon(made.newest_ms)
+            made.expiry.backlog = oldest < made.horizon_key(made.newest_ms)
         return made
 
-    return kind._replace(part=part, clock=Clock.PARTITION, grace=grace, due=DueExpired)
+    return kind._replace(
+        part=create_partition, time_source=TimeSource.PARTITION, grace=grace, due=DueExpiredWindows
+    )
 
 
-class DueExpired(DueWindows):
+class DueExpiredWindows(DueWindows):
     """The windows of one partition that have expired."""
 
     table: StoredTable
 
-    def record_ms(self, arguments: CallbackArguments) -> int:
+    def callback_time_ms(self, arguments: CallbackArguments) -> int:
         """Return the time of the partition's newest record."""
         del arguments
-        return self.clock_ms
+        return self.watermark_ms
 
-    def heard(self) -> Iterator[tuple[int, bytes]]:
-        """Yield the windows; delete them at once if no callback gets them."""
+    def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
+        """Iterate over the expired windows. Without a callback, delete them immediately."""
         if self.table.closes_windows():
-            return super().heard()
-        for _, key in self.alarms:
-            if key != MORE and self.due_at(key) is not None:
-                self.take(key)
+            return super().iter_index_entries()
+        for _, key in self.index_entries:
+            if key != MORE_DUE_KEY and self.get_due_ms(key) is not None:
+                self.pop_due(key)
         return iter(())
 
     def finish(self, *, is_left: bool) -> None:
-        """Also remove keys from the key index whose last window is deleted."""
+        """Schedule the deletion of the expired windows, and update the key index. A key whose last
+        window was deleted is removed from the index.
+        """
         super().finish(is_left=is_left)
         index, part = self.table.key_index_table, self.part
         if index is None:
             return
-        kept = list(cast("HoppingWindows", self.table.windows).kept(part.stream_time))
+        retained = list(
+            cast("HoppingWindows", self.table.windows).iter_retained_windows(part.stream_time)
+        )
         codec, of_index = part.codec, index.parts[part.number]
-        for key in {codec.key_of(each)[0] for each in (*part.expired.keys, *self.written())}:
-            if not any(part.has(codec.store_key((key, window))) for window in kept):
+        for key in {
+            codec.decode_key(each)[0] for each in (*part.expired.keys, *self.iter_written_keys())
+        }:
+            if not any(part.has_store_key(codec.store_key((key, window))) for window in retained):
                 cell = of_index.cell_to_read(key)
-                if (cell.value if cell.fresh else of_index.read(cell)) is not ABSENT:
+                if (cell.value if cell.fresh else of_index.decode_cell(cell)) is not ABSENT:
                     of_index.delete(cell)
 
 
@@ -174,11 +183,11 @@ class WindowSet(FaustWindowSet):
     the session to which a record at that time would belong.
 
     Internal:
-        cell: of the record's newest window, if `apply` changed it; see `current`.
-        panes: those of the partition then; it makes new ones when it forgets its cells.
+        cell: the cell of the record's newest window, if `apply` changed it; see `current`.
+        panes: the partition's pane cache at that time. It is replaced when cells are evicted.
     """
 
-    cell: Cell | None = None
+    cell: TableCell | None = None
 
     def __init__(self, key: Any, table: Any, wrapper: Any, event: Any = None) -> None:
         del table  # the wrapper has it
@@ -193,15 +202,15 @@ class WindowSet(FaustWindowSet):
     data = table
 
     def __getitem__(self, w: Any) -> Any:
-        return super().__getitem__(self._window(w))
+        return super().__getitem__(self._validate_window(w))
 
     def __setitem__(self, w: Any, value: Any) -> None:
-        super().__setitem__(self._window(w), value)
+        super().__setitem__(self._validate_window(w), value)
 
     def __delitem__(self, w: Any) -> None:
-        super().__delitem__(self._window(w))
+        super().__delitem__(self._validate_window(w))
 
-    def _window(self, w: Any) -> Any:
+    def _validate_window(self, w: Any) -> Any:
         if isinstance(w, EventT) or (isinstance(w, tuple | list) and len(w) == _BOUNDS):
             return w
         name = self.table.name
@@ -237,9 +246,9 @@ class WindowSet(FaustWindowSet):
         pane = panes.get(int(timestamp // wrapper.pane_s))
         cells = None if pane is None or key.__class__ is not str else pane.get(key)
         if cells is None:
-            cells = wrapper.cells(part, key, timestamp)
+            cells = wrapper.get_window_cells(part, key, timestamp)
         for cell in cells:
-            present = cell.value if cell.fresh else part.read(cell)
+            present = cell.value if cell.fresh else part.decode_cell(cell)
             if present is ABSENT:
                 present = table.__missing__(key)
             part.write(cell, op(present, value))
@@ -252,7 +261,7 @@ class WindowSet(FaustWindowSet):
     def now(self) -> Any:
         """Return the value of the window at the current wall-clock time."""
         table: Any = self.table
-        return self._at(table._relative_now())  # noqa: SLF001 - Faust's own
+        return self._value_at(table._relative_now())  # noqa: SLF001 - Faust's own
 
     def value(self, event: Any = None) -> Any:
         """Return the value of the record's window.
@@ -263,7 +272,7 @@ class WindowSet(FaustWindowSet):
             event: The record whose time selects the window. None uses the current record.
         """
         wrapper: Any = self.wrapper
-        return self._at(wrapper.get_timestamp(event or self.event))
+        return self._value_at(wrapper.get_timestamp(event or self.event))
 
     def current(self, event: Any = None) -> Any:
         """Return the value of the window at the record's timestamp, ignoring `relative_to_*`.
@@ -277,7 +286,7 @@ class WindowSet(FaustWindowSet):
             if value is not ABSENT:
                 return value
         table: Any = self.table
-        return self._at(table._relative_event(event or self.event))  # noqa: SLF001 - Faust's own
+        return self._value_at(table._relative_event(event or self.event))  # noqa: SLF001 - Faust's own
 
     def delta(self, d: Any, event: Any = None) -> Any:
         """Return the value of an earlier window, if that window is still stored.
@@ -287,26 +296,26 @@ class WindowSet(FaustWindowSet):
             event: The record whose time is the starting point. None uses the current record.
         """
         wrapper: Any = self.wrapper
-        return self._at(wrapper.get_timestamp(event or self.event) - want_seconds(d))
+        return self._value_at(wrapper.get_timestamp(event or self.event) - want_seconds(d))
 
-    def _at(self, timestamp: float) -> Any:
+    def _value_at(self, timestamp: float) -> Any:
         table: Any = self.table
         wrapper: Any = self.wrapper
         key = self.key
         try:
             part: TablePartition | None = table.part_for_read() if wrapper.is_tumbling else None
         except WrongThread as wrong:
-            return wrong.loop.call(self._at, timestamp)
+            return wrong.loop.call(self._value_at, timestamp)
         if part is not None:
             cell = wrapper.cell_to_read(part, key, timestamp)
-            value = cell.value if cell.fresh else part.read(cell)
+            value = cell.value if cell.fresh else part.decode_cell(cell)
             if value is not ABSENT:
                 return value
-        place = (key, wrapper.newest(timestamp))
+        place = (key, wrapper.find_latest_window(timestamp))
         return table[place]
 
 
-class WindowWrapper(LookupsOfTable, FaustWindowWrapper):
+class WindowWrapper(WrapperLookupMixin, FaustWindowWrapper):
     """A windowed table. `Table.tumbling` and `Table.hopping` return it.
 
     `table[key]` returns a `WindowSet`. `table[key] += value` and `table[key] = value` update every
@@ -347,7 +356,7 @@ class WindowWrapper(LookupsOfTable, FaustWindowWrapper):
         self._last: Any = None
 
     def __getitem__(self, key: Any) -> Any:
-        reference = present_ref(None)
+        reference = get_current_ref(None)
         last = self._last
         if reference is not None and reference is self._record and last.key is key:
             return last
@@ -358,75 +367,79 @@ class WindowWrapper(LookupsOfTable, FaustWindowWrapper):
         self._record, self._last = reference, made
         return made
 
-    def ranges(self, timestamp: float) -> list[tuple[float, float]]:
+    def find_windows(self, timestamp: float) -> list[tuple[float, float]]:
         """Return the windows that ``timestamp`` falls into, oldest first."""
         pane = int(timestamp // self.pane_s)
         ranges = self._ranges.get(pane)
         if ranges is None:
-            if len(self._ranges) > _RANGES_KEPT:
+            if len(self._ranges) > _CACHED_PANES_MAX:
                 self._ranges.clear()
-            ranges = self._windows.ranges(timestamp)
+            ranges = self._windows.find_windows(timestamp)
             self._ranges[pane] = ranges
         return ranges
 
-    def cell_to_read(self, part: TablePartition, key: Any, timestamp: float) -> Cell:
-        """Return a key's cell of the tumbling window that ``timestamp`` falls into."""
+    def cell_to_read(self, part: TablePartition, key: Any, timestamp: float) -> TableCell:
+        """Return the cached entry of a key in the tumbling window that contains ``timestamp``."""
         if key.__class__ is str:
             try:
-                return self.cells(part, key, timestamp)[0]
+                return self.get_window_cells(part, key, timestamp)[0]
             except KeyConflict:
-                pass  # The text of a key reads its entry.
-        return part.cell_to_read((key, self.ranges(timestamp)[0]))
+                pass  # A read with a key's string form still finds its entry.
+        return part.cell_to_read((key, self.find_windows(timestamp)[0]))
 
-    def cells(self, part: TablePartition, key: Any, timestamp: float) -> list[Cell]:
-        """Return a key's cells of the windows that ``timestamp`` falls into, oldest first."""
+    def get_window_cells(self, part: TablePartition, key: Any, timestamp: float) -> list[TableCell]:
+        """Return the cached entries of a key in all windows that contain ``timestamp``, oldest
+        first.
+        """
         if key.__class__ is not str:
-            return [part.cell((key, each)) for each in self.ranges(timestamp)]
+            return [part.cell_to_write((key, each)) for each in self.find_windows(timestamp)]
         number = int(timestamp // self.pane_s)
         pane = part.panes.get(number)
         if pane is None:
             pane = part.panes[number] = {}
         cells = pane.get(key)
         if cells is None:
-            cells = pane[key] = [part.cell((key, each)) for each in self.ranges(timestamp)]
+            cells = pane[key] = [
+                part.cell_to_write((key, each)) for each in self.find_windows(timestamp)
+            ]
         return cells
 
-    def newest(self, timestamp: float) -> tuple[float, float]:
-        """Return the newest window at ``timestamp``, or before it if it lies between windows."""
-        ranges = self.ranges(timestamp)
-        return ranges[-1] if ranges else self._windows.current(timestamp)
+    def find_latest_window(self, timestamp: float) -> tuple[float, float]:
+        """Return the newest window that contains ``timestamp``, or else the last one before."""
+        ranges = self.find_windows(timestamp)
+        return ranges[-1] if ranges else self._windows.find_latest_window(timestamp)
 
     def get_timestamp(self, event: Any = None) -> float:
         """Return the time that selects the windows of ``event`` (default: the current record).
 
         Raises:
-            DeserializationError: the value that the table is relative to is no time in this record.
+            DeserializationError: the record's ``relative_to`` value is not a valid time.
         """
         if event is None:
-            reference = present_ref(None)
+            reference = get_current_ref(None)
             event = reference() if reference is not None else None
         relative: Any = self._get_relative_timestamp
         if relative is not None:
-            return self._seconds_of(relative(event))
+            return self._parse_event_time(relative(event))
         if event.__class__ is RecordEvent:
             return event.batch.run.event_times[event.index] / 1000.0
         return super().get_timestamp(event)
 
     def _relative_handler(self, relative_to: Any) -> Any:
         if isinstance(relative_to, datetime):
-            relative_to = self._seconds_of(relative_to)
+            relative_to = self._parse_event_time(relative_to)
         table: Any = self.table
         handler = super()._relative_handler(relative_to)
         self.is_by_record = handler is None or handler == table._relative_event  # noqa: SLF001 - Faust's own
         return None if self.is_by_record else handler
 
-    def _seconds_of(self, moment: Any) -> float:
-        seconds = seconds_of(moment)
+    def _parse_event_time(self, value: Any) -> float:
+        seconds = to_unix_seconds(value)
         # A larger number has another unit, or is a date written as digits.
         is_plausible = abs(seconds) < PLAUSIBLE_UNTIL_MS / 1000
-        if not (is_plausible or (isinstance(moment, (str, datetime)) and math.isfinite(seconds))):
+        if not (is_plausible or (isinstance(value, (str, datetime)) and math.isfinite(seconds))):
             raise DeserializationError(
-                f"Table {self.name}: the record's event time, {moment!r}, is not a valid time, so "
+                f"Table {self.name}: the record's event time, {value!r}, is not a valid time, so "
                 "the record cannot be assigned to a window. Use a Unix timestamp in seconds, a "
                 "datetime or an ISO 8601 string, and filter out records that have none. For other "
                 "units, declare the topic with time= instead."
@@ -434,7 +447,7 @@ class WindowWrapper(LookupsOfTable, FaustWindowWrapper):
         return seconds
 
     def __contains__(self, key: Any) -> bool:
-        return (key, self.newest(self.get_timestamp())) in self.table
+        return (key, self.find_latest_window(self.get_timestamp())) in self.table
 
     def __setitem__(self, key: Any, value: Any) -> None:
         if isinstance(value, WindowSet):
@@ -447,7 +460,7 @@ class WindowWrapper(LookupsOfTable, FaustWindowWrapper):
             return
         self.on_set_key(key, value)
         timestamp = self.get_timestamp()
-        for cell in self.cells(part, key, timestamp):
+        for cell in self.get_window_cells(part, key, timestamp):
             part.write(cell, value)
         part.stream_time = max(part.stream_time, timestamp)
 
@@ -468,22 +481,22 @@ class WindowWrapper(LookupsOfTable, FaustWindowWrapper):
     def _items_at(self, timestamp: float) -> Iterator[tuple[Any, Any]]:
         """Iterate over all keys of the index, with their values in one window."""
         table: Any = self.table
-        window = self.newest(timestamp)
+        window = self.find_latest_window(timestamp)
         for key in self._keys():
             if table.default is not None or (key, window) in table:
                 yield key, table[(key, window)]
 
 
-def seconds_of(moment: Any) -> float:
-    """Return a moment in seconds since 1970, or NaN if it is no time.
+def to_unix_seconds(value: Any) -> float:
+    """Convert a time to seconds since 1970, or to NaN if the value is not a time.
 
-    It may be a number, a datetime or its ISO 8601 text. Without a zone it is one of UTC.
+    It may be a number, a datetime or its ISO 8601 text. A time without a zone is UTC.
     """
-    if moment.__class__ is bool:
+    if value.__class__ is bool:
         return math.nan
-    if isinstance(moment, str) and is_digits(moment):
-        return ms_of(moment) / 1000
-    found = iso8601.parse(moment) if isinstance(moment, str) else moment
+    if isinstance(value, str) and is_long_number(value):
+        return parse_timestamp_ms(value) / 1000
+    found = iso8601.parse(value) if isinstance(value, str) else value
     if isinstance(found, datetime):
         is_naive = found.utcoffset() is None
         return (found.replace(tzinfo=UTC) if is_naive else found).timestamp()
@@ -493,5 +506,8 @@ def seconds_of(moment: Any) -> float:
         return math.nan
 
 
-_RANGES_KEPT = 1024
-"""Panes whose ranges are kept: out-of-order events move between a few, replays between many."""
+_CACHED_PANES_MAX = 1024
+"""The maximum size of the cache that maps time slices (panes) to their windows.
+
+Out-of-order records alternate between a few slices. Reprocessing alternates between many.
+"""

@@ -1,8 +1,8 @@
-"""What calls ahead of an agent have returned: as the agent got it first, and what it takes.
+"""Results of async calls: an unmodified copy for retries, and their size in memory.
 
-An agent may change the list or mapping that it gets. After an abort it gets the result again, and
-must not find what the failed attempt did to it. So a copy is made when an agent first gets a result
-that can change; how it was changed since shows when the copy is compared.
+An agent may mutate the list or dict that it receives. After an abort it receives the result again,
+and must not see the changes of the failed attempt. So a mutable result is pickled on first
+delivery, and restored from that copy if it has changed.
 """
 
 from __future__ import annotations
@@ -18,99 +18,102 @@ from types import NoneType
 from typing import Any, Final
 from uuid import UUID
 
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 
-_FIXED: Final = frozenset(
+_IMMUTABLE_TYPES: Final = frozenset(
     {NoneType, bool, int, float, str, bytes, Decimal, date, datetime, UUID, object}
 )
 """Classes whose objects cannot be changed."""
 
-_LOOKED_AT: Final = 1_000
+_SAMPLE_SIZE: Final = 1_000
 _DEPTH: Final = 20
-"""Objects that are measured at one depth of a result, which takes 0.2 ms; and how deep they lie."""
+"""The number of nesting levels that `estimate_memory_bytes` follows. It samples about
+`_SAMPLE_SIZE` objects per level, which takes 0.2 ms.
+"""
 
 [_LISTED] = [getrefcount(each) for each in [object()]]
-"""What `getrefcount` returns for an item of a list that nothing else refers to."""
+"""The `getrefcount` of an object that only a list refers to."""
 
 
-class Returned:
-    """What a call has returned for a record.
+class AsyncCallResult:
+    """The result of one record's async call.
 
     Fields:
-        size_bytes: about how much memory it takes.
+        size_bytes: its approximate size in memory.
     """
 
-    __slots__ = ("_first", "_value", "size_bytes")
+    __slots__ = ("_pickled", "_value", "size_bytes")
 
     def __init__(self, value: Any, size_bytes: int) -> None:
         self._value = value
-        self._first: bytes | None = None
-        """The value when an agent first got it; empty if Python cannot copy it."""
+        self._pickled: bytes | None = None
+        """The pickled value as of its first delivery, or empty bytes if it cannot be pickled."""
         self.size_bytes = size_bytes
 
-    def give(self) -> Any:
-        """Return the value as an agent got it first."""
+    def get_original(self) -> Any:
+        """Return the value, undoing any changes that an earlier attempt made to it."""
         value = self._value
-        if value.__class__ in _FIXED:
+        if value.__class__ in _IMMUTABLE_TYPES:
             return value
-        if self._first is None:
-            self._first = _copied(value)
-        elif _copied(value) != self._first:
-            value = self._value = pickle.loads(self._first)  # noqa: S301 - written here
+        if self._pickled is None:
+            self._pickled = _try_pickle(value)
+        elif _try_pickle(value) != self._pickled:
+            value = self._value = pickle.loads(self._pickled)  # noqa: S301 - written here
         return value
 
     @property
-    def is_used_up(self) -> bool:
-        """Whether an agent got the value, and may have changed it for good, as it reads a stream.
+    def is_unrestorable(self) -> bool:
+        """Whether the agent has received a value of which no copy could be pickled.
 
-        Then only another call returns it as it was.
+        The agent may have changed it, so a retry needs a new call.
         """
-        return self._first == b""
+        return self._pickled == b""
 
 
 @dataclass(slots=True)
-class Called:
-    """A record whose call has not ended for good; ``tried`` counts the calls that failed."""
+class PendingAsyncCall:
+    """A record whose async call has not completed. ``tried`` counts its failed calls."""
 
-    run: Run
+    run: RecordRun
     index: int
     tried: int = 0
 
 
 @dataclass(slots=True)
-class CallsAhead:
-    """The calls of one agent for the records of one partition.
+class PartitionAsyncCalls:
+    """The async calls of one agent for the records of one partition.
 
     Fields:
-        called: records whose calls have not ended for good, by offset.
-        results: what was returned for records that are not committed.
-        stop: the record for which the worker stops once all before it are committed, and why.
+        pending: records whose calls have not completed, by offset.
+        results: the results of uncommitted records, by offset.
+        stop: the offset at which the worker stops once all earlier records are committed, and the
+            error message.
     """
 
-    called: dict[int, Called] = field(default_factory=dict[int, Called])
-    results: dict[int, Returned] = field(default_factory=dict[int, Returned])
+    pending: dict[int, PendingAsyncCall] = field(default_factory=dict[int, PendingAsyncCall])
+    results: dict[int, AsyncCallResult] = field(default_factory=dict[int, AsyncCallResult])
     stop: tuple[int, str] | None = None
 
 
-def _copied(value: Any) -> bytes:
+def _try_pickle(value: Any) -> bytes:
     try:
         return pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
     except Exception:  # noqa: BLE001 - any class may refuse in its own way
         return b""
 
 
-def memory_of(values: Iterable[Any]) -> int:
-    """Return about how many bytes would be free without these values.
+def estimate_memory_bytes(values: Iterable[Any]) -> int:
+    """Estimate how many bytes dropping these values would free.
 
-    What other objects refer to as well, such as clients and caches of the program, is not counted.
+    Shared objects, such as the program's clients and caches, are not counted.
     """
     size, share, found = 0, 1, [*values]
     for _ in range(_DEPTH):
         size += share * sum(map(getsizeof, found))
         found = gc.get_referents(*found)
-        if len(found) > _LOOKED_AT:
-            # Keys and values of mappings take turns: an odd step finds both.
-            step = len(found) // _LOOKED_AT | 1
+        if len(found) > _SAMPLE_SIZE:
+            # A dict's keys and values alternate, so an odd step samples both.
+            step = len(found) // _SAMPLE_SIZE | 1
             found, share = found[::step], share * step
         found = [each for each in found if getrefcount(each) <= _LISTED + 1]
         if not found:

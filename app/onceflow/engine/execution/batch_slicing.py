@@ -1,27 +1,27 @@
-"""Parts of runs: consecutive records of one partition, cut or picked."""
+"""Splits, slices and filters runs of records."""
 
 from __future__ import annotations
 
 from itertools import compress
 
-from onceflow.kafka.records import Run, size_of
+from onceflow.kafka.records import RecordRun, total_size_bytes
 
 
-def split(run: Run, index: int) -> tuple[Run, Run | None]:
+def split_run(run: RecordRun, index: int) -> tuple[RecordRun, RecordRun | None]:
     """Return the first ``index`` records of a run, and the rest or None."""
     if index >= len(run):
         return run, None
-    first = part_of(run, 0, index)
-    return first, part_of(run, index, len(run), run.size_bytes - first.size_bytes)
+    first = slice_run(run, 0, index)
+    return first, slice_run(run, index, len(run), run.size_bytes - first.size_bytes)
 
 
-def part_of(run: Run, start: int, stop: int, size_bytes: int | None = None) -> Run:
-    """Return the records of a run between two indexes; their size is counted if it is not given."""
+def slice_run(run: RecordRun, start: int, stop: int, size_bytes: int | None = None) -> RecordRun:
+    """Return a slice of a run. ``size_bytes`` is computed if it is not given."""
     keys, values = run.keys[start:stop], run.values[start:stop]
     headers = run.headers[start:stop] if run.headers is not None else None
     if size_bytes is None:
-        size_bytes = size_of(keys, values, headers)
-    part = Run(
+        size_bytes = total_size_bytes(keys, values, headers)
+    part = RecordRun(
         run.partition,
         run.offsets[start:stop],
         keys,
@@ -36,9 +36,9 @@ def part_of(run: Run, start: int, stop: int, size_bytes: int | None = None) -> R
     return part
 
 
-def picked(run: Run, mask: list[bool]) -> Run:
-    """Return the records of a run for which the mask is true, as Kafka has them."""
-    return Run(
+def filter_run(run: RecordRun, mask: list[bool]) -> RecordRun:
+    """Return a run of the records that the mask selects, with their Kafka timestamps."""
+    return RecordRun(
         run.partition,
         [*compress(run.offsets, mask)],
         [*compress(run.keys, mask)],

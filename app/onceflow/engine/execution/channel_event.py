@@ -9,21 +9,21 @@ from faust.types import AppT, Message
 
 from onceflow.engine.execution.effect_admission import CHANNEL_PUT, admit_effect
 from onceflow.engine.execution.event import RecordEvent, current_event_ref
-from onceflow.engine.execution.gate import EpochFate, gate_of
+from onceflow.engine.execution.gate import EpochAbortFlag, gate_of
 from onceflow.engine.execution.timestamp_propagation import InheritedTime
 
 _NO_GENERATION = -2
 
 
-class CarriedEvent(Event):
-    """A value on a channel in memory, with the fate of the record that put it there.
+class ChannelEvent(Event):
+    """A value on an in-memory channel, tied to the epoch of the record that put it there.
 
-    After an abort the replayed record puts the value there again. So this one is dropped, or, if an
-    agent has it already, the sends made for it.
+    After an abort, the reprocessed record puts the value again. So this value is dropped, or, if an
+    agent already has it, the resulting sends are.
     """
 
     def __init__(self, app: AppT, key: Any, value: Any, headers: Any, message: Message) -> None:
-        self.fate: EpochFate | None = None
+        self.abort_flag: EpochAbortFlag | None = None
         if message.timestamp.__class__ is InheritedTime:
             message.timestamp = float(message.timestamp)  # JSON encoders refuse subclasses.
         super().__init__(app, key, value, headers, message)
@@ -31,16 +31,16 @@ class CarriedEvent(Event):
         event = reference() if reference is not None else None
         if type(event) is RecordEvent:
             gate = gate_of(event.app)
-            if event.live and event.batch.stamp is gate.stamp:
+            if event.live and event.batch.attempt_id is gate.attempt_id:
                 admit_effect(gate, event, CHANNEL_PUT, app.conf.id)
-            self.fate = gate.fate
-        elif type(event) is CarriedEvent:
-            self.fate = event.fate
+            self.abort_flag = gate.abort_flag
+        elif type(event) is ChannelEvent:
+            self.abort_flag = event.abort_flag
 
     @property
     def message(self) -> Message:
         """Return Faust's message, with an invalid generation if the value must be skipped."""
-        if self.fate is not None and self.fate.is_aborted:
+        if self.abort_flag is not None and self.abort_flag.is_aborted:
             self._message.generation_id = _NO_GENERATION
         return self._message
 

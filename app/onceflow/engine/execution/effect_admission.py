@@ -39,18 +39,18 @@ def admit_effect(
     target: Any = None,
     savepoint_of: Callable[[Any], Savepoint | None] | None = None,
 ) -> None:
-    """Admit one effect into the open epoch, or raise.
+    """Check that a send or write may join the open epoch, and mark its record as having effects.
 
     By default only an abort can take the effect back. There are two exceptions: an effect with a
-    savepoint (see `undo`), and rows for two-phase sinks, which stay in memory until the commit and
-    are dropped if their record is in `Gate.left_out`.
+    savepoint (see `savepoints`), and rows for two-phase sinks, which stay in memory until the
+    commit and are dropped if their record is in `Gate.excluded_records`.
 
     Args:
-        gate: of the application that owns the topic, table or sink.
-        record: the record being processed. None for an effect that the engine has on behalf of a
+        gate: the gate of the application that owns the topic, table or sink.
+        record: the record being processed. None for an effect that the engine causes on behalf of a
             record that no agent is processing, such as its dead letter.
         kind: one of the constants above.
-        name: of the topic, table or sink.
+        name: the name of the topic, table or sink.
         target: the producer or table partition that is about to change.
         savepoint_of: returns a savepoint of ``target``, or None if it has none.
 
@@ -60,20 +60,22 @@ def admit_effect(
         WrongThread: the caller is not on the worker's event loop.
     """
     # A send has been moved to the worker's loop before it gets here.
-    if kind is not SEND and get_ident() != gate.loop.thread_id and gate.loop.is_elsewhere:
+    if kind is not SEND and get_ident() != gate.loop.thread_id and gate.loop.is_other_thread:
         raise WrongThread(f"{kind} {name}", gate.loop)
     if gate.is_committing or (
-        record is not None and not (record.live and record.batch.stamp is gate.stamp)
+        record is not None and not (record.live and record.batch.attempt_id is gate.attempt_id)
     ):
-        raise _rejection(gate, record, f"{kind} {name}")
+        raise _build_rejection_error(gate, record, f"{kind} {name}")
     if record is not None and kind is not SINK_ROWS:
         undo = gate.undo
         record.has_effects = (
-            undo is None or savepoint_of is None or undo.before(record, target, savepoint_of)
+            undo is None
+            or savepoint_of is None
+            or undo.prepare_effect(record, target, savepoint_of)
         )
 
 
-def _rejection(gate: Gate, record: RecordEvent | None, effect: str) -> OnceflowError:
+def _build_rejection_error(gate: Gate, record: RecordEvent | None, effect: str) -> OnceflowError:
     """Return the error for an effect that `admit_effect` rejects."""
     if record is not None and not record.live:
         return OutsideRecord(
@@ -81,24 +83,30 @@ def _rejection(gate: Gate, record: RecordEvent | None, effect: str) -> OnceflowE
             "task that the agent did not await. It was rejected, because the record may already be "
             "committed. Await the work before the agent takes the next record."
         )
-    if record is not None and record.batch.stamp is not gate.stamp:
+    if record is not None and record.batch.attempt_id is not gate.attempt_id:
         return StaleAttempt(
             f"{effect} belongs to a transaction that was aborted. It was discarded, and the record "
             "will be reprocessed. No action is needed."
         )
-    return reject_untimely(gate, effect)
+    return reject_outside_transaction(gate, effect)
 
 
-def reject_untimely(gate: Gate, effect: str) -> StaleAttempt:
-    """Fail the attempt for an effect that came while no transaction was open; return the error."""
+def reject_outside_transaction(gate: Gate, effect: str) -> StaleAttempt:
+    """Return the error for a send or write that happened while no transaction was open.
+
+    The current attempt can no longer commit.
+    """
     error = StaleAttempt(
         f"{effect} happened while no transaction was open. It was discarded, and the record will "
         "be reprocessed. No action is needed."
     )
-    fail_attempt(gate, error)
+    mark_attempt_uncommittable(gate, error)
     return error
 
 
-def fail_attempt(gate: Gate, error: BaseException) -> None:
-    """Keep an attempt that lacks an effect from being committed, even if the error is caught."""
+def mark_attempt_uncommittable(gate: Gate, error: BaseException) -> None:
+    """Prevent the current attempt from committing, because a send or write was lost.
+
+    This takes effect even if the agent catches the error.
+    """
     gate.rejected = gate.rejected or error

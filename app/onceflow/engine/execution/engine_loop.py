@@ -25,14 +25,17 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 START_S_MAX: Final = 10.0
-"""How long a call waits for the worker's loop to start it. The loop may be blocked by code that
-waits for the calling thread. This is below the default of ``record_bound_s``."""
+"""How long a call from another thread waits for the worker's event loop to start it.
+
+The loop may be blocked by code that waits for the calling thread. The limit is below the default of
+``record_bound_s``.
+"""
 
 _EXHAUSTED: Final = object()
 
 
 class WrongThread(OutsideRecord):
-    """Engine state was about to be accessed from another thread. Reaction: use `loop.call`."""
+    """Another thread tried to access engine state. Repeat the call with `loop.call`."""
 
     def __init__(self, operation: str, loop: EngineLoop) -> None:
         super().__init__(
@@ -43,7 +46,8 @@ class WrongThread(OutsideRecord):
 
 
 def from_any_thread(method: Callable[P, T]) -> Callable[P, T]:
-    """Repeat a call on the worker's loop if it raises `WrongThread`, before it has any effect.
+    """Decorate a method so that it is retried on the worker's loop after `WrongThread`. The method
+    must raise that error before it has any effect.
 
     Methods that run for every record catch the error themselves, which costs nothing.
     """
@@ -58,8 +62,8 @@ def from_any_thread(method: Callable[P, T]) -> Callable[P, T]:
     return call
 
 
-class _Outcome(Future[Any]):
-    """The result of a call, for any thread. It is running once the worker's loop has started it.
+class _CrossThreadFuture(Future[Any]):
+    """The thread-safe future of a call. It is running once the worker's loop starts the call.
 
     Fields:
         source: the task or future on the worker's loop that provides the result.
@@ -72,31 +76,31 @@ class EngineLoop:
     """The event loop on which a worker runs.
 
     Fields:
-        thread_id: of the loop's thread; 0 while no worker runs in this process.
+        thread_id: the id of the loop's thread; 0 while no worker runs in this process.
     """
 
     def __init__(self) -> None:
         self.thread_id = 0
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._unfinished: dict[_Outcome, None] = {}
+        self._unfinished: dict[_CrossThreadFuture, None] = {}
         self._ended: str | None = None
 
     def bind(self) -> None:
-        """Make the running loop that of the worker."""
+        """Adopt the running event loop as the worker's loop."""
         self._loop, self._ended = asyncio.get_running_loop(), None
         self.thread_id = get_ident()
 
-    def close(self, why: str) -> None:
-        """Fail the calls that are still waiting, and all later ones, because the worker stopped."""
-        self._ended = why
+    def close(self, reason: str) -> None:
+        """Fail all pending and future calls, because the worker has stopped."""
+        self._ended = reason
         for outcome in [*self._unfinished]:
             if outcome.source is not None:
                 outcome.source.cancel()
-            self._finish(outcome)
+            self._complete_call_future(outcome)
 
     @property
-    def is_elsewhere(self) -> bool:
-        """Whether a worker was started in this process, on another thread than the caller's."""
+    def is_other_thread(self) -> bool:
+        """Whether this process has a worker whose loop runs on a different thread."""
         return self.thread_id not in (0, get_ident())
 
     def call(self, function: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
@@ -106,42 +110,49 @@ class EngineLoop:
             ApplicationEnded: the worker has stopped.
             OutsideRecord: the loop is blocked; the function was not called.
         """
-        outcome = self._submit(partial(function, *args, **options), _Outcome.set_result)
+        outcome = self._submit_call(
+            partial(function, *args, **options), _CrossThreadFuture.set_result
+        )
         try:
             outcome.exception(START_S_MAX)
         except TimeoutError:
             if outcome.cancel():
-                raise _blocked() from None
+                raise _loop_blocked_error() from None
         return outcome.result()
 
     async def run(
         self, function: Callable[P, Awaitable[T]], *args: P.args, **options: P.kwargs
     ) -> T:
-        """Await a function on the worker's loop. Raises as `call`.
+        """Await a function on the worker's loop. Raises the same errors as `call`.
 
-        If its result is a future, as that of a send, the caller gets one for its own loop.
+        If the result is a future, as for a send, the caller gets a future for its own loop.
         """
-        outcome = self._submit(partial(function, *args, **options), self._follow)
+        outcome = self._submit_call(partial(function, *args, **options), self._chain_call_future)
         relayed = _RelayedFuture(self, outcome)
         timer = relayed.get_loop().call_later(START_S_MAX, relayed.fail_unless_started)
         try:
             result = await relayed
         finally:
             timer.cancel()
-        return cast("T", _RelayedFuture(self, result) if isinstance(result, _Outcome) else result)
+        return cast(
+            "T", _RelayedFuture(self, result) if isinstance(result, _CrossThreadFuture) else result
+        )
 
     async def iterate(self, values: AsyncIterator[T]) -> AsyncGenerator[T]:
         """Yield the values of an iterator that has to be advanced on the worker's loop."""
         while (value := await self.run(anext, values, _EXHAUSTED)) is not _EXHAUSTED:
             yield cast("T", value)
 
-    def relayed(self, function: Callable[[], asyncio.Future[T]]) -> asyncio.Future[T]:
-        """Call a function as `call` does, and return its future for the caller's loop, if any."""
+    def relay_future(self, function: Callable[[], asyncio.Future[T]]) -> asyncio.Future[T]:
+        """Call a function on the worker's loop, and return its future for use in this thread.
+
+        If this thread runs an event loop, the result is a copy of the future on that loop.
+        """
         try:
             asyncio.get_running_loop()
         except RuntimeError:
             return self.call(function)
-        return _RelayedFuture(self, self.call(lambda: self._outcome_of(function())))
+        return _RelayedFuture(self, self.call(lambda: self._wrap_future(function())))
 
     def post(self, callback: Callable[[], object]) -> bool:
         """Schedule a callback on the worker's loop; return False if that loop is closed."""
@@ -151,36 +162,36 @@ class EngineLoop:
             return False
         return True
 
-    def _submit(
-        self, function: Callable[[], Any], use: Callable[[_Outcome, Any], None]
-    ) -> _Outcome:
+    def _submit_call(
+        self, function: Callable[[], Any], use: Callable[[_CrossThreadFuture, Any], None]
+    ) -> _CrossThreadFuture:
         # Registered before the check, so that a concurrent `close` cannot miss it.
-        outcome = self._new_outcome()
-        if self._ended is not None or not self.post(partial(_start, outcome, function, use)):
+        outcome = self._create_call_future()
+        if self._ended is not None or not self.post(partial(_start_call, outcome, function, use)):
             outcome.cancel()
             raise ApplicationEnded(self._ended or "The application's event loop is closed.")
         return outcome
 
-    def _new_outcome(self) -> _Outcome:
-        outcome = _Outcome()
+    def _create_call_future(self) -> _CrossThreadFuture:
+        outcome = _CrossThreadFuture()
         self._unfinished[outcome] = None
         outcome.add_done_callback(lambda _: self._unfinished.pop(outcome))
         return outcome
 
-    def _follow(self, outcome: _Outcome, awaitable: Awaitable[Any]) -> None:
+    def _chain_call_future(self, outcome: _CrossThreadFuture, awaitable: Awaitable[Any]) -> None:
         outcome.source = asyncio.ensure_future(awaitable)
-        outcome.source.add_done_callback(lambda _: self._finish(outcome))
+        outcome.source.add_done_callback(lambda _: self._complete_call_future(outcome))
 
-    def _outcome_of(self, future: asyncio.Future[Any]) -> _Outcome:
-        outcome = self._new_outcome()
+    def _wrap_future(self, future: asyncio.Future[Any]) -> _CrossThreadFuture:
+        outcome = self._create_call_future()
         outcome.set_running_or_notify_cancel()
-        self._follow(outcome, future)
+        self._chain_call_future(outcome, future)
         if self._ended is not None or future.done():
-            self._finish(outcome)
+            self._complete_call_future(outcome)
         return outcome
 
-    def _finish(self, outcome: _Outcome) -> None:
-        """Complete an outcome with the result of its source, or with an error if it has none."""
+    def _complete_call_future(self, outcome: _CrossThreadFuture) -> None:
+        """Copy a call's result to its thread-safe future. An unfinished call fails the future."""
         source = outcome.source
         if outcome.done() or not (outcome.running() or outcome.set_running_or_notify_cancel()):
             return
@@ -189,13 +200,15 @@ class EngineLoop:
         elif (error := source.exception()) is not None:
             outcome.set_exception(error)
         elif isinstance(result := source.result(), asyncio.Future):
-            outcome.set_result(self._outcome_of(cast("asyncio.Future[Any]", result)))
+            outcome.set_result(self._wrap_future(cast("asyncio.Future[Any]", result)))
         else:
             outcome.set_result(result)
 
 
-def _start(
-    outcome: _Outcome, function: Callable[[], Any], use: Callable[[_Outcome, Any], None]
+def _start_call(
+    outcome: _CrossThreadFuture,
+    function: Callable[[], Any],
+    use: Callable[[_CrossThreadFuture, Any], None],
 ) -> None:
     if outcome.done() or not outcome.set_running_or_notify_cancel():
         return
@@ -206,16 +219,16 @@ def _start(
 
 
 class _RelayedFuture(asyncio.Future[Any]):
-    """An outcome as a future of the caller's loop.
+    """An asyncio future on the caller's loop that mirrors a `_CrossThreadFuture`.
 
     Other loops can await it too, because ``async_to_sync`` and ``asyncio.run`` use one per call.
     """
 
-    def __init__(self, engine: EngineLoop, outcome: _Outcome) -> None:
+    def __init__(self, engine: EngineLoop, outcome: _CrossThreadFuture) -> None:
         super().__init__(loop=asyncio.get_running_loop())
         self._engine = engine
         self._outcome = outcome
-        outcome.add_done_callback(self._wake)
+        outcome.add_done_callback(self._on_outcome_done)
 
     def __await__(self) -> Generator[Any, None, Any]:
         if self.done() or asyncio.get_running_loop() is self.get_loop():
@@ -231,23 +244,23 @@ class _RelayedFuture(asyncio.Future[Any]):
         return True
 
     def fail_unless_started(self) -> None:
-        """Give the call up if the worker's loop has not started it."""
+        """Fail the call if the worker's loop has not started it."""
         if not self.done() and self._outcome.cancel():
-            self.set_exception(_blocked())
+            self.set_exception(_loop_blocked_error())
 
     def _cancel_source(self) -> None:
         if self._outcome.source is not None:
             self._outcome.source.cancel()
 
-    def _wake(self, _: Future[Any]) -> None:
+    def _on_outcome_done(self, _: Future[Any]) -> None:
         try:
-            self.get_loop().call_soon_threadsafe(self._copy)
+            self.get_loop().call_soon_threadsafe(self._copy_result)
         except RuntimeError:
             # The loop is closed. With its result, the future logs an error that nobody retrieves.
             with suppress(RuntimeError):
-                self._copy()
+                self._copy_result()
 
-    def _copy(self) -> None:
+    def _copy_result(self) -> None:
         if self.done():
             return
         if self._outcome.cancelled():
@@ -258,7 +271,7 @@ class _RelayedFuture(asyncio.Future[Any]):
             self.set_result(self._outcome.result())
 
 
-def _blocked() -> OutsideRecord:
+def _loop_blocked_error() -> OutsideRecord:
     return OutsideRecord(
         f"A call from another thread waited {START_S_MAX:g} s for the worker's event loop, which "
         "is blocked, perhaps by code that waits for this thread. The call had no effect. On the "

@@ -1,4 +1,4 @@
-"""The events for the commit protocol, and its state for everything else to read."""
+"""The commit state machine's event queue, and the interface of epoch listeners."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.decisions.commit.events import EpochEvent
-from onceflow.decisions.commit.state_machine import CommitEpochs, EpochState
+from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.ids import CommitEpoch, Offset, Partition
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.gate import Gate
-    from onceflow.engine.execution.input_partition import Input
+    from onceflow.engine.execution.input_partition import InputPartition
 
 
 class EpochEnded(NamedTuple):
@@ -26,55 +27,55 @@ class EpochEnded(NamedTuple):
 
     commit_epoch: CommitEpoch
     offsets: Mapping[Partition, Offset]
-    inputs: Sequence[Input]
+    inputs: Sequence[InputPartition]
 
 
-class EndsWithEpoch:
-    """A part of the worker that has something which ends with each commit epoch.
+class EpochListener:
+    """A component that is notified when an epoch commits or aborts.
 
-    `Parts._make_open_epoch` lists these parts, in the order in which they are called.
+    `Components._create_open_epoch` lists these components, in the order in which they are called.
     """
 
-    def committed(self, ended: EpochEnded) -> None:
-        """Kafka has committed the epoch, and the stores have its changes."""
+    def on_commit(self, ended: EpochEnded) -> None:
+        """Called after Kafka has committed the epoch and its changes are in the state stores."""
 
-    def aborted(self, ended: EpochEnded) -> None:
-        """The records of the epoch are processed again."""
+    def on_abort(self, ended: EpochEnded) -> None:
+        """Called when the epoch is aborted; its records will be processed again."""
 
 
-class Inbox:
-    """The events that wait for the commit protocol, and its state.
+class EpochInbox:
+    """Queues events for the commit state machine, and exposes its state to other components.
 
     Fields:
-        events: not handled yet, in the order in which they were posted.
+        events: the unhandled events, in the order in which they were posted.
         awake: wakes the epoch driver for events, or for pending sends.
         settled: set while an epoch is open and nothing was posted since it was opened.
-        refused: called with the error of a transaction that refused a send.
+        on_send_rejected: called with the error of a transaction that rejected a send.
         stopped: set when everything is released; nothing is committed any more.
-        ending: ends the application where another program runs the process.
-        commits: transactions with records or sends that were committed so far.
+        ending: the task that stops an application embedded in another program.
+        commits: the number of committed transactions that had records or sends.
     """
 
     def __init__(
         self,
         gate: Gate,
         fail: Callable[[BaseException | None], None],
-        refused: Callable[[BaseException], None],
+        on_send_rejected: Callable[[BaseException], None],
     ) -> None:
         self.events: deque[EpochEvent] = deque()
         self.awake = asyncio.Event()
         self.settled = asyncio.Event()
         self.stopped = asyncio.Event()
-        self.refused = refused
+        self.on_send_rejected = on_send_rejected
         self.commits = 0
         self.ending: asyncio.Task[None] | None = None
         self._gate = gate
         self._fail = fail
         self._jobs: set[asyncio.Task[Any]] = set()
-        self._machine: CommitEpochs | None = None
+        self._machine: CommitStateMachine | None = None
 
-    def start(self, machine: CommitEpochs) -> None:
-        """Mark the process as a worker, and show the state of this machine from here on."""
+    def start(self, machine: CommitStateMachine) -> None:
+        """Attach the state machine, which marks this process as a running worker."""
         self._machine = machine
 
     def post(self, event: EpochEvent) -> None:
@@ -87,23 +88,23 @@ class Inbox:
         """Run a job that posts its own result; an exception in it ends the worker."""
         task: asyncio.Task[Any] = asyncio.ensure_future(job)
         self._jobs.add(task)
-        task.add_done_callback(self._job_done)
+        task.add_done_callback(self._on_job_done)
         return task
 
-    def _job_done(self, task: asyncio.Task[Any]) -> None:
+    def _on_job_done(self, task: asyncio.Task[Any]) -> None:
         self._jobs.discard(task)
         if not task.cancelled() and task.exception() is not None:
             self._fail(task.exception())
 
     def halt(self) -> None:
-        """Handle no more events, and call off all jobs."""
+        """Stop handling events, and cancel all jobs."""
         self.stopped.set()
         self.events.clear()
         for job in self._jobs:
             job.cancel()
 
-    async def end(self) -> None:
-        """Cancel all jobs; called after the stop, before their clients end."""
+    async def cancel_jobs(self) -> None:
+        """Cancel all jobs. Called after the worker stops and before its Kafka clients close."""
         # Events that were posted before may begin another job, such as a takeover.
         while jobs := set(self._jobs):
             for job in jobs:
@@ -113,12 +114,12 @@ class Inbox:
 
     @property
     def is_running(self) -> bool:
-        """Whether this process consumes; clients and scripts only send."""
+        """Whether this process runs a worker, as opposed to a client that only sends."""
         return self._machine is not None
 
     @property
-    def machine(self) -> CommitEpochs:
-        """The state of the protocol. Only the epoch driver calls ``handle``."""
+    def machine(self) -> CommitStateMachine:
+        """The commit state machine. Only the epoch driver may call its ``handle``."""
         if self._machine is None:
             message = "transactions are available only in a running worker; start the worker first"
             raise RuntimeError(message)

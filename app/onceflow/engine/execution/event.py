@@ -1,7 +1,7 @@
 """The events that agents get: views of single records over the columns of a run.
 
-Records travel through the engine as one `Batch`. An ordinary agent gets a `RecordEvent` for each,
-whose key, headers and message are made only when they are read.
+Records travel through the engine as one `InFlightBatch`. An ordinary agent gets a `RecordEvent` for
+each, whose key, headers and message are made only when they are read.
 """
 
 from __future__ import annotations
@@ -17,9 +17,14 @@ from faust import Event
 from faust.events import USE_EXISTING_HEADERS, USE_EXISTING_KEY, USE_EXISTING_VALUE
 from faust.types import AppT, ChannelT, Message, RecordMetadata
 
-from onceflow.engine.execution.savepoints import Undo
-from onceflow.engine.execution.stream_reader import Batch, Reader, Suspected, handed_out_with
-from onceflow.engine.execution.subscription import Subscription, message_of
+from onceflow.engine.execution.savepoints import UndoLog
+from onceflow.engine.execution.stream_reader import (
+    FailureSuspects,
+    InFlightBatch,
+    StreamReader,
+    find_delivered_range,
+)
+from onceflow.engine.execution.subscription import Subscription, build_message
 from onceflow.engine.execution.timestamp_propagation import EVENT_TIME, InheritedTime
 from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.errors import ConfigError
@@ -27,18 +32,28 @@ from onceflow.errors import ConfigError
 current_event_ref: ContextVar[ref[Event] | None] = faust.streams._current_event  # pyright: ignore  # noqa: PGH003, SLF001
 """Faust's own context variable: `faust.current_event()` reads it, so the engine sets it."""
 
-present_ref: Callable[[None], ref[Event] | None] = current_event_ref.get
-"""Returns the reference to the present event, or None. Bound once, because it is called often."""
+get_current_ref: Callable[[None], ref[Event] | None] = current_event_ref.get
+"""The bound getter of `current_event_ref`, which saves a lookup on the hot path."""
 
 DELIVERY_HEADER = "onceflow-delivery"
-"""Marks a request to an agent that was sent outside of a transaction: so must be the reply."""
+"""The header of a request that was sent outside a transaction.
 
-_NOT_KEPT = ("Faust-Ag-ReplyTo", "Faust-Ag-CorrelationId", DELIVERY_HEADER, KEY_HEADER, EVENT_TIME)
-"""Headers of a request to an agent, and of one record's key and time. Records derived from it do
-not get them."""
+The reply to such a request is sent outside a transaction too.
+"""
+
+_NOT_INHERITED = (
+    "Faust-Ag-ReplyTo",
+    "Faust-Ag-CorrelationId",
+    DELIVERY_HEADER,
+    KEY_HEADER,
+    EVENT_TIME,
+)
+"""The headers that output records do not inherit: those of request/reply, and those that describe
+the input record's own key and time.
+"""
 
 FILTERED = object()
-"""Stands for a value that a processor of its stream filtered out."""
+"""The placeholder for a value that a stream processor filtered out."""
 
 
 class RecordEvent(Event):
@@ -62,8 +77,9 @@ class RecordEvent(Event):
 
     Internal:
         ``live`` is true until the agent asks for the next record: only until then can writes and
-        sends be attributed to this one. If the record is given up before, it is None until then.
-        ``has_effects`` is set by `admit_effect`; see `is_untouched`, and `Undo`.
+        sends be attributed to this one. If the record is skipped or dead-lettered earlier, it is
+        None until then. ``has_effects`` is set by `admit_effect`; see `is_untouched`, and
+        `UndoLog`.
     """
 
     __slots__ = (
@@ -77,14 +93,14 @@ class RecordEvent(Event):
         "sequence",
     )
 
-    batch: Batch
+    batch: InFlightBatch
     channel: Subscription
-    has_effects: bool | Undo
+    has_effects: bool | UndoLog
     index: int
     live: bool | None
 
-    def __init__(self, channel: Subscription, batch: Batch, index: int, value: Any) -> None:
-        # Made for every record, so all else is found by these.
+    def __init__(self, channel: Subscription, batch: InFlightBatch, index: int, value: Any) -> None:
+        # Runs for every record, so all other attributes are derived lazily.
         self.channel = channel
         self.batch = batch
         self.index = index
@@ -93,7 +109,7 @@ class RecordEvent(Event):
 
     @property
     def app(self) -> AppT:  # pyright: ignore[reportIncompatibleVariableOverride]
-        """Return the app whose topic it was read from."""
+        """The app whose topic the record was read from."""
         return self.channel.app
 
     @property
@@ -137,7 +153,7 @@ class RecordEvent(Event):
         try:
             return self._message
         except AttributeError:
-            self._message = message_of(self.app, self.batch.run, self.index)
+            self._message = build_message(self.app, self.batch.run, self.index)
             return self._message
 
     @property
@@ -164,7 +180,7 @@ class RecordEvent(Event):
         *arguments: Any,
         **options: Any,
     ) -> Awaitable[RecordMetadata]:
-        """Send key and value, encoded again, with all headers, also several of one name."""
+        """Send the key and value with the destination's codecs, keeping repeated headers."""
         if headers is USE_EXISTING_HEADERS:
             headers = self.message.headers
         return await super().send(
@@ -185,14 +201,14 @@ class RecordEvent(Event):
         callback: Any = None,
         force: bool = False,  # noqa: FBT001, FBT002
     ) -> Awaitable[RecordMetadata]:
-        """Send with the record's event time by default, so that later windows go by it."""
+        """Send with the record's event time as the default timestamp, for downstream windows."""
         del force
         target = self.app.topic(channel) if isinstance(channel, str) else channel
         return await target.send(
             key=key,
             value=value,
             partition=partition,
-            timestamp=_inherited_time(self) if timestamp is None else timestamp,
+            timestamp=_get_inherited_time(self) if timestamp is None else timestamp,
             headers=headers,
             schema=schema,
             key_serializer=key_serializer,
@@ -211,7 +227,7 @@ class RecordEvent(Event):
             self.sequence += 1
         except AttributeError:
             self.sequence = 0
-        return f"{self.batch.identity(self.offset)}-{self.sequence}"
+        return f"{self.batch.format_record_id(self.offset)}-{self.sequence}"
 
     def ack(self) -> bool:
         """Mark the record as processed, as streams with `noack` require.
@@ -238,9 +254,11 @@ class AheadEvent(RecordEvent):
     __slots__ = ("offsets",)
 
     given_as = "ahead="
-    """How a program gives such a function."""
+    """The argument that declares the function, for error messages."""
 
-    def __init__(self, channel: Subscription, batch: Batch, index: int, offsets: list[int]) -> None:
+    def __init__(
+        self, channel: Subscription, batch: InFlightBatch, index: int, offsets: list[int]
+    ) -> None:
         super().__init__(channel, batch, index, None)
         self.live = False
         self.offsets = offsets
@@ -254,22 +272,22 @@ class AheadEvent(RecordEvent):
 
         The key of a record does not depend on which other records are in the list.
         """
-        return [f"{self.batch.identity(offset)}-0-ahead" for offset in self.offsets]
+        return [f"{self.batch.format_record_id(offset)}-0-ahead" for offset in self.offsets]
 
 
-class TimingEvent(AheadEvent):
-    """What it is in a function that returns the time of a record (``time=``)."""
+class TimestampExtractorEvent(AheadEvent):
+    """The event that `faust.current_event()` returns inside a ``time=`` function."""
 
     __slots__ = ()
 
     given_as = "time="
 
 
-def refuse_ahead(event: object, what: str) -> None:
-    """Refuse to send, or to write a table, in a function that is called ahead of the agents."""
+def check_effect_allowed(event: object, action: str) -> None:
+    """Raise `ConfigError` for a send or table write inside an ``ahead=`` or ``time=`` function."""
     if isinstance(event, AheadEvent):
         raise ConfigError(
-            f"The {event.given_as} function {what}, which is not allowed: the function runs "
+            f"The {event.given_as} function {action}, which is not allowed: the function runs "
             "outside any transaction and runs again after a crash. Nothing was sent or written. "
             "Return the data from the function, and send or write it in the agent, which receives "
             "it with the record."
@@ -277,20 +295,22 @@ def refuse_ahead(event: object, what: str) -> None:
 
 
 class RecordRef(ref[Event]):
-    """The context's reference to the record being processed.
+    """A weak reference to the record being processed, stored in a context variable.
 
-    A task inherits the context, which then outlives the record. The class of the dead reference
-    still shows that there was a record, so that the task's sends are not taken for a timer's.
+    A child task inherits the context, and may outlive the record. The reference is then dead, but
+    its class still shows that there was a record. So the task's sends are not mistaken for those of
+    a timer.
     """
 
     __slots__ = ()
 
 
-class AgentRef(ref[Event]):
-    """The context of an agent before its first record; tasks that it starts inherit it.
+class AgentContextMarker(ref[Event]):
+    """Marks the context of an agent that has not received a record yet. The agent's child tasks
+    inherit the marker.
 
     Fields:
-        task: the agent's own.
+        task: the agent's own task.
         reader: the task that began to read a stream in this context, if one did.
     """
 
@@ -300,53 +320,53 @@ class AgentRef(ref[Event]):
     reader: asyncio.Task[Any] | None
 
 
-def agent_begins() -> None:
-    """Mark the running task as that of an agent which has no record yet."""
+def mark_agent_task() -> None:
+    """Mark the running task as an agent that has not received a record yet."""
     nothing = Event.__new__(Event)
-    reference = AgentRef(nothing)
+    reference = AgentContextMarker(nothing)
     del nothing
     reference.task = asyncio.current_task()
     reference.reader = None
     current_event_ref.set(reference)
 
 
-def await_acknowledgement(event: RecordEvent) -> None:
-    """Remember a record whose reader took the next one without finishing it (``noack()``)."""
+def track_unacknowledged(event: RecordEvent) -> None:
+    """Remember a record that a ``noack()`` stream has moved past without acknowledging it."""
     if event.live:
         event.channel.cursor.unacknowledged[event.batch.partition, event.offset] = event.batch
     else:
-        event.ack()  # its reader never finishes a record that was given up
+        event.ack()  # its reader never finishes a skipped or dead-lettered record
 
 
-def _inherited_time(event: RecordEvent) -> InheritedTime | None:
+def _get_inherited_time(event: RecordEvent) -> InheritedTime | None:
     at_ms = event.batch.run.event_times[event.index]
     return InheritedTime(at_ms / 1000) if at_ms >= 0 else None
 
 
-def passed_on(event: RecordEvent) -> dict[str, Any]:
-    """Return the arguments of ``send`` that a value derived from a record takes over."""
+def get_inherited_send_args(event: RecordEvent) -> dict[str, Any]:
+    """Return the key, timestamp and headers that an output inherits from its input record."""
     run, index = event.batch.run, event.index
     headers = run.headers[index] if run.headers is not None else None
     return {
         "key": run.keys[index],
-        "timestamp": _inherited_time(event),
-        "headers": kept(headers) or None,
+        "timestamp": _get_inherited_time(event),
+        "headers": filter_inherited_headers(headers) or None,
     }
 
 
-def kept(headers: Iterable[Any] | None) -> list[Any]:
-    """Return the headers of a record that those derived from it get as well."""
-    return [each for each in headers or () if each[0] not in _NOT_KEPT]
+def filter_inherited_headers(headers: Iterable[Any] | None) -> list[Any]:
+    """Return the headers that output records inherit from their input record."""
+    return [each for each in headers or () if each[0] not in _NOT_INHERITED]
 
 
-def suspected(record: RecordEvent, *readers: Reader) -> Suspected:
-    """Return the agent to blame for a record, and the records handed out together with it.
+def identify_failure_suspects(record: RecordEvent, *readers: StreamReader) -> FailureSuspects:
+    """Return the agent that is processing a record, and the records that were delivered with it.
 
-    ``readers`` may have the record in hand besides the current readers of its cursor.
+    ``readers`` are checked in addition to the current readers of the record's cursor.
     """
     cursor = record.channel.cursor
-    blamed = handed_out_with([*readers, *cursor.readers], record.batch, record.offset)
-    return Suspected(cursor.owner, record.batch.stamp, blamed)
+    culprits = find_delivered_range([*readers, *cursor.readers], record.batch, record.offset)
+    return FailureSuspects(cursor.owner, record.batch.attempt_id, culprits)
 
 
 def current_record() -> RecordEvent | None:

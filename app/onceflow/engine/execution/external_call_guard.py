@@ -1,4 +1,4 @@
-"""Blocks the external calls of code that processes records in shadow mode, a replay or an audit.
+"""Blocks the external calls of record-processing code in shadow mode, a replay or an audit.
 
 These records have been processed before, so their calls would be duplicates. The guard wraps the
 functions through which a call leaves the process, and identifies the caller by its context: that of
@@ -26,19 +26,19 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from faust.agents import current_agent
 
-from onceflow.decisions.upgrade.cutover import Stage
-from onceflow.engine.execution.channel_event import CarriedEvent
-from onceflow.engine.execution.event import AgentRef, RecordEvent, present_ref
-from onceflow.engine.execution.external_call_targets import OPAQUE_DRIVERS, TARGETS, Describe
+from onceflow.decisions.upgrade.cutover import UpgradeStage
+from onceflow.engine.execution.channel_event import ChannelEvent
+from onceflow.engine.execution.event import AgentContextMarker, RecordEvent, get_current_ref
+from onceflow.engine.execution.external_call_targets import OPAQUE_DRIVERS, TARGETS, CallDescriber
 from onceflow.errors import ConfigError
-from onceflow.name_suffix import is_elsewhere
+from onceflow.name_suffix import has_name_suffix
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import INSTALLED, EventLogger
-from onceflow.patching import Wrappers
+from onceflow.observe.logs import LIBRARY_PATHS, EventLogger
+from onceflow.patching import FunctionPatcher
 from onceflow.settings import SilentCalls
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
+    from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.execution.engine_loop import EngineLoop
 
 log = EventLogger(__name__)
@@ -53,18 +53,19 @@ _EXEMPT_MODULES: Final = (
 and parts of the standard library that run a program to describe the system."""
 
 _CALLING_MODULES: Final = ("onceflow.", "asyncio.events.", "asyncio.runners.")
-"""Modules that run the application's code. Frames further out say nothing about its calls."""
+"""The modules that call the application's code. The stack search stops at their frames."""
 
 
-class CallGuard:
-    """Decides whether the calls of one application are blocked, and stops it at the first one.
+class ExternalCallGuard:
+    """Blocks the external calls of an application that reprocesses records, as in shadow mode. The
+    first blocked call stops the application.
 
     Attributes:
         is_replay: whether the application runs in `onceflow replay` or `onceflow audit`.
         stop: ends the run with an error; it is called on the worker's event loop.
     """
 
-    def __init__(self, context: Context, loop: EngineLoop) -> None:
+    def __init__(self, context: WorkerContext, loop: EngineLoop) -> None:
         self.is_replay = False
         self.stop: Callable[[ConfigError], None] = context.fail
         self._context = context
@@ -73,8 +74,8 @@ class CallGuard:
     @property
     def _is_needed(self) -> bool:
         # An inactive version processes nothing: calls that it still makes are for its own records.
-        is_standby = self._context.succession.role.stage in {Stage.FOLLOWS, Stage.READY}
-        is_repeating = is_standby or self.is_replay or is_elsewhere()
+        is_standby = self._context.upgrade.role.stage in {UpgradeStage.SHADOW, UpgradeStage.READY}
+        is_repeating = is_standby or self.is_replay or has_name_suffix()
         return is_repeating and self._context.settings.silent_calls is SilentCalls.REFUSE
 
     def apply_role(self) -> None:
@@ -84,7 +85,7 @@ class CallGuard:
         elif self._context.app not in _guards:
             _guards[self._context.app] = self
             _wrappers.install()
-            if drivers := opaque_drivers():
+            if drivers := find_unguardable_drivers():
                 log.warning(
                     LogEvent.CALLS_NOT_BLOCKED,
                     libraries=drivers,
@@ -94,31 +95,31 @@ class CallGuard:
                 )
 
     def close(self) -> None:
-        """Remove the guard, and with the last guard of the process all wrappers."""
+        """Remove this guard. Removing the process's last guard also removes the wrappers."""
         if _guards.pop(self._context.app, None) is not None and not _guards:
             _wrappers.remove()
 
     def is_idle(self, agent: str) -> bool:
         """Return whether an agent gets no records, so that it has no calls to repeat."""
-        succession = self._context.succession
-        return succession.is_silent and agent in succession.plan.idle_agents
+        upgrade = self._context.upgrade
+        return upgrade.is_shadow and agent in upgrade.plan.idle_agents
 
-    def check(self, agent: str, operation: str) -> None:
-        """Stop the application and raise, unless it may make calls. Thread-safe."""
-        if not self._is_needed or self._context.succession.allows_calls:
+    def check_call_allowed(self, agent: str, operation: str) -> None:
+        """Stop the application and raise `ConfigError` if calls are blocked. Thread-safe."""
+        if not self._is_needed or self._context.upgrade.allows_calls:
             return
         who = f"Agent {agent}" if agent else "The application"
         error = ConfigError(
-            f"{who} tried to {operation}{_location()} while it processed a record. "
-            + self._explanation()
+            f"{who} tried to {operation}{_format_call_site()} while it processed a record. "
+            + self._format_explanation()
         )
-        if self._loop.is_elsewhere:
+        if self._loop.is_other_thread:
             self._loop.post(partial(self.stop, error))
         else:
             self.stop(error)
         raise error
 
-    def _explanation(self) -> str:
+    def _format_explanation(self) -> str:
         skip = "Otherwise make the code skip the call while app.is_shadow is true."
         if self.is_replay:
             return (
@@ -126,7 +127,7 @@ class CallGuard:
                 "was blocked and the command stopped. Nothing was changed. If repeating the calls "
                 f"is harmless, add --with-calls. {skip} See app/docs/replay.md."
             )
-        mode = "is a copy (--into)" if is_elsewhere() else "runs in shadow mode"
+        mode = "is a copy (--into)" if has_name_suffix() else "runs in shadow mode"
         return (
             f"{self._context.app.conf.id} {mode}, and would repeat the external calls of records "
             "that another version has processed. The call was blocked, and the record was not "
@@ -135,31 +136,34 @@ class CallGuard:
         )
 
 
-def opaque_drivers() -> list[str]:
-    """Return the imported libraries whose calls the guard cannot block, or not all of them."""
+def find_unguardable_drivers() -> list[str]:
+    """Return the imported libraries whose calls the guard cannot fully block."""
     return sorted(OPAQUE_DRIVERS & sys.modules.keys())
 
 
-class _Caller(NamedTuple):
-    """Code that works for a record. ``agent`` is "" in ``ahead=`` functions and in callbacks."""
+class _GuardedCaller(NamedTuple):
+    """The agent that is processing a record. ``agent`` is "" in async I/O and callbacks."""
 
-    guard: CallGuard
+    guard: ExternalCallGuard
     agent: str
 
 
-class _Exemption(Enum):
+class _GuardExemption(Enum):
     EXEMPT = auto()
 
 
-_guards: dict[object, CallGuard] = {}
+_guards: dict[object, ExternalCallGuard] = {}
 """The installed guards, by app."""
 
-_scope: ContextVar[_Caller | _Exemption | None] = ContextVar("call_scope", default=None)
-"""The caller for which a thread works, or the exemption of the running code."""
+_scope: ContextVar[_GuardedCaller | _GuardExemption | None] = ContextVar("call_scope", default=None)
+"""The agent for which the current thread or task makes its calls.
+
+The value is `_GuardExemption.EXEMPT` in code whose calls are always allowed.
+"""
 
 
 @contextmanager
-def _in_scope(scope: _Caller | _Exemption) -> Generator[None]:
+def _use_call_scope(scope: _GuardedCaller | _GuardExemption) -> Generator[None]:
     token = _scope.set(scope)
     try:
         yield
@@ -167,25 +171,25 @@ def _in_scope(scope: _Caller | _Exemption) -> Generator[None]:
         _scope.reset(token)
 
 
-unguarded: Final = partial(_in_scope, _Exemption.EXEMPT)
-"""Returns a context that permits the calls of its block, and of the tasks that this starts."""
+unguarded: Final = partial(_use_call_scope, _GuardExemption.EXEMPT)
+"""A context manager that allows external calls in its block and in tasks started there."""
 
 
-def _caller() -> _Caller | None:
-    """Return the running code if it works for a record of a guarded application."""
+def _find_guarded_caller() -> _GuardedCaller | None:
+    """Return the current caller if it is processing a guarded application's record, else None."""
     scope = _scope.get()
-    if scope is _Exemption.EXEMPT:
+    if scope is _GuardExemption.EXEMPT:
         return None
-    caller = scope or _record_caller()
-    return None if caller is None or _is_exempt() else caller
+    caller = scope or _find_record_caller()
+    return None if caller is None or _is_called_from_exempt_module() else caller
 
 
-def _record_caller() -> _Caller | None:
-    reference = present_ref(None)
-    if reference is None or (type(reference) is AgentRef and reference.reader is None):
+def _find_record_caller() -> _GuardedCaller | None:
+    reference = get_current_ref(None)
+    if reference is None or (type(reference) is AgentContextMarker and reference.reader is None):
         return None  # An agent may prepare itself before it reads its stream.
     event, agent = reference(), current_agent()
-    if isinstance(event, CarriedEvent) and event.fate is None:
+    if isinstance(event, ChannelEvent) and event.abort_flag is None:
         return None  # The value of an in-memory channel comes from a task or a view.
     owner = agent if event is None else event
     # A task that has outlived a callback does not know its application any more.
@@ -194,10 +198,10 @@ def _record_caller() -> _Caller | None:
     has_record = isinstance(event, RecordEvent) and event.live
     if guard is None or (guard.is_idle(name) and not has_record):
         return None
-    return _Caller(guard, name)
+    return _GuardedCaller(guard, name)
 
 
-def _stack() -> Iterator[FrameType]:
+def _iter_stack_frames() -> Iterator[FrameType]:
     """Yield the frames of this thread from the inside out, without those of this module."""
     frame = inspect.currentframe()
     while frame is not None:
@@ -206,65 +210,67 @@ def _stack() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def _is_exempt() -> bool:
-    for frame in _stack():
+def _is_called_from_exempt_module() -> bool:
+    for frame in _iter_stack_frames():
         module = f"{frame.f_globals.get('__name__')}."
         if module.startswith(_EXEMPT_MODULES + _CALLING_MODULES):
             return module.startswith(_EXEMPT_MODULES)
     return False
 
 
-def _location() -> str:
-    """Name the innermost line of the application on the stack, if there is one."""
-    for frame in _stack():
+def _format_call_site() -> str:
+    """Return " in file:line" for the application's innermost stack frame, or "" if none."""
+    for frame in _iter_stack_frames():
         file = frame.f_code.co_filename
-        if not file.startswith(("<", *INSTALLED)):
+        if not file.startswith(("<", *LIBRARY_PATHS)):
             return f" in {file.removeprefix(os.getcwd() + os.sep)}:{frame.f_lineno}"  # noqa: PTH109
     return ""
 
 
-def _guarded(describe: Describe, function: Any) -> Any:
+def _wrap_with_guard(describe: CallDescriber, function: Any) -> Any:
     @wraps(function)
     def call(*arguments: Any, **options: Any) -> Any:
-        caller = _caller()
+        caller = _find_guarded_caller()
         if caller is not None and (operation := describe(arguments)):
-            caller.guard.check(caller.agent, operation)
+            caller.guard.check_call_allowed(caller.agent, operation)
         return function(*arguments, **options)
 
     return call
 
 
-def _passing_to_thread(start: Any) -> Any:
+def _wrap_thread_start(start: Any) -> Any:
     @wraps(start)
     def call(thread: Any) -> None:
-        if (caller := _caller()) is not None:
-            thread.run = partial(_run_for, caller, thread.run)
+        if (caller := _find_guarded_caller()) is not None:
+            thread.run = partial(_run_as_caller, caller, thread.run)
         start(thread)
 
     return call
 
 
-def _passing_to_pool(submit: Any) -> Any:
+def _wrap_pool_submit(submit: Any) -> Any:
     @wraps(submit)
     def call(pool: Any, function: Any, /, *arguments: Any, **options: Any) -> Any:
-        if (caller := _caller()) is not None:
-            function = partial(_run_for, caller, function)
+        if (caller := _find_guarded_caller()) is not None:
+            function = partial(_run_as_caller, caller, function)
         with unguarded():  # A thread that the pool starts now will also work for other callers.
             return submit(pool, function, *arguments, **options)
 
     return call
 
 
-def _run_for(caller: _Caller, function: Any, /, *arguments: Any, **options: Any) -> Any:
-    with _in_scope(caller):
+def _run_as_caller(
+    caller: _GuardedCaller, function: Any, /, *arguments: Any, **options: Any
+) -> Any:
+    with _use_call_scope(caller):
         return function(*arguments, **options)
 
 
-_wrappers: Final = Wrappers(
+_wrappers: Final = FunctionPatcher(
     {
-        **{target: partial(_guarded, describe) for target, describe in TARGETS.items()},
-        "threading:Thread.start": _passing_to_thread,
-        "concurrent.futures.thread:ThreadPoolExecutor.submit": _passing_to_pool,
+        **{target: partial(_wrap_with_guard, describe) for target, describe in TARGETS.items()},
+        "threading:Thread.start": _wrap_thread_start,
+        "concurrent.futures.thread:ThreadPoolExecutor.submit": _wrap_pool_submit,
         "logging:Logger.handle": unguarded(),
     }
 )

@@ -5,12 +5,12 @@ next record. Only a reader that lags behind another one of the same partition co
 other's position: an offset is committed only when *all* effects of the records below it, and none
 of those above, are in the epoch (INV-EPOCH-2, INV-EPOCH-3).
 
-Example: a reader has come to its limit in a long batch of partition 0. Behind that waits a batch of
-partition 1, of which another reader has read more. If it did not put the first batch back
-(`Cursor.passes_on`), the gate would wait for ever.
+Example: a reader has reached its limit in a long batch of partition 0. Next in its queue is a batch
+of partition 1, in which another reader is further ahead. If it did not requeue the first batch
+(`Cursor.requeue_if_at_limit`), the gate would wait for ever.
 
-Positions count, and not Faust's acknowledgement of single messages: that costs time per record, and
-has committed past records that were still in progress (faust-streaming #606).
+Commits use cursor positions instead of Faust's per-message acknowledgement, which costs time per
+record and has committed past records that were still in progress (faust-streaming #606).
 
 An epoch always waits for the records in flight, however long an agent awaits. So no record is being
 processed while callbacks run or a transaction commits (INV-EPOCH-9), and no record spans two
@@ -34,27 +34,32 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from onceflow.engine.clients.components import components_of
 from onceflow.engine.execution.engine_loop import EngineLoop
-from onceflow.engine.execution.stream_reader import Batch, Blamed, Reader, Suspected
+from onceflow.engine.execution.stream_reader import (
+    FailureOffsetRange,
+    FailureSuspects,
+    InFlightBatch,
+    StreamReader,
+)
 from onceflow.errors import invariant
-from onceflow.ids import Partition, Stamp
+from onceflow.ids import AttemptId, Partition
 
 if TYPE_CHECKING:
     from faust.types import AppT
 
-    from onceflow.engine.execution.savepoints import Undo
+    from onceflow.engine.execution.savepoints import UndoLog
 
 
-_NO_BOUND = 2**63 - 1
+_NO_LIMIT = 2**63 - 1
 
 
 @dataclass(slots=True, eq=False)
-class EpochFate:
+class EpochAbortFlag:
     """Whether an epoch was aborted, so that its records are processed again."""
 
     is_aborted: bool = False
 
 
-class Waiters:
+class ReaderWaitQueue:
     """Readers that wait for records; each call of `wake_one` ends one wait."""
 
     __slots__ = ("_futures",)
@@ -88,8 +93,8 @@ class Waiters:
 
 
 @dataclass(slots=True, eq=False)
-class Collected:
-    """Records of one partition that a ``take()`` collected and has not handed out: still unread.
+class CollectedRecords:
+    """The records of one partition that ``take()`` has collected. They count as unread.
 
     ``due_s`` is the loop time at which the list is handed out although it is incomplete.
     Invariant: ``records`` (batches with indexes, in order) is never empty while a cursor has it.
@@ -97,7 +102,7 @@ class Collected:
 
     partition: Partition
     due_s: float
-    records: list[tuple[Batch, int]] = field(default_factory=list)
+    records: list[tuple[InFlightBatch, int]] = field(default_factory=list)
 
     @property
     def offset(self) -> int:
@@ -125,45 +130,46 @@ class Cursor:
         readers: the current iterations.
         unacknowledged: records of ``noack()`` streams whose reader took the next one without
             finishing them: (partition, offset) to batch, oldest first.
-        has_rested: whether a reader had nothing left to read since the gate opened.
-        resting: partitions whose next record failed, and is tried again after a wait; or in which
-            another reader goes first. Here they are only read as far as a closing gate asks for.
-        first_until_s: until when it reads before the other readers of a partition: while its
-            records fail, or take long. So a record that fails has had no effects anywhere.
-        followers: the readers that wait until this one has read what it has of a partition; see
-            `lockstep.order`.
+        was_idle: whether a reader had nothing left to read since the gate opened.
+        paused: partitions whose next record waits for a retry, or in which another reader has
+            priority. This cursor reads them only as far as a closing gate requires.
+        first_until_s: until when this cursor has priority over the other readers of a partition,
+            because its records fail or are slow. A failing record then has no effects in other
+            agents.
+        followers: the readers that wait until this one has read its queued records of a partition;
+            see `reader_lockstep.make_readers_wait_for_priority`.
         is_awaited: whether another reader waits for the records that a ``take()`` has collected.
     """
 
     gate: Gate
-    finished: Callable[[Batch], None]
-    batches: deque[Batch] = field(default_factory=deque)
-    batch: Batch | None = None
+    on_batch_finished: Callable[[InFlightBatch], None]
+    batches: deque[InFlightBatch] = field(default_factory=deque)
+    batch: InFlightBatch | None = None
     index: int = 0
     in_progress: int = 0
     done: dict[Partition, int] = field(default_factory=dict)
     errors: deque[BaseException] = field(default_factory=deque)
-    waiters: Waiters = field(default_factory=Waiters)
-    collected: list[Collected] = field(default_factory=list)
+    waiters: ReaderWaitQueue = field(default_factory=ReaderWaitQueue)
+    collected: list[CollectedRecords] = field(default_factory=list)
     taken: dict[Partition, int] = field(default_factory=dict)
-    begun: dict[Batch, int] = field(default_factory=dict)
+    begun: dict[InFlightBatch, int] = field(default_factory=dict)
     owner: str = ""
-    readers: list[Reader] = field(default_factory=list)
-    unacknowledged: dict[tuple[Partition, int], Batch] = field(default_factory=dict)
-    has_rested: bool = False
-    resting: set[Partition] = field(default_factory=set[Partition])
+    readers: list[StreamReader] = field(default_factory=list)
+    unacknowledged: dict[tuple[Partition, int], InFlightBatch] = field(default_factory=dict)
+    was_idle: bool = False
+    paused: set[Partition] = field(default_factory=set[Partition])
     first_until_s: float = 0.0
     followers: dict[Partition, list[Cursor]] = field(default_factory=dict[Any, Any])
     is_awaited: bool = False
 
-    def push(self, batch: Batch) -> None:
+    def push(self, batch: InFlightBatch) -> None:
         """Append a batch and wake one reader."""
         # A reader that joined late begins here: for it, the queued records are the first ones.
         self.done.setdefault(batch.partition, batch.run.offsets[0])
         self.batches.append(batch)
-        if self.gate.closed and self._is_asked(batch):
+        if self.gate.closed and self._is_reply_awaited(batch):
             # The first records of a partition: it had no position when the gate set its limits.
-            limit(self.gate, batch.partition)
+            set_drain_limit(self.gate, batch.partition)
         self.waiters.wake_one()
 
     def throw(self, error: BaseException) -> None:
@@ -171,8 +177,8 @@ class Cursor:
         self.errors.append(error)
         self.waiters.wake_one()
 
-    async def next_batch(self) -> Batch:
-        """Return the batch to read from; wait for one. ``index`` is its next record.
+    async def next_batch(self) -> InFlightBatch:
+        """Wait for a batch to read from, and return it. ``index`` is then its next record.
 
         Raises:
             BaseException: whatever was thrown into the channel, such as StopAsyncIteration.
@@ -181,130 +187,137 @@ class Cursor:
             batch = self.ready_batch()
             if batch is not None:
                 return batch
-            self.gate.rests(self)
+            self.gate.mark_reader_idle(self)
             await self.waiters.wait()
 
-    def ready_batch(self) -> Batch | None:
-        """Return the batch to read from if there is one; raises as `next_batch`."""
+    def ready_batch(self) -> InFlightBatch | None:
+        """Return the batch to read from, or None. Raises the same errors as `next_batch`."""
         if self.errors:
             raise self.errors.popleft()
         if self.batch is None and self.followers:
-            self._let_follow()
+            self._resume_waiting_readers()
         if self.batch is None and self.batches:
-            self.batch = self._next()
-            while self.batch is not None and self._passes_by(self.batch):
+            self.batch = self._pop_readable_batch()
+            while self.batch is not None and self._skip_if_excluded(self.batch):
                 self.begun.pop(self.batch, None)
-                self.finish(self.batch)
-                self.batch = self._next() if self.batches else None
+                self.finish_batch(self.batch)
+                self.batch = self._pop_readable_batch() if self.batches else None
             if self.batch is not None:
                 self.index = self.begun.pop(self.batch, 0)
         return self.batch
 
-    def _passes_by(self, batch: Batch) -> bool:
-        """Return whether this subscription skips a batch; end a record that it gave up."""
-        if batch.stamp is not self.gate.stamp:
+    def _skip_if_excluded(self, batch: InFlightBatch) -> bool:
+        """Return whether this subscription skips the batch.
+
+        The gate's callbacks are notified if the record is misrouted, has exhausted its retries or
+        lacks an event time.
+        """
+        if batch.attempt_id is not self.gate.attempt_id:
             return False
         if batch.belongs_to is not None:
-            self.gate.strayed(batch)
+            self.gate.on_misrouted(batch)
         elif batch.only and self.owner not in batch.only:
             return True  # Even if it exhausted its retries before its version became a standby.
-        elif self.owner in batch.given_up:
-            self.gate.given_up(batch, self.owner)
+        elif self.owner in batch.exhausted_by:
+            self.gate.on_exhausted(batch, self.owner)
         elif batch.run.untimed and batch.run.offsets[0] in batch.run.untimed:
-            self.gate.untimed(batch, self.owner)
+            self.gate.on_missing_time(batch, self.owner)
         else:
             return False
         # That was an effect: its epoch needs all earlier records, also those that a take() holds.
         self.taken[batch.partition] = batch.next_offset
         return True
 
-    def _next(self) -> Batch | None:
+    def _pop_readable_batch(self) -> InFlightBatch | None:
         """Remove and return the first queued batch that may be read now."""
         only, closed = self.gate.only, self.gate.closed
-        if only is None and not closed and not self.resting:
+        if only is None and not closed and not self.paused:
             return self.batches.popleft()
         for batch in self.batches:
-            if batch.partition in self.resting and not self._is_behind(batch):
+            if batch.partition in self.paused and not self._is_needed_for_drain(batch):
                 continue
             is_open = only is None or batch.partition in only
-            if not (is_open or self._is_asked(batch) or self._is_behind(batch)):
+            if not (is_open or self._is_reply_awaited(batch) or self._is_needed_for_drain(batch)):
                 continue
-            if not closed or self._is_behind(batch):
+            if not closed or self._is_needed_for_drain(batch):
                 self.batches.remove(batch)
                 return batch
         return None
 
-    def _is_asked(self, batch: Batch) -> bool:
-        return batch.partition.topic in self.gate.asked
+    def _is_reply_awaited(self, batch: InFlightBatch) -> bool:
+        return batch.partition.topic in self.gate.awaited_topics
 
-    def _is_behind(self, batch: Batch) -> bool:
-        """Return whether the closing gate waits for records of a queued batch."""
+    def _is_needed_for_drain(self, batch: InFlightBatch) -> bool:
+        """Return whether a queued batch has records that must be read before the commit."""
         limit = self.gate.limits.get(batch.partition)
         return limit is not None and batch.run.offsets[self.begun.get(batch, 0)] < limit
 
-    def set_aside(self, only: frozenset[Partition] | None) -> None:
-        """Put the current batch back if its partition rests, or is not in ``only``."""
+    def requeue_if_blocked(self, only: frozenset[Partition] | None) -> None:
+        """Requeue the current batch if its partition is paused or excluded; wake the readers."""
         partition = None if self.batch is None else self.batch.partition
         if self.batch is not None and (
-            partition in self.resting or (only is not None and partition not in only)
+            partition in self.paused or (only is not None and partition not in only)
         ):
-            self._put_back(self.batch)
+            self._requeue_batch(self.batch)
         self.waiters.wake_all()
 
-    def _let_follow(self) -> None:
+    def _resume_waiting_readers(self) -> None:
         unread = {each.partition for each in (*self.batches, *self.collected)}
         for partition in self.followers.keys() - unread:
             for each in self.followers.pop(partition):
-                each.resting.discard(partition)
+                each.paused.discard(partition)
                 each.waiters.wake_all()
 
-    def passes_on(self, batch: Batch) -> bool:
-        """Put a batch back that reached its limit if the closing gate waits for a queued one."""
+    def requeue_if_at_limit(self, batch: InFlightBatch) -> bool:
+        """Put the current batch back if the commit needs records of another batch instead.
+
+        Return whether the batch was put back.
+        """
         limit = self.gate.limits.get(batch.partition)
         if limit is not None and batch.run.offsets[self.index] < limit:
             return False
-        if not any(self._is_behind(queued) for queued in self.batches):
+        if not any(self._is_needed_for_drain(queued) for queued in self.batches):
             return False
-        self._put_back(batch)
+        self._requeue_batch(batch)
         return True
 
-    def _put_back(self, batch: Batch) -> None:
+    def _requeue_batch(self, batch: InFlightBatch) -> None:
         self.begun[batch] = self.index
         self.batches.appendleft(batch)
         self.batch = None
 
-    def give_back(self, parts: list[Batch]) -> None:
-        """Queue parts of a batch again, in order, that a reader got and has done nothing with."""
+    def requeue_unprocessed(self, parts: list[InFlightBatch]) -> None:
+        """Requeue, in order, the parts of a batch that a reader received but did not process."""
         if self.batch is not None:
-            self._put_back(self.batch)
+            self._requeue_batch(self.batch)
         self.batches.extendleft(reversed(parts))
         self.begun.update(dict.fromkeys(parts, 0))
 
-    def finish(self, batch: Batch) -> None:
+    def finish_batch(self, batch: InFlightBatch) -> None:
         """Record that all of ``batch`` was handed out, or is held by a ``take()``."""
         self.batch = None
         done = self.done.get(batch.partition, 0)
         self.done[batch.partition] = max(done, batch.next_offset)  # more, if it was given back
-        self._release(batch)
+        self._release_batch(batch)
 
-    def drop(self, batch: Batch) -> None:
-        """Drop a stale batch: of an aborted attempt or a lost partition."""
+    def drop_batch(self, batch: InFlightBatch) -> None:
+        """Drop a batch that belongs to an aborted attempt or a lost partition."""
         if self.batch is batch:
             self.batch = None
-            self._release(batch)
+            self._release_batch(batch)
 
-    def _release(self, batch: Batch) -> None:
+    def _release_batch(self, batch: InFlightBatch) -> None:
         batch.readers_left -= 1
         if batch.readers_left == 0:
-            self.finished(batch)
+            self.on_batch_finished(batch)
 
-    def position(self, partition: Partition) -> int | None:
+    def get_position(self, partition: Partition) -> int | None:
         """Return the next offset to hand out; None if this cursor does not read the partition."""
-        begun = self._begun_at(partition)
+        begun = self._find_first_unread(partition)
         return self.done.get(partition) if begun is None else begun
 
-    def _begun_at(self, partition: Partition) -> int | None:
-        """Return the first unread offset of batches that were begun; None if there are none."""
+    def _find_first_unread(self, partition: Partition) -> int | None:
+        """Return the first unread offset in the partition's partly read batches, or None."""
         held = [h.offset for h in self.collected if h.partition == partition]
         if held:
             return min(held)
@@ -318,10 +331,10 @@ class Cursor:
     def is_behind(self, partition: Partition, limit: int) -> bool:
         """Return whether records below ``limit`` are unread here.
 
-        Offsets have gaps: one reader may stand at the offset after a batch, and another one at the
-        first record of the next batch. Both have read the same.
+        Offsets have gaps: one reader may be at the offset after a batch, and another one at the
+        first record of the next batch. Both have then read the same records.
         """
-        begun = self._begun_at(partition)
+        begun = self._find_first_unread(partition)
         if begun is not None:
             return begun < limit
         done = self.done.get(partition)
@@ -330,49 +343,51 @@ class Cursor:
         queued = next((b for b in self.batches if b.partition == partition), None)
         return queued is None or queued.run.offsets[0] < limit
 
-    def acknowledge(self, batch: Batch, index: int) -> None:
+    def acknowledge(self, batch: InFlightBatch, index: int) -> None:
         """Count a record as finished."""
         loop = self.gate.loop
-        if get_ident() != loop.thread_id and loop.is_elsewhere:
+        if get_ident() != loop.thread_id and loop.is_other_thread:
             loop.post(partial(self.acknowledge, batch, index))
             return
         if self.unacknowledged:
             self.unacknowledged.pop((batch.partition, batch.run.offsets[index]), None)
-        if batch.stamp is self.gate.stamp:
+        if batch.attempt_id is self.gate.attempt_id:
             self.in_progress -= 1
-            self.gate.progressed()
+            self.gate.signal_progress()
 
     def reset(self) -> None:
         """Forget all batches and positions, because the attempt was aborted."""
-        begun = {b.partition for b in self.unfinished()} | {h.partition for h in self.collected}
-        self.leave(frozenset(self.done) | begun)
+        begun = {b.partition for b in self.list_unfinished_batches()} | {
+            h.partition for h in self.collected
+        }
+        self.drop_partitions(frozenset(self.done) | begun)
         self.unacknowledged.clear()
-        self.resting.clear()
+        self.paused.clear()
         self.in_progress = 0
 
-    def leave(self, partitions: frozenset[Partition]) -> None:
+    def drop_partitions(self, partitions: frozenset[Partition]) -> None:
         """Forget the batches and positions of partitions."""
-        dropped = [b for b in self.unfinished() if b.partition in partitions]
+        dropped = [b for b in self.list_unfinished_batches() if b.partition in partitions]
         self.batches = deque(b for b in self.batches if b.partition not in partitions)
         if self.batch is not None and self.batch.partition in partitions:
             self.batch = None
-        self.resting -= partitions
+        self.paused -= partitions
         for partition in partitions:
             self.done.pop(partition, None)
             self.taken.pop(partition, None)
         self.collected = [h for h in self.collected if h.partition not in partitions]
         for batch in dropped:
             self.begun.pop(batch, None)
-            self._release(batch)
-        self._let_follow()
+            self._release_batch(batch)
+        self._resume_waiting_readers()
 
-    def unfinished(self) -> list[Batch]:
+    def list_unfinished_batches(self) -> list[InFlightBatch]:
         """Return the batches with unread records."""
         return [*([self.batch] if self.batch is not None else []), *self.batches]
 
 
-class Waited(NamedTuple):
-    """Why the closing gate waits for one subscription: it has records in progress, or lags behind.
+class DrainBlocker(NamedTuple):
+    """A subscription that delays the drain, because it lags or has records in progress.
 
     ``behind`` has the present and the required position of each partition in which it lags.
     """
@@ -383,42 +398,47 @@ class Waited(NamedTuple):
 
 
 class Gate:
-    """Opens and closes all cursors together.
+    """Pauses and resumes the delivery of records to all agents, so that an epoch can commit.
 
     Fields:
-        asked: topics from which records in progress await a reply, with the number of these
-            records. These topics are read even while the gate closes.
+        awaited_topics: topics from which records in progress await a reply, with the number of
+            these records. These topics are read even while the gate closes.
         closed: checked by streams before every record.
-        fate: of the open epoch, for values that its records put on channels in memory.
-        finished: called with each batch that all its readers have read.
-        given_up: called with a record's batch when an agent that gave it up comes to it.
-        left: per partition how far subscriptions that ended during this epoch have read.
-        left_out: records that were given up, or are tried again: the epoch has no rows of them.
+        abort_flag: whether the open epoch was aborted, for values that its records put on in-memory
+            channels.
+        on_batch_finished: called with each batch that all its readers have read.
+        on_exhausted: called with a record's batch when an agent that exhausted its retries reaches
+            it.
+        closed_cursor_offsets: per partition how far subscriptions that ended during this epoch have
+            read.
+        excluded_records: records that were skipped, dead-lettered or are being retried. Their sink
+            rows are dropped.
         is_committing: true from the request to commit until the next epoch opens.
         is_punctuating: whether callbacks are running between two records; see `punctuation`.
         limits: while closed, per partition the position that every reader has to reach. Partitions
             of which nothing was read have none.
         opened: set while the gate is open.
-        partitions: those of this worker when the gate was closed.
+        partitions: the partitions that this worker owned when the gate was closed.
         progress: set when a reader has nothing to read, or came closer to the limits.
-        stamp: the present (assignment, attempt); a batch with another one is dropped.
+        attempt_id: the present (assignment, attempt); a batch with another one is dropped.
         rejected: why an effect of the present attempt was rejected, if one was. Such an attempt is
             never committed (INV-EPOCH-8).
         loop: the worker's event loop, on which calls from other threads run.
-        rested: called with a cursor whose reader has nothing left to read.
-        strayed: called with the batch of a record that belongs to another partition, by each of its
-            readers.
+        on_reader_idle: called with a cursor whose reader has nothing left to read.
+        on_misrouted: called with the batch of a record that belongs to another partition, by each
+            of its readers.
         targets: positions that the epoch must reach before it ends (records tried alone).
-        undo: of the actor that runs at this moment, if its agent has failed lately; else None.
-        untimed: called with the batch of a record without event time, by each of its readers.
-        only: partitions that may be read in this epoch; None is all.
+        undo: the savepoints of the running actor if its agent failed recently; otherwise None.
+        on_missing_time: called with the batch of a record without event time, by each of its
+            readers.
+        only: the partitions that may be read in this epoch; None allows all.
     """
 
-    def __init__(self, stamp: Stamp) -> None:
+    def __init__(self, attempt_id: AttemptId) -> None:
         self.closed = True
-        self.asked: dict[str, int] = {}
-        self.left: dict[Partition, int] = {}
-        self.left_out: set[Any] = set()
+        self.awaited_topics: dict[str, int] = {}
+        self.closed_cursor_offsets: dict[Partition, int] = {}
+        self.excluded_records: set[Any] = set()
         self.is_committing = False
         self.is_punctuating = False
         self.limits: dict[Partition, int] = {}
@@ -427,15 +447,15 @@ class Gate:
         self.targets: dict[Partition, int] = {}
         self.only: frozenset[Partition] | None = None
         self.cursors: list[Cursor] = []
-        self.fate = EpochFate()
-        self.finished: Callable[[Batch], None] = _ignore
-        self.given_up: Callable[[Batch, str], None] = _ignore
+        self.abort_flag = EpochAbortFlag()
+        self.on_batch_finished: Callable[[InFlightBatch], None] = _noop_batch_callback
+        self.on_exhausted: Callable[[InFlightBatch, str], None] = _noop_batch_callback
         self.rejected: BaseException | None = None
-        self.rested: Callable[[Cursor], None] = _nothing
-        self.strayed: Callable[[Batch], None] = _ignore
-        self.undo: Undo | None = None
-        self.untimed: Callable[[Batch, str], None] = _ignore
-        self.stamp = stamp
+        self.on_reader_idle: Callable[[Cursor], None] = _noop_cursor_callback
+        self.on_misrouted: Callable[[InFlightBatch], None] = _noop_batch_callback
+        self.undo: UndoLog | None = None
+        self.on_missing_time: Callable[[InFlightBatch, str], None] = _noop_batch_callback
+        self.attempt_id = attempt_id
         self.opened = asyncio.Event()
         self.progress = asyncio.Event()
 
@@ -448,93 +468,96 @@ class Gate:
         if cursor in self.cursors:
             self.cursors.remove(cursor)
             for partition in cursor.done:
-                position = cursor.position(partition)
+                position = cursor.get_position(partition)
                 if position is not None:
-                    self.left[partition] = max(self.left.get(partition, 0), position)
-            self.progressed()
+                    self.closed_cursor_offsets[partition] = max(
+                        self.closed_cursor_offsets.get(partition, 0), position
+                    )
+            self.signal_progress()
 
     def close(
         self, partitions: Collection[Partition], read: Iterable[Partition] | None = None
     ) -> None:
-        """Stop all readers before their next record; set the limits up to which laggards read.
+        """Stop all readers before their next record. A reader that lags behind another reader of
+        its partition may first catch up.
 
         Args:
-            partitions: of this worker.
-            read: those of which anything was read in the epoch; None for all.
+            partitions: all partitions of this worker.
+            read: the partitions from which the epoch has read; None for all.
         """
         self.closed = True
         self.opened.clear()
         self.limits, self.partitions = {}, partitions
-        moved = partitions if read is None else {*read, *self.targets, *self.left}
-        for partition in partitions if self.asked else moved:
+        moved = partitions if read is None else {*read, *self.targets, *self.closed_cursor_offsets}
+        for partition in partitions if self.awaited_topics else moved:
             if partition in partitions:
-                limit(self, partition)
+                set_drain_limit(self, partition)
         for cursor in self.cursors:
-            if cursor.collected or cursor.resting:
-                # A `take()` that holds records must notice that the gate closes, and so must who
-                # has to follow another reader.
+            if cursor.collected or cursor.paused:
+                # A `take()` that holds records must notice that the gate closes, and so must a
+                # reader that waits for another one.
                 cursor.waiters.wake_all()
         self.progress.set()
 
     @contextmanager
-    def answering(self, topic: str) -> Generator[None]:
+    def awaiting_reply(self, topic: str) -> Generator[None]:
         """Keep ``topic`` readable inside the block, in which a record awaits a reply from it.
 
         Otherwise a closing gate would deadlock: it waits for the record, the record for the reply.
         """
-        self.asked[topic] = self.asked.get(topic, 0) + 1
-        self._limit_again(topic)
+        self.awaited_topics[topic] = self.awaited_topics.get(topic, 0) + 1
+        self._recompute_drain_limits(topic)
         try:
             yield
         finally:
-            self.asked[topic] -= 1
-            if not self.asked[topic]:
-                del self.asked[topic]
-                self._limit_again(topic)
+            self.awaited_topics[topic] -= 1
+            if not self.awaited_topics[topic]:
+                del self.awaited_topics[topic]
+                self._recompute_drain_limits(topic)
 
-    def _limit_again(self, topic: str) -> None:
+    def _recompute_drain_limits(self, topic: str) -> None:
         for partition in [p for p in self.partitions if p.topic == topic]:
-            limit(self, partition)
+            set_drain_limit(self, partition)
         if self.closed:
             # Wake readers and `wait_drained`, so that they see the new limits.
             self.opened.set()
             self.opened.clear()
             for cursor in self.cursors:
                 cursor.waiters.wake_all()
-            self.progressed()
+            self.signal_progress()
 
-    def only_read(self, only: frozenset[Partition] | None) -> None:
+    def restrict_reading(self, only: frozenset[Partition] | None) -> None:
         """Restrict reading to these partitions (None: all). The gate must be drained."""
         if only is None and self.only is None:
             return
         self.only = only
         for cursor in self.cursors:
-            cursor.set_aside(only)
+            cursor.requeue_if_blocked(only)
 
     def open(self) -> None:
-        """Let all readers go on."""
+        """Resume all readers."""
         self.is_committing = False
         self.limits = {}
-        self.left = {}
+        self.closed_cursor_offsets = {}
         self.closed = False
         self.opened.set()
         for cursor in self.cursors:
-            cursor.has_rested = False
-            cursor.set_aside(None)
+            cursor.was_idle = False
+            cursor.requeue_if_blocked(None)
 
-    def rests(self, cursor: Cursor) -> None:
+    def mark_reader_idle(self, cursor: Cursor) -> None:
         """Record that a reader has nothing left to read."""
-        cursor.has_rested = True
+        cursor.was_idle = True
         self.progress.set()
-        self.rested(cursor)
+        self.on_reader_idle(cursor)
 
-    def progressed(self) -> None:
+    def signal_progress(self) -> None:
         """Signal that a reader finished a record or stopped; cheap while the gate is open."""
         if self.closed:
             self.progress.set()
 
     def is_drained(self) -> bool:
-        """Return whether no record is in progress and all readers have reached the limits."""
+        """Return whether no record is in flight, and all readers are at the offsets to commit."""
         if self.is_punctuating:
             return False
         for cursor in self.cursors:
@@ -544,80 +567,86 @@ class Gate:
                 return False
         return True
 
-    def waited_for(self) -> list[Waited]:
-        """Return per subscription the reason why the closing gate is not drained."""
-        found: list[Waited] = []
+    def list_drain_blockers(self) -> list[DrainBlocker]:
+        """Return the subscriptions that the next commit is still waiting for."""
+        found: list[DrainBlocker] = []
         for cursor in self.cursors:
             behind = {
-                partition: (cursor.position(partition), limit)
+                partition: (cursor.get_position(partition), limit)
                 for partition, limit in self.limits.items()
                 if cursor.is_behind(partition, limit)
             }
             if cursor.in_progress or behind:
-                found.append(Waited(cursor.owner, cursor.in_progress, behind))
+                found.append(DrainBlocker(cursor.owner, cursor.in_progress, behind))
         return found
 
-    def unacknowledged(self) -> Suspected | None:
+    def find_unacknowledged_record(self) -> FailureSuspects | None:
         """Return the oldest record of this attempt that a ``noack()`` reader left unfinished."""
         for cursor in self.cursors:
             for place, batch in cursor.unacknowledged.items():
-                if batch.stamp is self.stamp:
-                    return Suspected(cursor.owner, self.stamp, Blamed.one(*place))
+                if batch.attempt_id is self.attempt_id:
+                    return FailureSuspects(
+                        cursor.owner, self.attempt_id, FailureOffsetRange.from_offset(*place)
+                    )
         return None
 
-    def admitted(self, batch: Batch) -> int:
-        """Return the index behind the last record of ``batch`` that the closing gate admits."""
+    def find_admitted_end(self, batch: InFlightBatch) -> int:
+        """Return the index up to which ``batch`` may still be read before the commit."""
         limit = self.limits.get(batch.partition)
         offsets = batch.run.offsets
         return bisect_left(offsets, limit) if limit is not None else len(offsets)
 
     async def wait_drained(self) -> None:
-        """Wait until `is_drained`; the caller bounds the time."""
+        """Wait until `is_drained`; the caller applies the timeout."""
         while not self.is_drained():
             self.progress.clear()
             await self.progress.wait()
 
-    async def admits(self, cursor: Cursor, batch: Batch) -> bool:
-        """Return whether the next record of ``batch`` may be handed out while the gate is closed.
+    async def wait_for_admission(self, cursor: Cursor, batch: InFlightBatch) -> bool:
+        """Return whether the next record of ``batch`` may be processed while the gate is closed.
 
-        After False the reader must ask its cursor for a batch again: this one was stale, was put
-        back in favour of one that the gate waits for, or the gate has opened.
+        Before returning False, the call may wait for the gate to open. After False, the reader must
+        ask its cursor for a batch again. This batch may be stale, or may have been put back in
+        favour of another.
         """
-        if batch.stamp is not self.stamp:
-            cursor.drop(batch)
+        if batch.attempt_id is not self.attempt_id:
+            cursor.drop_batch(batch)
             return False
-        if cursor.passes_on(batch):
+        if cursor.requeue_if_at_limit(batch):
             return False
         limit = self.limits.get(batch.partition)
         if limit is not None and batch.run.offsets[cursor.index] < limit:
             return True
-        self.progressed()
+        self.signal_progress()
         await self.opened.wait()
         return False
 
-    def committable(self) -> dict[Partition, int]:
+    def get_commit_offsets(self) -> dict[Partition, int]:
         """Return the offsets to commit. Call it only when drained.
 
-        All readers of a partition then stand at the same position (INV-EPOCH-2, INV-EPOCH-3).
+        All readers of a partition are then at the same position (INV-EPOCH-2, INV-EPOCH-3).
         """
         invariant(self.is_drained(), "INV-EPOCH-2: offsets are taken only when drained")
         return dict(self.limits)
 
 
-def limit(gate: Gate, partition: Partition) -> None:
-    """Set how far a partition is read while closing: without bound if a reply is awaited."""
-    positions = {c: c.position(partition) for c in gate.cursors}
+def set_drain_limit(gate: Gate, partition: Partition) -> None:
+    """Set the offset that all readers of a partition must reach before the commit.
+
+    There is no limit while a record awaits a reply from the partition's topic.
+    """
+    positions = {c: c.get_position(partition) for c in gate.cursors}
     # All readers finish what a `take()` handed out, so that no record below it is left.
     reached = [max(p, c.taken.get(partition, p)) for c, p in positions.items() if p is not None]
-    if partition in gate.left:
-        reached.append(gate.left[partition])
+    if partition in gate.closed_cursor_offsets:
+        reached.append(gate.closed_cursor_offsets[partition])
     if reached:
-        bound = _NO_BOUND if partition.topic in gate.asked else 0
-        gate.limits[partition] = max(*reached, gate.targets.get(partition, 0), bound)
+        floor = _NO_LIMIT if partition.topic in gate.awaited_topics else 0
+        gate.limits[partition] = max(*reached, gate.targets.get(partition, 0), floor)
 
 
 def is_overtaken(cursor: Cursor, partition: Partition, offset: int) -> bool:
-    """Return whether a cursor has handed out, or given up, a record behind this one.
+    """Return whether a cursor has already handled a later record of the partition.
 
     Then the record cannot count as unread: an epoch that ended before it would have the effects of
     later records (INV-EPOCH-3).
@@ -629,15 +658,15 @@ def is_overtaken(cursor: Cursor, partition: Partition, offset: int) -> bool:
     )
 
 
-def restamp(gate: Gate, stamp: Stamp) -> None:
-    """Move unfinished and waiting batches to the attempt ``stamp``."""
-    if stamp == gate.stamp:
+def set_attempt_id(gate: Gate, attempt_id: AttemptId) -> None:
+    """Move the gate and all unfinished batches to a new attempt."""
+    if attempt_id == gate.attempt_id:
         return
-    gate.stamp = stamp
+    gate.attempt_id = attempt_id
     for cursor in gate.cursors:
         held = [batch for each in cursor.collected for batch, _ in each.records]
-        for batch in [*cursor.unfinished(), *held]:
-            batch.stamp = stamp
+        for batch in [*cursor.list_unfinished_batches(), *held]:
+            batch.attempt_id = attempt_id
 
 
 def gate_of(app: AppT) -> Gate:
@@ -645,9 +674,9 @@ def gate_of(app: AppT) -> Gate:
     return components_of(app)[Gate]
 
 
-def _ignore(batch: Batch, agent: str = "") -> None:
+def _noop_batch_callback(batch: InFlightBatch, agent: str = "") -> None:
     del batch, agent
 
 
-def _nothing(cursor: Cursor) -> None:
+def _noop_cursor_callback(cursor: Cursor) -> None:
     del cursor

@@ -1,8 +1,8 @@
-"""What this worker knows of an input partition that it reads.
+"""The worker's state for each input partition.
 
-All of it stands in one `Input`, which goes with the partition. `Intake` has the way of the records;
-each reason why they wait (`HeldBy`) is a rule in a module of its own, and reads and changes the
-`Input` that it is about.
+All of it is in one `InputPartition`, which is discarded when the partition is revoked.
+`RecordIntake` moves the records. Each reason to hold them back (`HoldReason`) is a rule in its own
+module, which reads and updates the `InputPartition`.
 """
 
 from __future__ import annotations
@@ -14,18 +14,24 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
-from onceflow.engine.execution.async_io_results import CallsAhead
-from onceflow.engine.execution.uncommitted_records import EventTimes, Missed, Unfinished
+from onceflow.engine.execution.async_io_results import PartitionAsyncCalls
+from onceflow.engine.execution.uncommitted_records import (
+    BackfillRecords,
+    UncommittedEventTimes,
+    UncommittedRecords,
+)
 from onceflow.ids import Offset, Partition
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import PIECE_RECORDS_FIRST
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.watermark_propagation import Marks
+    from onceflow.decisions.event_time.watermark_propagation import PendingWatermarks
 
 
-class HeldBy(Enum):
-    """Why the first run of a queue waits. The reasons are checked in this order."""
+class HoldReason(Enum):
+    """The reason why the first queued records of a partition are not delivered yet. The reasons are
+    checked in this order.
+    """
 
     TABLES = "the tables of after= are not as far as the records"
     PAUSED = "somebody has paused an agent that reads them"
@@ -36,8 +42,8 @@ class HeldBy(Enum):
     OTHER_VERSION = "another version of the application is not as far, or takes over"
 
 
-class Arrival(NamedTuple):
-    """The arrival time of records: by `TableWaits.process_ms`, and by the clock of the clients."""
+class ArrivalTime(NamedTuple):
+    """The arrival time of records, by `TableWaits.process_ms` and by the monotonic clock."""
 
     process_ms: int
     monotonic_s: float
@@ -45,137 +51,139 @@ class Arrival(NamedTuple):
 
 @dataclass(slots=True)
 class QueuedRun:
-    """Records in a queue.
+    """A run in the queue of an input partition.
 
     Fields:
         run: the records.
-        arrival: when they came.
-        lacking: the schemas that they name and that are not known yet, and agents that were paused
-            when they came.
-        held_by: why they wait. Invariant: TABLES until they are first in their queue.
+        arrival: the time at which the run arrived.
+        lacking: the run's schemas that are not fetched yet, and the agents that were paused when it
+            arrived.
+        held_by: the reason why the run waits. Invariant: TABLES until it is first in its queue.
     """
 
-    run: Run
-    arrival: Arrival
+    run: RecordRun
+    arrival: ArrivalTime
     lacking: set[bytes]
-    held_by: HeldBy = HeldBy.TABLES
+    held_by: HoldReason = HoldReason.TABLES
 
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
-class Input:
-    """An input partition of this worker.
+class InputPartition:
+    """The state of one input partition of this worker.
 
     Fields:
-        queue: the runs that wait, in order.
-        paused_at: where reading goes on, if too much of the partition waits; None if it is read.
-        piece: what all its readers read now, and when they got it (s); see `lockstep`.
-        piece_records: how many records the next piece has.
-        slow: the records of the last slow piece, and how long it took (s).
-        retry: the timer that ends the wait of a record that failed; None while no record waits.
-        failed: how often records failed that have had no effects, by offset and agent.
-        fails_since_ms: when its next record failed first, in Unix time, or None.
-        calls: the calls ahead of agents, by agent.
-        is_refused: whether the partition is not read because a sink does not take its rows.
-        unfinished: records that arrived and are not committed.
+        queue: the runs that wait for delivery, in order.
+        paused_at: the offset at which fetching resumes after backpressure; None while fetching.
+        piece: the slice that all readers are reading, and when they got it (s); see
+            `reader_lockstep`.
+        piece_records: the size of the next slice.
+        slow: the size of the last slow slice, and how long it took (s).
+        retry: the back-off timer of a failed record; None while no record waits for a retry.
+        failed: failure counts of records without effects, by offset and agent.
+        fails_since_ms: when the next record first failed, in Unix time, or None.
+        calls: the async calls, by agent.
+        is_held_by_sink: whether the partition is paused because a sink rejects its rows.
+        unfinished: the records that arrived and are not committed.
         reached: the offset after the last record that arrived.
-        lag: the records that Kafka's client has not handed over, and the age of the oldest of them
-            in seconds; None before the client's first statistics.
-        shown: the same with the records that arrived, as the metrics have it.
-        end_offset: its end, from the client's last statistics.
-        at_end_s: when the client had nothing to fetch, on the monotonic clock.
-        timestamp_ms: of the last record that agents got, as Kafka has it; None before one.
+        lag: the number of records that the Kafka client has not delivered, and the age of the
+            oldest in seconds; None before the client's first statistics.
+        reported_lag: the lag including uncommitted records, as last reported to the metrics.
+        end_offset: the end offset from the client's last statistics.
+        at_end_s: when the client last had nothing to fetch, on the monotonic clock.
+        timestamp_ms: the Kafka timestamp of the last delivered record, or None.
         event_ms: the event time of that record.
-        event_times: of the records of the open epoch, if the app has event time.
-        withheld_ms: its largest event time, until it is known whether the partition follows others.
-        marks: how far the sources are, if the application fills the partition itself.
-        followed_ms: the largest event time that tables have of it, for records with ``after=``.
-        first_end: the end when tables began to follow it.
-        missed: earlier records that new tables lack, until they are committed.
-        moved: progress of what it waits for, as `StandstillWatch` saw it last.
+        event_times: the event times of the open epoch's records, if the app uses event time.
+        withheld_ms: the largest event time, withheld until it is known whether the partition has
+            upstream topics.
+        marks: the progress of upstream topics, if the application writes the partition itself.
+        materialized_ms: the largest event time that materialized tables have read, for ``after=``.
+        first_end: the end offset when tables began to materialize the partition.
+        missed: earlier records to backfill into new tables, until they are committed.
+        moved: the progress of whatever the partition waits for, at the last stall check.
     """
 
     partition: Partition
     queue: deque[QueuedRun] = field(default_factory=deque["QueuedRun"])
     paused_at: Offset | None = None
-    piece: tuple[Run, float] | None = None
+    piece: tuple[RecordRun, float] | None = None
     piece_records: int = PIECE_RECORDS_FIRST
     slow: tuple[int, float] | None = None
     retry: asyncio.TimerHandle | None = None
     failed: dict[tuple[int, str], int] = field(default_factory=dict["tuple[int, str]", int])
     fails_since_ms: int | None = None
-    calls: dict[str, CallsAhead] = field(default_factory=dict[str, "CallsAhead"])
-    is_refused: bool = False
-    unfinished: Unfinished = field(default_factory=Unfinished)
+    calls: dict[str, PartitionAsyncCalls] = field(default_factory=dict[str, "PartitionAsyncCalls"])
+    is_held_by_sink: bool = False
+    unfinished: UncommittedRecords = field(default_factory=UncommittedRecords)
     reached: int = 0
     lag: tuple[int, float] | None = None
-    shown: tuple[int, float] | None = None
+    reported_lag: tuple[int, float] | None = None
     end_offset: int | None = None
     at_end_s: float = float("-inf")
     timestamp_ms: int | None = None
     event_ms: int | None = None
-    event_times: EventTimes = field(default_factory=EventTimes)
+    event_times: UncommittedEventTimes = field(default_factory=UncommittedEventTimes)
     withheld_ms: int | None = None
-    marks: Marks | None = None
-    followed_ms: int | None = None
+    marks: PendingWatermarks | None = None
+    materialized_ms: int | None = None
     first_end: int | None = None
-    missed: Missed | None = None
+    missed: BackfillRecords | None = None
     moved: int | None = None
 
     @property
-    def held_by(self) -> HeldBy | None:
-        """Why its records wait, or None if they do not wait."""
+    def held_by(self) -> HoldReason | None:
+        """The reason why the partition's queued records wait, or None if the queue is empty."""
         return self.queue[0].held_by if self.queue else None
 
     @property
-    def waiting(self) -> int:
-        """How many records wait. It goes through all runs."""
+    def queued_records(self) -> int:
+        """The number of queued records. Iterates over all runs."""
         return sum([len(each.run) for each in self.queue])
 
-    def end_wait(self) -> None:
-        """Let the record that failed be tried again."""
+    def cancel_retry_timer(self) -> None:
+        """Cancel the back-off, so that the failed record can be retried."""
         if self.retry is not None:
             self.retry.cancel()
             self.retry = None
 
 
-class Inputs(dict[Partition, Input]):
-    """The input partitions of this worker. `Input`s are made when they are first asked for.
+class InputPartitions(dict[Partition, InputPartition]):
+    """The input partitions of this worker. Entries are created on first access.
 
     Fields:
-        busy: those with records that are not committed, for whatever goes through them often.
+        busy: the partitions with uncommitted records, for fast iteration.
     """
 
     __slots__ = ("busy",)
 
     def __init__(self) -> None:
         super().__init__()
-        self.busy: dict[Input, None] = {}
+        self.busy: dict[InputPartition, None] = {}
 
-    def __missing__(self, partition: Partition) -> Input:
-        made = self[partition] = Input(partition)
+    def __missing__(self, partition: Partition) -> InputPartition:
+        made = self[partition] = InputPartition(partition)
         return made
 
-    def arrived(self, run: Run) -> Input:
-        """Count the records of a run that the poll thread handed over; return their partition."""
+    def add_run(self, run: RecordRun) -> InputPartition:
+        """Track a polled run as uncommitted, and return its `InputPartition`."""
         at = self[run.partition]
         at.reached = run.offsets[-1] + 1
-        at.unfinished.arrived(run)
+        at.unfinished.add_run(run)
         self.busy[at] = None
         return at
 
-    def committed(self, offsets: Mapping[Partition, int]) -> int:
-        """Return how many records these offsets commit, each counted once."""
+    def discard_committed(self, offsets: Mapping[Partition, int]) -> int:
+        """Discard the records below the committed offsets, and return their number."""
         records = 0
         for at in [*self.busy]:
-            records += at.unfinished.take(offsets.get(at.partition, 0))
+            records += at.unfinished.discard_committed(offsets.get(at.partition, 0))
             if not at.unfinished:
                 del self.busy[at]
         return records
 
-    def leave(self, partitions: Iterable[Partition]) -> None:
-        """Forget partitions that this worker lost, and all that is known of them."""
+    def drop_partitions(self, partitions: Iterable[Partition]) -> None:
+        """Discard the state of partitions that this worker lost."""
         for partition in partitions:
             at = self.pop(partition, None)
             if at is not None:
-                at.end_wait()
+                at.cancel_retry_timer()
                 self.busy.pop(at, None)

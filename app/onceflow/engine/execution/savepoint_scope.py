@@ -1,4 +1,4 @@
-"""Runs an actor so that its records take savepoints (see `undo`) until it next suspends."""
+"""Runs an actor with savepoints (see `savepoints`) that last until it next suspends."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from functools import partial
 from types import coroutine
 from typing import TYPE_CHECKING, Any
 
-from onceflow.engine.execution.savepoints import Undo
+from onceflow.engine.execution.savepoints import UndoLog
 from onceflow.environment import env
 
 if TYPE_CHECKING:
@@ -18,12 +18,17 @@ if TYPE_CHECKING:
 def with_savepoints(
     actor: Awaitable[None], gate: Gate, until_s: float
 ) -> Generator[Any, Any, None]:
-    """Run an actor whose records take savepoints until ``until_s`` on the monotonic clock."""
+    """Run an actor so that the writes and sends of a failed record can be rolled back.
+
+    Savepoints are taken until ``until_s`` on the monotonic clock.
+    """
     steps: Any = actor.__await__()
     resume: Callable[[], Any] = partial(next, steps)
     while True:
         try:
-            awaited = resume() if env.monotonic() > until_s else _step(resume, gate)
+            awaited = (
+                resume() if env.monotonic() > until_s else _resume_with_savepoints(resume, gate)
+            )
         except StopIteration:
             return
         try:
@@ -36,13 +41,13 @@ def with_savepoints(
             resume = partial(steps.throw, error)
 
 
-def _step(resume: Callable[[], Any], gate: Gate) -> Any:
+def _resume_with_savepoints(resume: Callable[[], Any], gate: Gate) -> Any:
     """Run an actor until it suspends. If it raises, its last record keeps its savepoints."""
-    undo = gate.undo = Undo()
+    undo = gate.undo = UndoLog()
     try:
         awaited = resume()
     finally:
         gate.undo = None
         undo.release()
-    undo.keep()
+    undo.make_final()
     return awaited

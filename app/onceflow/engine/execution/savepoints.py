@@ -1,11 +1,12 @@
-"""Takes back what a record wrote and sent before its agent raised, so that no epoch is aborted.
+"""Rolls back a failed record's writes and sends, so that the epoch need not be aborted.
 
 An agent with a bug may fail on every record, and each abort costs all agents the work of an epoch.
 So for a while after a failure, each record of that agent takes a savepoint of a table's partition,
 or of the producer, before it first changes it.
 
 Savepoints last only while the agent runs without a pause. As soon as it waits for something, other
-agents may read its rows and send behind its records; then only an abort takes its effects back.
+agents may read its entries and send records after its own, so that only an abort can undo its
+effects.
 """
 
 from __future__ import annotations
@@ -19,22 +20,22 @@ _Changed = TypeVar("_Changed")
 
 
 class Savepoint(NamedTuple):
-    """A state to which a partition of a table, or a producer, can go back.
+    """A state to which a table partition or a producer can be rolled back.
 
     Fields:
-        roll_back: goes back; returns False if that is no longer possible.
-        release: ends the bookkeeping of changes. `roll_back` still undoes those made before.
+        roll_back: restores the state; returns False if that is no longer possible.
+        release: stops tracking changes. `roll_back` still undoes the changes made before.
     """
 
     roll_back: Callable[[], bool]
     release: Callable[[], None] | None = None
 
 
-class Undo:
+class UndoLog:
     """The savepoints of the last record for which an actor wrote or sent.
 
-    While they hold, the record's ``has_effects`` is this object. Whatever has an effect without a
-    savepoint sets it to True, so an effect that knows nothing of this module is never left behind.
+    While the savepoints are valid, the record's ``has_effects`` is this object. Any effect without
+    a savepoint sets it to True, so that a rollback never misses an effect.
     """
 
     __slots__ = ("_record", "_savepoints")
@@ -43,15 +44,15 @@ class Undo:
         self._record: Any = None
         self._savepoints: dict[Any, Savepoint] = {}
 
-    def before(
+    def prepare_effect(
         self, record: Any, changed: _Changed, savepoint_of: Callable[[_Changed], Savepoint | None]
-    ) -> Undo | bool:
-        """Prepare for an effect of a record; return the record's ``has_effects`` from then on.
+    ) -> UndoLog | bool:
+        """Take a savepoint before a record's effect, and return its new ``has_effects``.
 
         ``savepoint_of`` returns None if the effect cannot be taken back.
         """
         if record is not self._record:
-            self.keep()
+            self.make_final()
             self._record = record
             record.has_effects = self if record.is_untouched else True
         if record.has_effects is self and changed not in self._savepoints:
@@ -62,21 +63,21 @@ class Undo:
         return record.has_effects
 
     def release(self) -> None:
-        """End the bookkeeping, because the actor has stopped."""
+        """Stop tracking changes, because the actor has suspended or ended."""
         for savepoint in self._savepoints.values():
             if savepoint.release is not None:
                 savepoint.release()
 
-    def keep(self) -> None:
-        """Make the effects so far final: only an abort takes them back."""
+    def make_final(self) -> None:
+        """Discard the savepoints. Only an abort can then undo the record's writes and sends."""
         if self._record is not None:
             self.release()
             self._record.has_effects, self._record = True, None
             self._savepoints.clear()
 
     def roll_back(self) -> None:
-        """Take the record's effects back. If it is still touched then, abort the epoch."""
+        """Roll back the record's effects. If any remain, the caller must abort the epoch."""
         env.reach("savepoint_rollback")
         record, savepoints = self._record, [*self._savepoints.values()]
-        self.keep()
+        self.make_final()
         record.has_effects = not all(savepoint.roll_back() for savepoint in savepoints)

@@ -1,4 +1,4 @@
-"""Contains the errors of sensors and tracing, which must not change how records are processed."""
+"""Catches the errors of sensors and tracing, so that they cannot affect record processing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 from onceflow.environment import env
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.safe_text import text_of
+from onceflow.safe_text import format_error
 
 log = EventLogger(__name__)
 
@@ -38,7 +38,7 @@ class SensorGuard:
                 log.warning(
                     LogEvent.SENSOR_FAILED,
                     sensor=self._name,
-                    error=text_of(error).reason,
+                    error=format_error(error).reason,
                     failures=self._failures,
                     exc_info=error,
                 )

@@ -1,4 +1,4 @@
-"""A topic that is read: its codecs, its read position, and why a record cannot be decoded."""
+"""The reading side of a topic: its codecs, its cursor, and explanations of decode errors."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from faust.types.tuples import ConsumerMessage
 
 from onceflow.columns.json_parsing import read_json
 from onceflow.engine.execution.gate import Cursor, gate_of
-from onceflow.engine.serde.json_codec import is_json
-from onceflow.engine.serde.key_codecs import KEY_HEADER, key_in_header
-from onceflow.engine.serde.topic_codecs import Codecs, codecs_of, value_encoder
-from onceflow.engine.serde.typed_codecs import model_reader
-from onceflow.engine.serde.value_encoder import needs_writer, schema_for_sends
+from onceflow.engine.serde.json_codec import is_json_serializer
+from onceflow.engine.serde.key_codecs import KEY_HEADER, decode_key_header
+from onceflow.engine.serde.topic_codecs import TopicCodecs, build_topic_codecs, build_value_encoder
+from onceflow.engine.serde.typed_codecs import get_model_reader
+from onceflow.engine.serde.value_encoder import get_schema_for_sends, needs_topic_value_encoder
 from onceflow.errors import ConfigError
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 
-_OWN = (
+_SCHEMA_METHODS = (
     "loads_value",
     "loads_key",
     "dumps_value",
@@ -35,13 +35,13 @@ _OWN = (
 )
 
 
-def is_stock_schema(schema: Any) -> bool:
-    """Return whether records can be decoded and encoded without calling methods of the schema."""
+def is_default_faust_schema(schema: Any) -> bool:
+    """Return whether a schema overrides none of Faust's encoding and decoding methods."""
     cls = type(schema)
-    return all(getattr(cls, name) is getattr(Schema, name) for name in _OWN)
+    return all(getattr(cls, name) is getattr(Schema, name) for name in _SCHEMA_METHODS)
 
 
-def message_of(app: AppT, run: Run, index: int) -> Message:
+def build_message(app: AppT, run: RecordRun, index: int) -> Message:
     """Return Faust's message object of one record of a run."""
     headers = run.headers[index] if run.headers is not None else ()
     message = ConsumerMessage(
@@ -61,12 +61,12 @@ def message_of(app: AppT, run: Run, index: int) -> Message:
     return message
 
 
-class Messages:
-    """The records of a run as messages; each is made when it is requested."""
+class LazyMessages:
+    """A view of a run as Faust messages, each created on access."""
 
     __slots__ = ("_app", "_run")
 
-    def __init__(self, app: AppT, run: Run) -> None:
+    def __init__(self, app: AppT, run: RecordRun) -> None:
         self._app = app
         self._run = run
 
@@ -74,10 +74,10 @@ class Messages:
         return len(self._run)
 
     def __getitem__(self, index: int) -> Message:
-        return message_of(self._app, self._run, index)
+        return build_message(self._app, self._run, index)
 
 
-_values_of: Callable[[Run], list[bytes | None]] = attrgetter("values")
+_values_of: Callable[[RecordRun], list[bytes | None]] = attrgetter("values")
 
 
 class Subscription(FaustTopic):
@@ -87,14 +87,14 @@ class Subscription(FaustTopic):
 
     def __init__(self, app: AppT, **options: Any) -> None:
         super().__init__(app, **options)
-        self._codecs: Codecs | None = None
-        self.is_stock = is_stock_schema(self.schema)
+        self._codecs: TopicCodecs | None = None
+        self.is_stock = is_default_faust_schema(self.schema)
 
     def _compile_decode(self) -> None:
-        """Compile nothing: streams decode whole batches, without Faust's decoder of messages."""
+        """Do nothing: streams decode records themselves, without Faust's message decoder."""
 
     @property
-    def codecs(self) -> Codecs:
+    def codecs(self) -> TopicCodecs:
         """The functions that decode and encode this topic's keys and values."""
         if self._codecs is None:
             if not self.is_stock:
@@ -105,25 +105,25 @@ class Subscription(FaustTopic):
                     "or table.follow(). No records were processed. Move the decoding into a codec "
                     "(faust.Codec) and pass it as value_serializer=."
                 )
-            self._codecs = codecs_of(self.app, self.schema, str(self))
+            self._codecs = build_topic_codecs(self.app, self.schema, str(self))
         return self._codecs
 
-    def reading(self) -> tuple[Callable[[Any], Any], Callable[[Run], Any]]:
+    def reading(self) -> tuple[Callable[[Any], Any], Callable[[RecordRun], Any]]:
         """Return a function that decodes a value, and one that returns the values of a run."""
         if self.is_stock:
-            model_reader(self.schema.value_type)  # rejects a type that cannot be decoded
+            get_model_reader(self.schema.value_type)  # rejects a type that cannot be decoded
             return self.codecs.decode_value, _values_of
-        return self._load_value, partial(Messages, self.app)
+        return self._load_value, partial(LazyMessages, self.app)
 
     def prepare_value(
         self, value: Any, value_serializer: Any, schema: Any = None, headers: Any = None
     ) -> tuple[Any, Any]:
-        """Encode a value for a send that does not use `codecs`, with objects in the same form."""
-        if is_stock_schema(schema or self.schema):
-            sent = schema_for_sends(self.app, schema or self.schema, str(self))
-            if needs_writer(sent.value_type):
+        """Encode a value on Faust's send path, serializing objects in the same way as `codecs`."""
+        if is_default_faust_schema(schema or self.schema):
+            sent = get_schema_for_sends(self.app, schema or self.schema, str(self))
+            if needs_topic_value_encoder(sent.value_type):
                 serializer = value_serializer or sent.value_serializer
-                encode = value_encoder(self.app, sent.value_type, serializer, str(self))
+                encode = build_value_encoder(self.app, sent.value_type, serializer, str(self))
                 return encode(value), headers
         return super().prepare_value(value, value_serializer, schema, headers)
 
@@ -132,15 +132,15 @@ class Subscription(FaustTopic):
             return None
         return self.schema.loads_value(self.app, message, loads=self.app.serializers.loads_value)
 
-    def key_of(self, run: Run, index: int) -> Any:
+    def key_of(self, run: RecordRun, index: int) -> Any:
         if run.headers is not None:
             for name, header in run.headers[index] or ():
-                key = key_in_header(run.topic, header or b"") if name == KEY_HEADER else None
+                key = decode_key_header(run.topic, header or b"") if name == KEY_HEADER else None
                 if key is not None:
                     return key
         if self.is_stock:
             return (self._codecs or self.codecs).decode_key(run.keys[index])
-        message = message_of(self.app, run, index)
+        message = build_message(self.app, run, index)
         return self.schema.loads_key(self.app, message, loads=self.app.serializers.loads_key)
 
     @property
@@ -148,7 +148,7 @@ class Subscription(FaustTopic):
         """The read position of this subscription, shared by the actors that iterate it."""
         if self._cursor is None:
             gate = gate_of(self.app)
-            self._cursor = Cursor(gate, gate.finished)
+            self._cursor = Cursor(gate, gate.on_batch_finished)
             gate.add(self._cursor)
         return self._cursor
 
@@ -156,8 +156,8 @@ class Subscription(FaustTopic):
     def is_read(self) -> bool:
         return self._cursor is not None
 
-    def read_through(self, cursor: Cursor) -> None:
-        """Use ``cursor``, which does not take part in the epochs (reply topics)."""
+    def use_cursor_outside_epochs(self, cursor: Cursor) -> None:
+        """Read with the given cursor, which commits do not wait for. Reply topics use this."""
         self._cursor = cursor
 
     async def throw(self, exc: BaseException) -> None:
@@ -172,7 +172,7 @@ class Subscription(FaustTopic):
         self.cursor.throw(exc)
 
     def forget_cursor(self) -> None:
-        """Make a new cursor at the next use."""
+        """Create a new cursor at the next use."""
         self._cursor = None
 
     def on_stop_iteration(self) -> None:
@@ -182,13 +182,13 @@ class Subscription(FaustTopic):
         super().on_stop_iteration()
 
 
-def explained(channel: Subscription, value: bytes | None, error: Exception) -> Exception:
+def explain_decode_error(channel: Subscription, value: bytes | None, error: Exception) -> Exception:
     """Return the error with its cause and a remedy, if they are known."""
     message = (
         f"the record is a tombstone (it has no value), and {channel} does not accept tombstones. "
         "Declare the topic with allow_empty=True; the agent then receives None for a tombstone"
         if value is None
-        else _cause(channel, value, error)
+        else _diagnose_decode_error(channel, value, error)
     )
     if message is None:
         return error
@@ -197,14 +197,16 @@ def explained(channel: Subscription, value: bytes | None, error: Exception) -> E
     return explanation
 
 
-def _cause(channel: Subscription, value: bytes, error: Exception) -> str | None:
+def _diagnose_decode_error(channel: Subscription, value: bytes, error: Exception) -> str | None:
     if isinstance(error.__cause__, KeyError) and b'"__faust"' in value:
         return (
             f"the record's __faust field names the class {error.__cause__}, which this application "
             f"does not define; another program wrote the record. Set value_type= on {channel} to "
             "your own Record class with the same fields"
         )
-    if not is_json(channel.schema.value_serializer or channel.app.serializers.value_serializer):
+    if not is_json_serializer(
+        channel.schema.value_serializer or channel.app.serializers.value_serializer
+    ):
         return None
     try:
         document = read_json(value)
@@ -218,11 +220,11 @@ def _cause(channel: Subscription, value: bytes, error: Exception) -> str | None:
         )
     model: Any = channel.schema.value_type
     is_model = isinstance(model, type) and issubclass(model, Record)
-    return _misfit(model, document) if is_model else None
+    return _describe_model_mismatch(model, document) if is_model else None
 
 
-def _misfit(model: Any, document: Any) -> str | None:
-    """Return why a document does not fit a model, or None."""
+def _describe_model_mismatch(model: Any, document: Any) -> str | None:
+    """Describe why a JSON document does not fit a model, or return None if that is unknown."""
     name = model.__name__
     if not isinstance(document, dict):
         return f"{name} expects a JSON object, but the value is {shown(document)}"

@@ -16,21 +16,21 @@ from typing import TYPE_CHECKING, Any
 
 from faust.types import TP, AppT
 
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
 from onceflow.engine.execution.event import RecordEvent, current_record
 from onceflow.engine.execution.sensor_errors import SensorGuard
 from onceflow.environment import env
-from onceflow.safe_text import text_of
+from onceflow.safe_text import format_error
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.gate import Gate
-    from onceflow.engine.execution.stream_reader import Suspected
+    from onceflow.engine.execution.stream_reader import FailureSuspects
     from onceflow.ids import Partition
 
 ABORTED = "the transaction was aborted; its records will be reprocessed"
 
 
-def is_tracing(sensor: Any) -> bool:
+def is_opentelemetry_sensor(sensor: Any) -> bool:
     """Return whether a sensor is Faust's for OpenTelemetry, or derived from it."""
     return any(cls.__name__ == "OpenTelemetrySensor" for cls in type(sensor).__mro__)
 
@@ -41,7 +41,7 @@ class RecordSpan:
 
     Fields:
         span: OpenTelemetry's span; None once it has ended.
-        state: what the sensor returned with the span.
+        state: the state that the sensor returned with the span.
         outer: OpenTelemetry's context before the span became the current one.
         offsets: from the first to the last of the records.
         finished_ns: when the work on the records finished or failed.
@@ -61,12 +61,12 @@ class RecordSpan:
         if self.span is not None and not self.has_failed:
             self.has_failed = True
             self.finish()
-            self.span.set_status(StatusCode.ERROR, text_of(error).reason)
+            self.span.set_status(StatusCode.ERROR, format_error(error).reason)
             self.span.set_attribute("error.type", type(error).__qualname__)
             self.span.record_exception(error, timestamp=self.finished_ns)
 
     def finish(self) -> None:
-        """Note the time at which the work finished."""
+        """Record the time at which the work finished."""
         self.finished_ns = self.finished_ns or int(env.time() * 1e9)
 
     def end(self) -> None:
@@ -76,7 +76,7 @@ class RecordSpan:
             span.end(self.finished_ns)
 
     def abort(self) -> None:
-        """End the span as one whose records are processed again."""
+        """End the span with an error status, because its records will be reprocessed."""
         from opentelemetry.trace import StatusCode  # noqa: PLC0415 - as above
 
         if self.span is not None and not self.has_failed:
@@ -84,8 +84,8 @@ class RecordSpan:
         self.end()
 
 
-class Traces(EndsWithEpoch):
-    """The spans of one application."""
+class RecordTracer(EpochListener):
+    """Creates the OpenTelemetry spans of one application, and ends them with their epoch."""
 
     def __init__(self, sensor: Any, gate: Gate) -> None:
         self._sensor = sensor
@@ -95,24 +95,24 @@ class Traces(EndsWithEpoch):
         """The spans of the open epoch by agent and partition, in the order of their start."""
 
     @classmethod
-    def of(cls, app: AppT, gate: Gate) -> Traces | None:
-        """Return the spans of an application, or None if it has no sensor for them."""
-        found = [each for each in app.sensors if is_tracing(each)]
+    def from_app(cls, app: AppT, gate: Gate) -> RecordTracer | None:
+        """Return a tracer for the application, or None if it has no OpenTelemetry sensor."""
+        found = [each for each in app.sensors if is_opentelemetry_sensor(each)]
         return cls(found[0], gate) if found else None
 
     def propagate(self, sender: object, headers: list[tuple[str, bytes]], **record: object) -> None:
-        """Add the current trace to the headers of an output record, unless it names its own."""
+        """Add the current trace to an output record's headers, unless it sets its own trace."""
         del sender, record
-        self._guarded(_inject, headers)
+        self._guarded(_inject_trace_headers, headers)
 
-    def begin(self, stream: Any, events: Sequence[RecordEvent]) -> RecordSpan | None:
+    def begin_span(self, stream: Any, events: Sequence[RecordEvent]) -> RecordSpan | None:
         """Start the span of records that an agent processes together, and make it current."""
-        begun = self._guarded(self._start, stream, events)
+        begun = self._guarded(self._start_span, stream, events)
         if begun is not None:
             self._spans[events[0].channel.cursor.owner, events[0].batch.partition].append(begun)
         return begun
 
-    def _start(self, source: Any, events: Sequence[RecordEvent]) -> RecordSpan | None:
+    def _start_span(self, source: Any, events: Sequence[RecordEvent]) -> RecordSpan | None:
         from opentelemetry import context  # noqa: PLC0415 - the sensor has imported it
 
         first, outer = events[0], context.get_current()
@@ -125,29 +125,34 @@ class Traces(EndsWithEpoch):
         state.pop("token", None)
         begun = RecordSpan(state.pop("span"), state, outer, range(at[1], events[-1].offset + 1))
         if len(events) > 1:
-            self._guarded(_link, begun.span, events)
+            self._guarded(_link_record_traces, begun.span, events)
         return begun
 
-    def failed(self, suspected: Suspected, error: BaseException) -> None:
+    def record_error(self, suspected: FailureSuspects, error: BaseException) -> None:
         """Record an error in the spans of the records that it is attributed to."""
-        blamed = suspected.blamed
-        if suspected.stamp is not self._gate.stamp:
+        culprits = suspected.culprits
+        if suspected.attempt_id is not self._gate.attempt_id:
             return
-        for each in reversed(self._spans.get((suspected.agent, blamed.partition), ())):
-            if each.offsets.stop <= blamed.offset:
+        for each in reversed(self._spans.get((suspected.agent, culprits.partition), ())):
+            if each.offsets.stop <= culprits.offset:
                 break
-            if each.offsets.start < blamed.end_offset:
+            if each.offsets.start < culprits.end_offset:
                 self._guarded(each.fail, error)
 
-    def end(self, stream: Any, event: RecordEvent, begun: RecordSpan, *, is_done: bool) -> None:
-        """Leave a span; it ends with the epoch, or now if its records were not finished."""
-        self._leave(stream, event, begun)
+    def end_span(
+        self, stream: Any, event: RecordEvent, begun: RecordSpan, *, is_done: bool
+    ) -> None:
+        """Stop making an OpenTelemetry span the current one.
+
+        The span is exported when the epoch ends, or immediately if its records were not finished.
+        """
+        self._leave_span(stream, event, begun)
         if not is_done and isinstance(error := sys.exception(), Exception):
             self._guarded(begun.fail, error)  # a processor of the stream raised
-        if not is_done or event.batch.stamp is not self._gate.stamp:
+        if not is_done or event.batch.attempt_id is not self._gate.attempt_id:
             self._guarded(begun.abort)
 
-    def _leave(self, source: Any, event: RecordEvent, begun: RecordSpan) -> None:
+    def _leave_span(self, source: Any, event: RecordEvent, begun: RecordSpan) -> None:
         from opentelemetry import context  # noqa: PLC0415 - the sensor has imported it
 
         begun.finish()
@@ -156,9 +161,9 @@ class Traces(EndsWithEpoch):
         self._guarded(context.attach, begun.outer)
 
     @contextmanager
-    def call(self, topic: Any, events: Sequence[RecordEvent]) -> Generator[None]:
+    def trace_async_call(self, topic: Any, events: Sequence[RecordEvent]) -> Generator[None]:
         """Trace one call of an ``ahead=`` function."""
-        begun = self._guarded(self._start, topic, events)
+        begun = self._guarded(self._start_span, topic, events)
         if begun is None:
             yield
             return
@@ -168,23 +173,23 @@ class Traces(EndsWithEpoch):
         finally:
             if (error := sys.exception()) is not None:
                 self._guarded(begun.fail, error)
-            self._leave(topic, events[0], begun)
+            self._leave_span(topic, events[0], begun)
             self._guarded(begun.end)
 
-    def committed(self, ended: EpochEnded) -> None:
+    def on_commit(self, ended: EpochEnded) -> None:
         """End the spans of the epoch."""
         del ended
-        for each in self._take_finished():
+        for each in self._take_finished_spans():
             self._guarded(each.end)
 
-    def aborted(self, ended: EpochEnded) -> None:
-        """End the spans of the epoch as aborted ones."""
+    def on_abort(self, ended: EpochEnded) -> None:
+        """End the epoch's spans with an error status."""
         del ended
-        for each in self._take_finished():
+        for each in self._take_finished_spans():
             self._guarded(each.abort)
 
-    def _take_finished(self) -> list[RecordSpan]:
-        """Return the spans whose work has finished; an agent may still be inside the others."""
+    def _take_finished_spans(self) -> list[RecordSpan]:
+        """Remove and return the spans whose work has finished."""
         spans, self._spans = self._spans, defaultdict(list)
         finished: list[RecordSpan] = []
         for key, of_key in spans.items():
@@ -193,25 +198,25 @@ class Traces(EndsWithEpoch):
         return finished
 
 
-def _headers_of(event: RecordEvent) -> Sequence[tuple[str, bytes | None]]:
+def _get_headers(event: RecordEvent) -> Sequence[tuple[str, bytes | None]]:
     """Return all headers of a record, including several of one name."""
     headers = event.batch.run.headers
     return () if headers is None else headers[event.index] or ()
 
 
-def _inject(headers: list[tuple[str, bytes]]) -> None:
+def _inject_trace_headers(headers: list[tuple[str, bytes]]) -> None:
     from opentelemetry import propagate  # noqa: PLC0415 - the sensor has imported it
 
     found: dict[str, str] = {}
     propagate.inject(found)
     cause = current_record()
-    inherited = () if cause is None else _headers_of(cause)
+    inherited = () if cause is None else _get_headers(cause)
     own = [each for each in headers if each[0] not in found or tuple(each) not in inherited]
     known = {name for name, _ in own}
     headers[:] = own + [(name, text.encode()) for name, text in found.items() if name not in known]
 
 
-def _link(span: Any, events: Sequence[RecordEvent]) -> None:
+def _link_record_traces(span: Any, events: Sequence[RecordEvent]) -> None:
     from opentelemetry import propagate, trace  # noqa: PLC0415 - the sensor has imported it
 
     span.set_attribute("messaging.batch.message_count", len(events))
@@ -219,7 +224,7 @@ def _link(span: Any, events: Sequence[RecordEvent]) -> None:
         # Of several headers with one name the first counts, as it does for the span's parent.
         texts = {
             name: value.decode(errors="replace")
-            for name, value in reversed(_headers_of(event))
+            for name, value in reversed(_get_headers(event))
             if value is not None
         }
         context = trace.get_current_span(propagate.extract(texts)).get_span_context()
@@ -227,19 +232,19 @@ def _link(span: Any, events: Sequence[RecordEvent]) -> None:
             span.add_link(context)
 
 
-class Tracing:
-    """Holds the `Traces` of an application, whose sensors are known only once it starts.
+class RecordTracerHolder:
+    """Holds the `RecordTracer` of an application, whose sensors are known only once it starts.
 
     Attributes:
         traces: None before `start`, and if the app has no OpenTelemetry sensor.
     """
 
     def __init__(self, app: AppT, gate: Gate) -> None:
-        self.traces: Traces | None = None
+        self.traces: RecordTracer | None = None
         self._app = app
         self._gate = gate
 
-    def start(self) -> Traces | None:
+    def start(self) -> RecordTracer | None:
         """Look for the app's OpenTelemetry sensor, and return the new value of ``traces``."""
-        self.traces = Traces.of(self._app, self._gate)
+        self.traces = RecordTracer.from_app(self._app, self._gate)
         return self.traces

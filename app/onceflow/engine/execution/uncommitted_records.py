@@ -7,13 +7,13 @@ from collections import deque
 from typing import Any, NamedTuple
 
 from onceflow.columns.batch import RecordBatch
-from onceflow.decisions.event_time.watermarks import Latest, latest_of
-from onceflow.engine.execution.batch_slicing import part_of, split
-from onceflow.kafka.records import Run
+from onceflow.decisions.event_time.watermarks import TimestampSummary, summarize_timestamps
+from onceflow.engine.execution.batch_slicing import slice_run, split_run
+from onceflow.kafka.records import RecordRun
 
 
-class Unfinished:
-    """Records that arrived and are not committed: after an abort agents get them again from here.
+class UncommittedRecords:
+    """The polled, uncommitted records of a partition, kept for redelivery after an abort.
 
     They are counted, because the difference of two offsets is not their number: transactions and
     compaction leave gaps.
@@ -22,37 +22,37 @@ class Unfinished:
     __slots__ = ("_first", "_records", "_runs")
 
     def __init__(self) -> None:
-        self._runs: deque[Run] = deque()
+        self._runs: deque[RecordRun] = deque()
         self._first = 0
-        """Index of the first of these records in the first run."""
+        """The index of the first uncommitted record in the first run."""
         self._records = 0
-        """Number of these records; stored, because there may be thousands of short runs."""
+        """The number of uncommitted records, cached because there may be thousands of runs."""
 
     def __bool__(self) -> bool:
         return bool(self._runs)
 
-    def arrived(self, run: Run) -> None:
+    def add_run(self, run: RecordRun) -> None:
         """Remember consecutive records until they are committed."""
         self._runs.append(run)
         self._records += len(run)
 
-    def cut(self, offset: int) -> None:
+    def truncate(self, offset: int) -> None:
         """Forget the records from an offset on, because they are read again."""
-        kept = self.runs(offset)
+        kept = self.get_runs(offset)
         self._runs, self._first, self._records = deque(kept), 0, sum(map(len, kept))
 
-    def runs(self, end: int | None = None) -> list[Run]:
-        """Return the records below an offset, or all."""
+    def get_runs(self, end: int | None = None) -> list[RecordRun]:
+        """Return the runs of records below the offset ``end``, or all runs if it is None."""
         runs = [*self._runs]
         if runs and self._first:
-            runs[0] = part_of(runs[0], self._first, len(runs[0]))
+            runs[0] = slice_run(runs[0], self._first, len(runs[0]))
         if end is not None:
             runs = [each for each in runs if each.offsets[0] < end]
         if end is not None and runs:
-            runs[-1], _ = split(runs[-1], bisect_left(runs[-1].offsets, end))
+            runs[-1], _ = split_run(runs[-1], bisect_left(runs[-1].offsets, end))
         return runs
 
-    def below(self, offset: int) -> tuple[int, int | None]:
+    def count_below(self, offset: int) -> tuple[int, int | None]:
         """Count the records below an offset; also return the first one's timestamp in ms."""
         records = self._records
         for run in reversed(self._runs):
@@ -61,8 +61,8 @@ class Unfinished:
             records -= len(run) - bisect_left(run.offsets, offset)
         return max(records, 0), self._runs[0].kafka_timestamps[self._first] if records > 0 else None
 
-    def take(self, committed: int) -> int:
-        """Count the records below a committed offset, each only once, and forget them."""
+    def discard_committed(self, committed: int) -> int:
+        """Discard the records below a committed offset, and return their number."""
         before, runs = self._records, self._runs
         while runs and runs[0].offsets[-1] < committed:
             self._records -= len(runs.popleft()) - self._first
@@ -74,10 +74,11 @@ class Unfinished:
         return before - self._records
 
 
-class Piece(NamedTuple):
-    """Consecutive records, and the readers that they are for; an empty set means all readers.
+class BackfillChunk(NamedTuple):
+    """Consecutive records with which a newly declared table is backfilled.
 
-    ``untimed`` counts those that were left out, as they have no event time.
+    ``only`` names the agents that the records are for; an empty set means all agents. ``untimed``
+    counts the records that were left out because they have no event time.
     """
 
     only: frozenset[str]
@@ -85,17 +86,17 @@ class Piece(NamedTuple):
     untimed: int
 
 
-class Missed(NamedTuple):
-    """Earlier records that some tables lack."""
+class BackfillRecords(NamedTuple):
+    """Already consumed records with which these tables are backfilled."""
 
     tables: list[Any]
-    pieces: list[Piece]
+    pieces: list[BackfillChunk]
 
 
-class EventTimes:
-    """The event times of the records that agents got, until an epoch has ended with them.
+class UncommittedEventTimes:
+    """The event times of the delivered records of one partition, kept until their epoch ends.
 
-    Only applications with event time need them. They are noted once per run, and read once per
+    Only applications with event time need them. They are recorded once per run, and read once per
     epoch. An epoch may end in the middle of a run, so the offsets are kept beside the times.
     """
 
@@ -104,15 +105,15 @@ class EventTimes:
     def __init__(self) -> None:
         self.runs: list[tuple[list[int], list[int]]] = []
 
-    def handed_out(self, run: Run) -> None:
-        self.runs.append((run.offsets, moving_times(run)))
+    def add_run(self, run: RecordRun) -> None:
+        self.runs.append((run.offsets, get_watermark_times(run)))
 
-    def take(self, position: int, bound_ms: int) -> Latest:
-        """Remove the records below an offset; return how far they move the clock.
+    def pop_summary_below(self, position: int, limit_ms: int) -> TimestampSummary:
+        """Remove the times below an offset, and return their summary for the watermark.
 
         Args:
             position: where the epoch ends; later records belong to the next epoch.
-            bound_ms: a record with a later time moves no clock.
+            limit_ms: a record with a later time does not advance the watermark.
         """
         latest_ms, ahead, first_ms = None, 0, None
         runs, self.runs = self.runs, []
@@ -123,35 +124,35 @@ class EventTimes:
             elif count < len(offsets):
                 self.runs.append((offsets[count:], times_ms[count:]))
             if count:
-                found = latest_of(times_ms[:count], bound_ms)
-                ahead += found.ahead
+                found = summarize_timestamps(times_ms[:count], limit_ms)
+                ahead += found.future_count
                 first_ms = found.first_ms if first_ms is None else first_ms
                 if found.latest_ms is not None:
                     latest_ms = max(found.latest_ms, latest_ms or 0)
-        return Latest(latest_ms, ahead, first_ms)
+        return TimestampSummary(latest_ms, ahead, first_ms)
 
-    def drop(self) -> None:
+    def clear(self) -> None:
         """Forget the records of an aborted attempt, because they are processed again."""
         self.runs.clear()
 
 
-class LatestTime:
-    """The largest event time below a position that moves forward through one epoch."""
+class MaxEventTimeScanner:
+    """Finds the largest event time that an epoch has reached, as its read offset advances."""
 
-    __slots__ = ("_bound_ms", "_index", "_run", "_runs")
+    __slots__ = ("_index", "_limit_ms", "_run", "_runs")
 
-    def __init__(self, times: EventTimes, bound_ms: int) -> None:
-        """Begin at the first record of the epoch; times beyond ``bound_ms`` do not count."""
-        self._runs, self._bound_ms = times.runs, bound_ms
+    def __init__(self, times: UncommittedEventTimes, limit_ms: int) -> None:
+        """Begin at the first record of the epoch; times beyond ``limit_ms`` do not count."""
+        self._runs, self._limit_ms = times.runs, limit_ms
         self._run = self._index = 0
 
     def advance(self, position: int, latest_ms: int) -> int:
-        """Return ``latest_ms``, raised by the records between the last position and this one."""
+        """Advance to ``position``. Return the maximum of ``latest_ms`` and the times passed."""
         runs, index = self._runs, self._index
         while self._run < len(runs):
             offsets, times_ms = runs[self._run]
             while index < len(offsets) and offsets[index] < position:
-                if latest_ms < times_ms[index] <= self._bound_ms:
+                if latest_ms < times_ms[index] <= self._limit_ms:
                     latest_ms = times_ms[index]
                 index += 1
             if index < len(offsets):
@@ -161,8 +162,11 @@ class LatestTime:
         return latest_ms
 
 
-def moving_times(run: Run) -> list[int]:
-    """Return the times by which records move clocks; negative for those that move none."""
+def get_watermark_times(run: RecordRun) -> list[int]:
+    """Return each record's event time for advancing the watermark.
+
+    The time is negative for a record that must not advance the watermark.
+    """
     if run.kafka_timestamps is run.event_times or None not in run.values:
         return run.event_times
     # A deletion has no event time, and Kafka's timestamp may be years after those of the others.

@@ -11,7 +11,10 @@ import asyncio
 
 
 def reraise_interruption(error: BaseException) -> None:
-    """Raise an exception again if it interrupts the task. Call this where it is first caught."""
+    """Re-raise an exception that interrupts the task, such as a cancellation.
+
+    Call this function where the exception is first caught.
+    """
     # `close()` throws GeneratorExit into each frame separately, so it has no deeper traceback.
     traceback = error.__traceback__
     is_closing = isinstance(error, GeneratorExit) and not (traceback and traceback.tb_next)

@@ -1,9 +1,9 @@
 """Handles records that cannot be processed: retry alone, dead-letter, skip, or stop the worker.
 
 `decisions.error_policy` decides. This module reports failures to it, and aborts the epoch
-accordingly. `isolation` tries a suspect record alone, and `dead_letters` ends it. While a record
-waits for its next attempt, only its partition is held back: otherwise it would delay all others by
-up to 5 s.
+accordingly. `poison_pill_search` retries a suspect record alone, and `dead_letters` applies the
+failure action. While a record waits for its next attempt, only its partition is held back:
+otherwise it would delay all others by up to 5 s.
 """
 
 from __future__ import annotations
@@ -16,34 +16,43 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from onceflow.decisions.commit import events as ev
 from onceflow.decisions.error_policy import (
-    WITHOUT_END,
-    Ending,
-    EndNow,
-    Failure,
+    UNLIMITED_RETRIES,
+    AbortAndRetry,
+    ApplyFailureActionNow,
+    FailureAction,
     FailureKind,
     FailureOptions,
     FailurePolicy,
-    Replay,
+    RecordFailure,
     without_retries,
 )
-from onceflow.engine.clients.context import Context, wall_ms
-from onceflow.engine.execution.batch_slicing import part_of
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded, Inbox
-from onceflow.engine.execution.event import RecordEvent, current_record, suspected
-from onceflow.engine.execution.gate import Cursor, Gate, limit
-from onceflow.engine.execution.reader_lockstep import go_first, order, too_long
-from onceflow.engine.execution.savepoints import Undo
-from onceflow.engine.execution.stream_reader import (
-    Acks,
-    Batch,
-    Blamed,
-    HandedOut,
-    Reader,
-    Suspected,
+from onceflow.engine.clients.context import WorkerContext, wall_ms
+from onceflow.engine.execution.batch_slicing import slice_run
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochInbox, EpochListener
+from onceflow.engine.execution.event import RecordEvent, current_record, identify_failure_suspects
+from onceflow.engine.execution.gate import Cursor, Gate, set_drain_limit
+from onceflow.engine.execution.reader_lockstep import (
+    make_readers_wait_for_priority,
+    prioritize_reader,
+    shrink_lockstep_slices,
 )
-from onceflow.engine.execution.subscription import Subscription, explained
-from onceflow.engine.failures.poison_pill_search import Isolation
-from onceflow.engine.failures.skip_without_abort import EndingHere, Fault, failure_of, narrowed
+from onceflow.engine.execution.savepoints import UndoLog
+from onceflow.engine.execution.stream_reader import (
+    AckMode,
+    DeliveredRecords,
+    FailureOffsetRange,
+    FailureSuspects,
+    InFlightBatch,
+    StreamReader,
+)
+from onceflow.engine.execution.subscription import Subscription, explain_decode_error
+from onceflow.engine.failures.poison_pill_search import SuspectIsolator
+from onceflow.engine.failures.skip_without_abort import (
+    AgentFault,
+    FailedRecordSkipper,
+    build_record_failure,
+    narrow_suspects,
+)
 from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
@@ -58,111 +67,116 @@ from onceflow.errors import (
     TransactionAborted,
     Unreachable,
 )
-from onceflow.ids import CommitEpoch, Offset, Partition, Stamp
+from onceflow.ids import AttemptId, CommitEpoch, Offset, Partition
 from onceflow.limits import REFUSED_BACKOFF_S, RETRY_BACKOFF_S_MAX, WATCH_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import redact_text
-from onceflow.safe_text import text_of
+from onceflow.safe_text import format_error
 from onceflow.settings import OnError, Settings
 
 if TYPE_CHECKING:
-    from onceflow.engine.failures.dead_letters import DeadLetters
+    from onceflow.engine.failures.dead_letters import DeadLetterWriter
 
 log = EventLogger(__name__)
 
-_NOT_THE_RECORD = (ConfigError, DataAtRisk, InvariantViolation)
-"""Errors that no replay can change and no record is to blame for: the worker stops."""
+_FATAL_ERRORS = (ConfigError, DataAtRisk, InvariantViolation)
+"""Errors that no record causes and no retry can fix: the worker stops."""
 
-_OF_THE_ATTEMPT = (StaleAttempt, TransactionAborted, OutcomeUnknown, Fenced)
+_ATTEMPT_ERRORS = (StaleAttempt, TransactionAborted, OutcomeUnknown, Fenced)
 """Errors that end an attempt; its records are processed again."""
 
 _UNDO_S = 60.0
-"""How long an agent's records take savepoints after one of them has failed with effects."""
+"""How long an agent takes savepoints after a record that wrote or sent has failed."""
 
 
-def options_of(
+def resolve_failure_options(
     settings: Settings,
     policy: OnError | None = None,
     retries_max: int | None = None,
     backoff_ms: int | None = None,
 ) -> FailureOptions:
-    """Return how failures of an agent are handled: as it says itself, or as the settings say."""
+    """Return an agent's failure options, taking unspecified ones from the settings."""
     on_error = policy or settings.on_error
     retries_max = settings.retries_max if retries_max is None else retries_max
     backoff_ms = settings.retry_backoff_ms if backoff_ms is None else backoff_ms
     retrying = FailureOptions(
-        ending=Ending(settings.on_retries_exhausted.value),
-        retries_max=WITHOUT_END if on_error is OnError.WAIT else retries_max,
+        action=FailureAction(settings.on_retries_exhausted.value),
+        retries_max=UNLIMITED_RETRIES if on_error is OnError.WAIT else retries_max,
         backoff_s=backoff_ms / 1000,
         backoff_s_max=max(RETRY_BACKOFF_S_MAX, backoff_ms / 1000),
     )
     if on_error in {OnError.RETRY, OnError.WAIT}:
         return retrying
     return without_retries(
-        FailureOptions(ending=Ending(on_error.value), backoff_s=retrying.backoff_s)
+        FailureOptions(action=FailureAction(on_error.value), backoff_s=retrying.backoff_s)
     )
 
 
-class _Watched(NamedTuple):
-    held: HandedOut
+class _InFlightSample(NamedTuple):
+    held: DeliveredRecords
     since_s: float
 
 
 @dataclass(eq=False)
-class Failures(EndsWithEpoch):
+class FailureHandler(EpochListener):
     """Handles the failing records of one worker.
 
     Fields:
-        watched: per reader the records that it had in hand at the last `watch`.
-        at_closing: records that were in hand when the gate closed last.
+        watched: per reader the records that it had in flight at the last `check_timeouts`.
+        at_closing: the records that were in flight when the gate last closed.
         handled, handled_at: the last errors of tasks that agents started, and their attempt. The
             agent and its task may both report the same error.
         undo_until_s: per agent, until when its records take savepoints, on the monotonic clock.
         aborts: how many attempts were aborted.
         seals_failed: seals that failed in a row; 0 again after a commit.
-        let_rest: holds a partition back for a while, after one of its records has cost an attempt.
+        back_off_partition: holds a partition back for a while, after one of its records has cost an
+            attempt.
         waits_for_kafka: returns whether Kafka may be the reason why a record takes long.
     """
 
-    context: Context
+    context: WorkerContext
     gate: Gate
-    inbox: Inbox
+    inbox: EpochInbox
     policy: FailurePolicy
-    letters: DeadLetters
-    isolation: Isolation
-    let_rest: Callable[[Partition], None]
+    dead_letters: DeadLetterWriter
+    isolation: SuspectIsolator
+    back_off_partition: Callable[[Partition], None]
     waits_for_kafka: Callable[[], bool]
 
     def __post_init__(self) -> None:
-        self.watched: dict[int, _Watched] = {}
-        self.at_closing: list[HandedOut] = []
-        self._second_look: asyncio.TimerHandle | None = None
+        self.watched: dict[int, _InFlightSample] = {}
+        self.at_closing: list[DeliveredRecords] = []
+        self._resample_timer: asyncio.TimerHandle | None = None
         self.aborts = 0
         self.handled: list[BaseException] = []
-        self.handled_at: Stamp | None = None
+        self.handled_at: AttemptId | None = None
         self.undo_until_s: dict[str, float] = {}
         self.seals_failed = 0
-        self.here = EndingHere(self.context, self.gate, self.inbox, self.policy, self.letters)
-        self.gate.untimed = self._untimed
+        self.skipper = FailedRecordSkipper(
+            self.context, self.gate, self.inbox, self.policy, self.dead_letters
+        )
+        self.gate.on_missing_time = self._on_missing_event_time
 
-    def _untimed(self, batch: Batch, agent: str) -> None:
+    def _on_missing_event_time(self, batch: InFlightBatch, agent: str) -> None:
         """Handle the only record of a batch, which has no event time."""
-        self._unreadable(batch, 0, agent, batch.run.untimed[batch.run.offsets[0]])
+        self._handle_unreadable_record(batch, 0, agent, batch.run.untimed[batch.run.offsets[0]])
 
-    def undecodable(
-        self, channel: Subscription, batch: Batch, index: int, error: Exception
+    def on_decode_error(
+        self, channel: Subscription, batch: InFlightBatch, index: int, error: Exception
     ) -> None:
         """Handle a record whose value cannot be decoded; it has had no effects."""
-        if batch.stamp is not self.gate.stamp:
-            return  # a list of an aborted attempt; the replay comes to the record again
-        error = explained(channel, batch.run.values[index], error)
-        self._unreadable(batch, index, channel.cursor.owner, error)
+        if batch.attempt_id is not self.gate.attempt_id:
+            return  # a list of an aborted attempt; the record will be reprocessed
+        error = explain_decode_error(channel, batch.run.values[index], error)
+        self._handle_unreadable_record(batch, index, channel.cursor.owner, error)
 
-    def _unreadable(self, batch: Batch, index: int, agent: str, error: Exception) -> None:
+    def _handle_unreadable_record(
+        self, batch: InFlightBatch, index: int, agent: str, error: Exception
+    ) -> None:
         offset = batch.run.offsets[index]
-        text = self.letters.remember(batch.partition, offset, agent, error)
-        failure = Failure(
+        text = self.dead_letters.store_error(batch.partition, offset, agent, error)
+        failure = RecordFailure(
             batch.partition,
             Offset(offset),
             Offset(offset + 1),
@@ -171,176 +185,190 @@ class Failures(EndsWithEpoch):
             FailureKind.DECODE,
             text.reason,
         )
-        verdict = self.policy.record_failed(failure)
-        if isinstance(verdict, EndNow):
-            self.letters.end(verdict.ending, batch.run, index, agent)
+        verdict = self.policy.handle_failure(failure)
+        if isinstance(verdict, ApplyFailureActionNow):
+            self.dead_letters.apply_action(verdict.action, batch.run, index, agent)
         else:
-            self._abort(batch.partition, batch.stamp, verdict)
+            self._abort_attempt(batch.partition, batch.attempt_id, verdict)
 
-    def failed(self, reader: Reader, error: BaseException, aborts: int | None = None) -> None:
-        """Blame a record, abort the attempt or stop the worker, because an agent raised.
+    def on_agent_error(
+        self, reader: StreamReader, error: BaseException, aborts: int | None = None
+    ) -> None:
+        """Attribute an agent's exception to a record, abort the attempt, or stop the worker.
 
-        ``aborts`` is the number of aborts before the actor began. After a further one no record is
-        blamed: the actor is about to be replaced, and its records are read again.
+        ``aborts`` is the abort count when the actor started. If it has changed, the error is not
+        attributed to a record: the actor is about to be replaced, and its records are read again.
         """
         if isinstance(error, StaleAttempt):
-            self._refused(reader, error)
+            self._on_stale_attempt_error(reader, error)
             return
-        if isinstance(error, _OF_THE_ATTEMPT):
-            self.inbox.refused(error)
+        if isinstance(error, _ATTEMPT_ERRORS):
+            self.inbox.on_send_rejected(error)
             return
-        if isinstance(error, _NOT_THE_RECORD):
+        if isinstance(error, _FATAL_ERRORS):
             self.context.fail(error)
             return
-        if isinstance(error, Unreachable) and (held := reader.in_hand()) is not None:
-            self._replay_later(held.batch.stamp, error)
+        if isinstance(error, Unreachable) and (held := reader.get_in_flight()) is not None:
+            self._abort_for_outage(held.batch.attempt_id, error)
             return
         if aborts in {None, self.aborts}:
-            self._blame_raised(reader, error)
+            self._attribute_exception(reader, error)
 
-    def refused(self, reader: Reader, error: Exception) -> RecordEvent | None:
-        """Return the record that a reader has in hand, if it could be ended at once for an error.
+    def try_skip_current_record(self, reader: StreamReader, error: Exception) -> RecordEvent | None:
+        """Try to dead-letter or skip the in-flight record without an abort, and return it.
 
-        The reader goes on. Else the error is to be raised in the agent.
+        If this returns None, the caller must raise the error in the agent.
         """
-        held = reader.in_hand()
-        if held is None or isinstance(error, (*_NOT_THE_RECORD, *_OF_THE_ATTEMPT, Unreachable)):
+        held = reader.get_in_flight()
+        if held is None or isinstance(error, (*_FATAL_ERRORS, *_ATTEMPT_ERRORS, Unreachable)):
             return None
-        fault = Fault(Suspected(reader.agent, held.batch.stamp, held.blamed), held.record, error)
-        if not self.here.can_end(fault):
+        fault = AgentFault(
+            FailureSuspects(reader.agent, held.batch.attempt_id, held.culprits), held.record, error
+        )
+        if not self.skipper.can_skip_without_abort(fault):
             return None
-        self.here.end(fault)
+        self.skipper.skip_record(fault)
         return held.record
 
-    def refused_rows(self, faults: Sequence[Fault]) -> bool:
-        """End the records of refused rows, all or none; return whether it did."""
-        can_end = bool(faults) and all(map(self.here.can_end, faults))
+    def try_skip_rejected_rows(self, faults: Sequence[AgentFault]) -> bool:
+        """Dead-letter or skip all records of rejected sink rows, or return False and skip none."""
+        can_end = bool(faults) and all(map(self.skipper.can_skip_without_abort, faults))
         for fault in faults if can_end else ():
-            self.here.end(fault)
+            self.skipper.skip_record(fault)
         return can_end
 
-    def row_refused(self, suspected: Suspected, error: RowsRefused) -> None:
-        """Blame the record of a row that a sink refused; it is processed again."""
-        self._handle(suspected, error)
+    def on_row_rejected(self, suspected: FailureSuspects, error: RowsRefused) -> None:
+        """Count a failure for the record whose row a sink rejected, and abort to reprocess it."""
+        self._report_and_abort(suspected, error)
 
-    def row_doubted(self, suspected: Suspected, error: RowsRefused) -> None:
-        """Let the record of a refused row be tried alone: another one may have caused that."""
-        self.policy.doubted(failure_of(suspected, error))
+    def isolate_rejected_row_record(self, suspected: FailureSuspects, error: RowsRefused) -> None:
+        """Retry the record of a rejected row in isolation, as another record may be the cause."""
+        self.policy.mark_suspect(build_record_failure(suspected, error))
 
-    def _blame_raised(self, reader: Reader, error: BaseException) -> None:
-        """Blame the record on which an agent raised.
+    def _attribute_exception(self, reader: StreamReader, error: BaseException) -> None:
+        """Attribute an agent's exception to the record that it was processing.
 
         The context of the agent's task names it, unless the agent reads in several tasks. In that
         case all that it read in this epoch is tried again in parts, until one record is left.
         """
         record = current_record()
         # An aborted attempt may end before its agent sees the error of a task that it started.
-        stamp = self.handled_at if record is None else self.gate.stamp
-        if self._is_handled(error, stamp):
+        attempt_id = self.handled_at if record is None else self.gate.attempt_id
+        if self._is_error_handled(error, attempt_id):
             return
         if record is not None and not record.acked:
-            self._blame_record(reader, record, error)
+            self._handle_record_error(reader, record, error)
             return
-        self._note_handled(error)
+        self._mark_error_handled(error)
         gate = self.gate
         cursors = [c for c in gate.cursors if c.in_progress and c.owner == reader.agent]
-        readers = [each for each, _ in working(cursors)]
+        readers = [each for each, _ in list_in_flight_records(cursors)]
         if not cursors or (sum(c.in_progress for c in cursors) == 1 and len(readers) == 1):
-            self._blame(readers[0] if readers else reader, error)
+            self._fail_in_flight_records(readers[0] if readers else reader, error)
             return
-        self._blame_all_read(cursors, error)
+        self._suspect_all_epoch_records(cursors, error)
 
-    def _blame_all_read(
+    def _suspect_all_epoch_records(
         self, cursors: Iterable[Cursor], error: BaseException, kind: FailureKind | None = None
     ) -> None:
-        """Blame all that these cursors have read in this epoch, so that it is retried in parts."""
+        """Retry all records that these cursors read in this epoch, in ever smaller groups."""
         committed = self.inbox.machine.committed_offsets
         for cursor in cursors:
             for partition in cursor.done:
-                start, stop = committed[partition], cursor.position(partition) or 0
+                start, stop = committed[partition], cursor.get_position(partition) or 0
                 if start < stop:
-                    blamed = Blamed(partition, start, stop, max(2, stop - start))
-                    self._handle(Suspected(cursor.owner, self.gate.stamp, blamed), error, kind)
+                    culprits = FailureOffsetRange(partition, start, stop, max(2, stop - start))
+                    self._report_and_abort(
+                        FailureSuspects(cursor.owner, self.gate.attempt_id, culprits), error, kind
+                    )
 
-    def _blame_record(self, reader: Reader, record: RecordEvent, error: BaseException) -> None:
-        """Blame the record that an agent was processing when it raised."""
-        held = suspected(record, reader)
-        fault = Fault(narrowed(held, error), record, error)
-        was_given_up = record.live is None
-        can_go_on = self.here.can_go_on(reader, record, held.blamed)
-        self._undo(record, held, is_restarted_alone=can_go_on)
-        if can_go_on and (was_given_up or self.here.can_end(fault)):
-            if held.blamed.records > 1:
-                self.here.leave_out(fault, held.blamed)
-            elif not was_given_up:
-                self.here.end(fault)
-            self.here.go_on(record)
-        elif can_go_on and not was_given_up and self.here.can_wait(fault):
-            self._try_again(fault, record)
-        elif was_given_up:
+    def _handle_record_error(
+        self, reader: StreamReader, record: RecordEvent, error: BaseException
+    ) -> None:
+        """Handle the exception of a known record, without an abort if possible."""
+        held = identify_failure_suspects(record, reader)
+        fault = AgentFault(narrow_suspects(held, error), record, error)
+        was_skipped = record.live is None
+        can_restart = self.skipper.can_restart_actor(reader, record, held.culprits)
+        self._roll_back_effects(record, held, is_restarted_alone=can_restart)
+        if can_restart and (was_skipped or self.skipper.can_skip_without_abort(fault)):
+            if held.culprits.records > 1:
+                self.skipper.requeue_without_culprit(fault, held.culprits)
+            elif not was_skipped:
+                self.skipper.skip_record(fault)
+            self.skipper.restart_actor(record)
+        elif can_restart and not was_skipped and self.skipper.can_retry_without_abort(fault):
+            self._retry_without_abort(fault, record)
+        elif was_skipped:
             # Its dead letter has the reason. Effects of the agent after that must not be committed.
-            failure = failure_of(fault.suspected, error, FailureKind.REFUSED)
-            self.policy.record_failed(failure)
-            self.let_rest(failure.partition)
-            self._abort(failure.partition, fault.suspected.stamp, Replay())
+            failure = build_record_failure(fault.suspected, error, FailureKind.REFUSED)
+            self.policy.handle_failure(failure)
+            self.back_off_partition(failure.partition)
+            self._abort_attempt(failure.partition, fault.suspected.attempt_id, AbortAndRetry())
         else:
-            self._handle(fault.suspected, error)
+            self._report_and_abort(fault.suspected, error)
 
-    def _undo(self, record: RecordEvent, held: Suspected, *, is_restarted_alone: bool) -> None:
-        """Take back the effects of a record that failed, if that spares the epoch its abort.
+    def _roll_back_effects(
+        self, record: RecordEvent, held: FailureSuspects, *, is_restarted_alone: bool
+    ) -> None:
+        """Roll back a failed record's effects, if that avoids an abort.
 
-        A suspect is left to `Isolation`, which has counted its attempt.
+        A suspect is left to `SuspectIsolator`, which has counted its attempt.
         """
         if record.is_untouched:
             return
         self.undo_until_s[held.agent] = env.monotonic() + _UNDO_S
-        undo, is_suspect = record.has_effects, held.blamed.partition in self.policy.suspected
-        if isinstance(undo, Undo):
-            is_single = held.blamed.records == 1 and record.live is True
+        undo, is_suspect = (
+            record.has_effects,
+            held.culprits.partition in self.policy.suspect_partitions,
+        )
+        if isinstance(undo, UndoLog):
+            is_single = held.culprits.records == 1 and record.live is True
             if is_restarted_alone and is_single and not is_suspect:
                 undo.roll_back()
-            undo.keep()
+            undo.make_final()
 
-    def _try_again(self, fault: Fault, record: RecordEvent) -> None:
-        """Let a record without effects wait for its next attempt, while all others go on."""
+    def _retry_without_abort(self, fault: AgentFault, record: RecordEvent) -> None:
+        """Schedule the retry of a record without effects, while other partitions continue."""
         agent, partition = fault.suspected.agent, record.batch.partition
         at = self.isolation.inputs[partition]
         failed, at.fails_since_ms = at.failed, at.fails_since_ms or wall_ms()
         tried = failed[record.offset, agent] = failed.get((record.offset, agent), 0) + 1
         verdict = cast(
-            "EndNow | Replay", self.untouched_failed(fault.suspected, fault.error, None, tried)
+            "ApplyFailureActionNow | AbortAndRetry",
+            self.on_effectless_failure(fault.suspected, fault.error, None, tried),
         )
-        if isinstance(verdict, EndNow):
+        if isinstance(verdict, ApplyFailureActionNow):
             del failed[record.offset, agent]
             at.fails_since_ms = None
-            self.here.leave(record, agent)
+            self.skipper.apply_failure_action(record, agent)
         elif verdict.stop_message is not None:
-            self._abort(partition, record.batch.stamp, verdict)
+            self._abort_attempt(partition, record.batch.attempt_id, verdict)
             return
         else:
             cursor = record.channel.cursor
-            alone = part_of(record.batch.run, record.index, record.index + 1)
-            cursor.give_back([Batch(alone, record.batch.stamp, readers=0)])
-            order(partition, self.isolation.cursors(partition))
-            cursor.resting.add(partition)
+            alone = slice_run(record.batch.run, record.index, record.index + 1)
+            cursor.requeue_unprocessed([InFlightBatch(alone, record.batch.attempt_id, readers=0)])
+            make_readers_wait_for_priority(partition, self.isolation.cursors(partition))
+            cursor.paused.add(partition)
             cursor.taken.pop(partition, None)
             self.gate.targets.pop(partition, None)
             if partition in self.gate.limits:
-                limit(self.gate, partition)  # the epoch ends without the record
-            self.isolation.rest(cursor, partition, tried, verdict.after_s)
-        self.here.go_on(record)
+                set_drain_limit(self.gate, partition)  # the epoch ends without the record
+            self.isolation.pause_until_retry(cursor, partition, tried, verdict.after_s)
+        self.skipper.restart_actor(record)
 
-    def _refused(self, reader: Reader, error: StaleAttempt) -> None:
+    def _on_stale_attempt_error(self, reader: StreamReader, error: StaleAttempt) -> None:
         """Ignore the error if the agent worked for an aborted attempt; else stop the worker.
 
         The record of a present attempt would stay in progress without a reader: its epoch would
-        time out and be replayed for ever, and no policy would apply.
+        time out and be reprocessed forever, and no policy would apply.
         """
         last = reader.last()
-        if last is None or last.batch.stamp is not self.gate.stamp:
+        if last is None or last.batch.attempt_id is not self.gate.attempt_id:
             return
         if self.gate.rejected is error:
-            self.inbox.refused(error)
+            self.inbox.on_send_rejected(error)
             return
         present = StaleAttempt(
             f"An operation of {reader.agent} was refused as work of an aborted attempt, although "
@@ -352,19 +380,19 @@ class Failures(EndsWithEpoch):
         present.__cause__ = error
         self.context.fail(present)
 
-    def reader_left(
+    def on_reader_exit(
         self,
         cursor: Cursor,
-        reader: Reader,
+        reader: StreamReader,
         held: list[RecordEvent],
-        acks: Acks,
+        acks: AckMode,
         task: asyncio.Task[Any] | None,
     ) -> None:
-        """Finish or give up the records of a reader that leaves; called while its iteration ends.
+        """Acknowledge or abandon the records of a reader whose iteration is ending.
 
         A reader that leaves on purpose (``break``, ``return``) has finished its records. If it
         failed or was cancelled, the open epoch is aborted and they are processed again. Python
-        closes the generator alike in both cases; the state of the reader's task tells them apart.
+        closes the generator alike in both cases; the state of the reader's task distinguishes them.
         An agent that raised reports the failure itself.
 
         ``held`` are the records handed out last. ``task`` began this iteration; others may read the
@@ -372,163 +400,187 @@ class Failures(EndsWithEpoch):
         """
         error = sys.exc_info()[1]
         unfinished = [event for event in held if not event.acked]
-        if isinstance(error, GeneratorExit) and self._left_on_purpose(task):
-            if acks is Acks.OF_STREAM:
+        if isinstance(error, GeneratorExit) and self._is_clean_exit(task):
+            if acks is AckMode.AUTOMATIC:
                 for event in unfinished:
                     event.ack()
                 return
             if reader.is_restarted:
                 return  # The agent may acknowledge them yet.
-        elif (failure := _failure_of(task)) and cursor.owner and unfinished:
+        elif (failure := _get_task_exception(task)) and cursor.owner and unfinished:
             # A task that the agent started to read: perhaps nothing else sees its error.
-            self._reader_failed(reader, unfinished, failure)
+            self._on_reader_task_failed(reader, unfinished, failure)
             return
         elif error is None or (reader.is_restarted and not _is_cancelled(task)):
             return
         if cursor.in_progress and (unfinished or len(cursor.readers) == 1):
-            self._abandoned(reader)
+            self._abort_for_exited_reader(reader)
 
-    def _left_on_purpose(self, task: asyncio.Task[Any] | None) -> bool:
-        """Return whether the reader's task goes on, or ended, without an error."""
+    def _is_clean_exit(self, task: asyncio.Task[Any] | None) -> bool:
+        """Return whether the reader's task is still running or has ended without an error."""
         if task is None or _is_cancelled(task) or self.context.app.crashed:
             return False
         return not task.done() or task.exception() is None
 
-    def _replay_later(self, stamp: Stamp, error: Unreachable) -> None:
-        """Abort the attempt without blaming a record, because a service of the engine is down."""
-        self.client_failed(error)
-        self.inbox.post(ev.RecordFailed(stamp, REFUSED_BACKOFF_S))
+    def _abort_for_outage(self, attempt_id: AttemptId, error: Unreachable) -> None:
+        """Abort without counting a record failure, because a service the engine needs is down."""
+        self.on_client_error(error)
+        self.inbox.post(ev.RecordFailed(attempt_id, REFUSED_BACKOFF_S))
 
-    def _reader_failed(self, reader: Reader, held: list[RecordEvent], error: BaseException) -> None:
+    def _on_reader_task_failed(
+        self, reader: StreamReader, held: list[RecordEvent], error: BaseException
+    ) -> None:
         """Handle a task that an agent started, and that failed while it held records."""
-        stamp = self.gate.stamp
-        if self._is_handled(error, stamp):
+        attempt_id = self.gate.attempt_id
+        if self._is_error_handled(error, attempt_id):
             return
-        self._note_handled(error)
-        if isinstance(error, (*_NOT_THE_RECORD, *_OF_THE_ATTEMPT)):
-            self.failed(reader, error)
+        self._mark_error_handled(error)
+        if isinstance(error, (*_FATAL_ERRORS, *_ATTEMPT_ERRORS)):
+            self.on_agent_error(reader, error)
             return
         if isinstance(error, Unreachable):
-            self._replay_later(held[0].batch.stamp, error)
+            self._abort_for_outage(held[0].batch.attempt_id, error)
             return
         first, last = held[0], held[-1]
-        blamed = Blamed(first.batch.partition, first.offset, last.offset + 1, len(held))
-        self._handle(Suspected(reader.agent, first.batch.stamp, blamed), error)
+        culprits = FailureOffsetRange(
+            first.batch.partition, first.offset, last.offset + 1, len(held)
+        )
+        self._report_and_abort(
+            FailureSuspects(reader.agent, first.batch.attempt_id, culprits), error
+        )
 
-    def _note_handled(self, error: BaseException) -> None:
-        before = self.handled if self.handled_at is self.gate.stamp else []
-        self.handled, self.handled_at = [*before, error], self.gate.stamp
+    def _mark_error_handled(self, error: BaseException) -> None:
+        before = self.handled if self.handled_at is self.gate.attempt_id else []
+        self.handled, self.handled_at = [*before, error], self.gate.attempt_id
 
-    def _is_handled(self, error: BaseException, stamp: Stamp | None) -> bool:
+    def _is_error_handled(self, error: BaseException, attempt_id: AttemptId | None) -> bool:
         """Return whether an error, or one of its group, was handled in this attempt."""
         parts = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
         is_known = any(each is known for each in (error, *parts) for known in self.handled)
-        return is_known and self.handled_at is stamp
+        return is_known and self.handled_at is attempt_id
 
-    def _blame(self, reader: Reader, error: BaseException, kind: FailureKind | None = None) -> None:
-        held = reader.in_hand()
+    def _fail_in_flight_records(
+        self, reader: StreamReader, error: BaseException, kind: FailureKind | None = None
+    ) -> None:
+        held = reader.get_in_flight()
         if held is None:
             log.error(
-                LogEvent.RECORD_FAILED, agent=reader.agent, error=text_of(error, redact_text).reason
+                LogEvent.RECORD_FAILED,
+                agent=reader.agent,
+                error=format_error(error, redact_text).reason,
             )
             self.context.fail(error)
             return
-        self._handle(Suspected(reader.agent, held.batch.stamp, held.blamed), error, kind)
+        self._report_and_abort(
+            FailureSuspects(reader.agent, held.batch.attempt_id, held.culprits), error, kind
+        )
 
-    def _handle(
-        self, suspected: Suspected, error: BaseException, kind: FailureKind | None = None
+    def _report_and_abort(
+        self, suspected: FailureSuspects, error: BaseException, kind: FailureKind | None = None
     ) -> str | None:
-        """Log a failure and abort by the policy; return why the worker then stops, or None."""
-        suspected = narrowed(suspected, error)
-        _, stamp, blamed = suspected
-        if stamp is not self.gate.stamp:
+        """Report a failure to the policy and abort. Return the stop message, if any."""
+        suspected = narrow_suspects(suspected, error)
+        _, attempt_id, culprits = suspected
+        if attempt_id is not self.gate.attempt_id:
             return None
-        failure = self._noted(suspected, error, kind)
-        verdict = self.policy.record_failed(failure)
-        if failure.agent in self.policy.given_up(blamed.partition).get(failure.offset, ()):
-            self.let_rest(blamed.partition)
-        if isinstance(verdict, EndNow):
+        failure = self._report_failure(suspected, error, kind)
+        verdict = self.policy.handle_failure(failure)
+        if failure.agent in self.policy.get_exhausted_records(culprits.partition).get(
+            failure.offset, ()
+        ):
+            self.back_off_partition(culprits.partition)
+        if isinstance(verdict, ApplyFailureActionNow):
             message = (
                 "only records that cannot be deserialized are dead-lettered or skipped immediately"
             )
             raise TypeError(message)
-        self._abort(blamed.partition, stamp, verdict)
+        self._abort_attempt(culprits.partition, attempt_id, verdict)
         return verdict.stop_message
 
-    def _noted(
-        self, suspected: Suspected, error: BaseException, kind: FailureKind | None
-    ) -> Failure:
-        """Log and count a failure; return it for the policy."""
+    def _report_failure(
+        self, suspected: FailureSuspects, error: BaseException, kind: FailureKind | None
+    ) -> RecordFailure:
+        """Log and count a failure, and return its `RecordFailure` for the policy."""
         for each in [each for each in self.gate.cursors if each.owner == suspected.agent]:
-            go_first(each)
-        text = self.letters.failed(suspected, error)
-        self.context.trouble.note(error)
-        return failure_of(suspected, error, kind, text.reason)
+            prioritize_reader(each)
+        text = self.dead_letters.report_failure(suspected, error)
+        self.context.transient_errors.record(error)
+        return build_record_failure(suspected, error, kind, text.reason)
 
-    def untouched_failed(
-        self, suspected: Suspected, error: BaseException, kind: FailureKind | None, tried: int
-    ) -> EndNow | Replay | None:
-        """Handle the failure of a record without effects; None if the worker ends.
+    def on_effectless_failure(
+        self, suspected: FailureSuspects, error: BaseException, kind: FailureKind | None, tried: int
+    ) -> ApplyFailureActionNow | AbortAndRetry | None:
+        """Handle a record that failed before it wrote or sent. Return None if the worker ends.
 
-        ``tried`` counts its failed attempts, or the failed calls ahead of its agent.
+        ``tried`` counts its failed attempts, or its failed async calls.
         """
-        if isinstance(error, _NOT_THE_RECORD):
+        if isinstance(error, _FATAL_ERRORS):
             self.context.fail(error)
             return None
-        return self.policy.untouched_failed(self._noted(suspected, error, kind), tried)
+        return self.policy.handle_effectless_failure(
+            self._report_failure(suspected, error, kind), tried
+        )
 
-    def _abort(self, partition: Partition, stamp: Stamp, verdict: Replay) -> None:
-        self.isolation.wait(partition, verdict.after_s)
-        self.inbox.post(ev.RecordFailed(stamp, 0.0, verdict.stop_message))
+    def _abort_attempt(
+        self, partition: Partition, attempt_id: AttemptId, verdict: AbortAndRetry
+    ) -> None:
+        self.isolation.delay_retry(partition, verdict.after_s)
+        self.inbox.post(ev.RecordFailed(attempt_id, 0.0, verdict.stop_message))
 
-    def draining(self) -> None:
-        """Note which records are in flight when the gate closes, and shortly afterwards."""
+    def on_drain_started(self) -> None:
+        """Record which records are in flight when a commit begins, and again shortly after."""
         self.at_closing = []
-        self._note_in_flight()
-        if self._second_look is not None:
-            self._second_look.cancel()
+        self._sample_in_flight()
+        if self._resample_timer is not None:
+            self._resample_timer.cancel()
         after_s = min(WATCH_S, self.context.settings.record_bound_s / 4)
-        self._second_look = asyncio.get_running_loop().call_later(after_s, self._note_in_flight)
+        self._resample_timer = asyncio.get_running_loop().call_later(
+            after_s, self._sample_in_flight
+        )
 
-    def _note_in_flight(self) -> None:
-        self.at_closing += [held for _, held in working(self.gate.cursors)]
+    def _sample_in_flight(self) -> None:
+        self.at_closing += [held for _, held in list_in_flight_records(self.gate.cursors)]
 
-    def overdue(self, commit_epoch: CommitEpoch) -> None:
-        """Handle a drain that took longer than the record bound.
+    def on_drain_timeout(self, commit_epoch: CommitEpoch) -> None:
+        """Handle in-flight records that did not finish in time for a commit.
 
-        The record to blame was in flight for nearly all of that time, or a ``noack()`` stream's
-        reader never acknowledged it. If there is none, a reader had too much to read until it
-        reached the others' position; the attempt is then replayed in smaller pieces. No record is
-        to blame while Kafka does not answer, because it may be waiting for a topic or a query.
+        The culprit is a record that was in flight for nearly all of that time, or one that the
+        reader of a ``noack()`` stream never acknowledged. If there is none, a reader was too far
+        behind the others, and the attempt is reprocessed in smaller slices. No record is held
+        responsible while Kafka is unavailable, because it may be waiting for a topic or a query.
         """
         if self.waits_for_kafka():
-            self._log_overdue()
+            self._log_drain_timeout()
             self.inbox.post(ev.DrainTimedOut(commit_epoch))
             return
-        for reader, held in working(self.gate.cursors):
+        for reader, held in list_in_flight_records(self.gate.cursors):
             if held in self.at_closing:
-                self._blame(reader, self._too_slow(), FailureKind.TOO_SLOW)
+                self._fail_in_flight_records(
+                    reader, self._processing_timeout_error(), FailureKind.TOO_SLOW
+                )
                 return
-        unacknowledged = self.gate.unacknowledged()
+        unacknowledged = self.gate.find_unacknowledged_record()
         if unacknowledged is not None:
-            self._handle(unacknowledged, self._never_acknowledged(), FailureKind.TOO_SLOW)
+            self._report_and_abort(unacknowledged, self._missing_ack_error(), FailureKind.TOO_SLOW)
             return
         if untracked := [each for each in self.gate.cursors if _has_untracked_records(each)]:
-            self._blame_all_read(untracked, self._too_slow(), FailureKind.TOO_SLOW)
+            self._suspect_all_epoch_records(
+                untracked, self._processing_timeout_error(), FailureKind.TOO_SLOW
+            )
             return
-        self._log_overdue()
-        too_long(self.isolation.inputs.busy)
+        self._log_drain_timeout()
+        shrink_lockstep_slices(self.isolation.inputs.busy)
         self.inbox.post(ev.DrainTimedOut(commit_epoch))
 
-    def _log_overdue(self) -> None:
-        for waited in self.gate.waited_for():
+    def _log_drain_timeout(self) -> None:
+        for blocker in self.gate.list_drain_blockers():
             log.warning(
                 LogEvent.EPOCH_ABORTED,
-                agent=waited.owner,
-                records_in_progress=waited.in_progress,
+                agent=blocker.owner,
+                records_in_progress=blocker.in_progress,
                 positions={
                     f"{p.topic}-{p.number}": {"read_up_to": position, "wanted": wanted}
-                    for p, (position, wanted) in waited.behind.items()
+                    for p, (position, wanted) in blocker.behind.items()
                 },
                 error="the records in flight did not finish within "
                 f"record_bound_s={self.context.settings.record_bound_s}",
@@ -538,7 +590,7 @@ class Failures(EndsWithEpoch):
                 "record_bound_s",
             )
 
-    def _never_acknowledged(self) -> Exception:
+    def _missing_ack_error(self) -> Exception:
         return TimeoutError(
             "a record from a noack() stream was not acknowledged within "
             f"record_bound_s={self.context.settings.record_bound_s} after a commit became due. The "
@@ -546,7 +598,7 @@ class Failures(EndsWithEpoch):
             "record without waiting for later records, which are delivered only after the commit."
         )
 
-    def _too_slow(self) -> Exception:
+    def _processing_timeout_error(self) -> Exception:
         return TimeoutError(
             f"the record took longer than record_bound_s={self.context.settings.record_bound_s} "
             "(the processing timeout). The transaction is aborted, its output is discarded, and "
@@ -555,7 +607,7 @@ class Failures(EndsWithEpoch):
             "sends, because they arrive only after the current record has finished."
         )
 
-    def _abandoned(self, reader: Reader) -> None:
+    def _abort_for_exited_reader(self, reader: StreamReader) -> None:
         """Abort the attempt, because a reader ended before it had finished its records.
 
         They are processed again by its successor, or after the next start. Does nothing once the
@@ -566,7 +618,7 @@ class Failures(EndsWithEpoch):
         last = reader.last()
         at: dict[str, Any] = {}
         if last is not None:
-            partition, offset, *_ = last.blamed
+            partition, offset, *_ = last.culprits
             at = {"topic": partition.topic, "partition": partition.number, "offset": offset}
         log.warning(
             LogEvent.EPOCH_ABORTED,
@@ -575,14 +627,14 @@ class Failures(EndsWithEpoch):
             error="an agent failed or was cancelled while processing a record",
             meaning="the transaction is aborted, and the record will be reprocessed",
         )
-        stamp = self.gate.stamp
-        self.inbox.post(ev.RecordFailed(stamp, 0.0, None))
+        attempt_id = self.gate.attempt_id
+        self.inbox.post(ev.RecordFailed(attempt_id, 0.0, None))
 
-    def seal_failed(self, error: RecordError) -> None:
-        """Handle changes that cannot be sealed; no single record is known to be to blame.
+    def on_seal_failed(self, error: RecordError) -> None:
+        """Handle an error in producing the epoch's results, which no known record caused.
 
-        A sum exceeds 64 bits, or a window's callback raised. The same records fail again at each
-        replay; after ``retries_max`` of them the worker stops, so that nothing blocks silently.
+        A sum exceeds 64 bits, or a window's callback raised. The same records fail again in each
+        attempt; after ``retries_max`` of them the worker stops, so that nothing blocks silently.
         """
         log.error(
             LogEvent.RECORD_FAILED, commit_epoch=self.inbox.machine.commit_epoch, error=str(error)
@@ -591,93 +643,104 @@ class Failures(EndsWithEpoch):
         if self.seals_failed > self.context.settings.retries_max:
             self.context.fail(error)
 
-    def retry_in_parts(self, suspects: list[Suspected], error: OnceflowError) -> str | None:
-        """Try suspects again in parts, to find the record to blame; return as `_handle` does."""
-        by_partition: dict[Partition, list[Suspected]] = {}
+    def bisect_suspect_records(
+        self, suspects: list[FailureSuspects], error: OnceflowError
+    ) -> str | None:
+        """Retry the suspects in parts to find the culprit. Return the stop message, if any."""
+        by_partition: dict[Partition, list[FailureSuspects]] = {}
         for each in suspects:
-            by_partition.setdefault(each.blamed.partition, []).append(each)
-        records = sum(each.records for each in {each.blamed for each in suspects})
+            by_partition.setdefault(each.culprits.partition, []).append(each)
+        records = sum(each.records for each in {each.culprits for each in suspects})
         stop_message = None
         for found in by_partition.values():
             last = found[-1]
-            blamed = last.blamed
+            blamed = last.culprits
             if records > 1:
-                # Never a single record while another may be to blame: it would be given up.
-                count = sum(each.records for each in {each.blamed for each in found})
-                end_offset = max(each.blamed.end_offset for each in found)
-                start = min(each.blamed.offset for each in found)
-                blamed = Blamed(blamed.partition, start, end_offset, max(2, count))
-            stop_message = self._handle(last._replace(blamed=blamed), error) or stop_message
+                # Never a single record while another may be the culprit: it would be dead-lettered
+                # or skipped.
+                count = sum(each.records for each in {each.culprits for each in found})
+                end_offset = max(each.culprits.end_offset for each in found)
+                start = min(each.culprits.offset for each in found)
+                blamed = FailureOffsetRange(blamed.partition, start, end_offset, max(2, count))
+            stop_message = (
+                self._report_and_abort(last._replace(culprits=blamed), error) or stop_message
+            )
         return stop_message
 
-    def watch(self) -> None:
-        """Blame records that take longer than the bound; called about once a second."""
+    def check_timeouts(self) -> None:
+        """Fail records that exceed the processing timeout. Called about once a second."""
         now_s = env.monotonic()
-        bound_s = self.context.settings.record_bound_s
-        seen: dict[int, _Watched] = {}
-        for reader, held in working(self.gate.cursors):
+        timeout_s = self.context.settings.record_bound_s
+        seen: dict[int, _InFlightSample] = {}
+        for reader, held in list_in_flight_records(self.gate.cursors):
             before = self.watched.get(id(reader))
             if before is None or before.held != held or self.waits_for_kafka():
-                seen[id(reader)] = _Watched(held, now_s)
-            elif now_s - before.since_s > bound_s:
+                seen[id(reader)] = _InFlightSample(held, now_s)
+            elif now_s - before.since_s > timeout_s:
                 # Always an abort: it is the only way to stop an actor that is still running.
-                self._blame(reader, self._too_slow(), FailureKind.TOO_SLOW)
+                self._fail_in_flight_records(
+                    reader, self._processing_timeout_error(), FailureKind.TOO_SLOW
+                )
             else:
                 seen[id(reader)] = before
         self.watched = seen
 
-    def aborted(self, ended: EpochEnded) -> None:
+    def on_abort(self, ended: EpochEnded) -> None:
         """Count the abort."""
         del ended
         self.aborts += 1
 
-    def committed(self, ended: EpochEnded) -> None:
-        """Forget the failures that the epoch has left behind."""
+    def on_commit(self, ended: EpochEnded) -> None:
+        """Discard the failure state of records that are now committed."""
         self.seals_failed = 0
         for at in [at for at in ended.inputs if at.failed]:
             committed = ended.offsets.get(at.partition, 0)
             for offset, agent in [each for each in at.failed if each[0] < committed]:
                 del at.failed[offset, agent]
                 at.fails_since_ms = None
-                self.policy.call_healed(agent)
-        if not self.policy.quiet:
-            self.policy.committed(ended.offsets, self.inbox.machine.committed_attempts)
-        if self.policy.quiet:
-            self.letters.errors.clear()
+                self.policy.on_retry_succeeded(agent)
+        if not self.policy.is_clear:
+            self.policy.on_commit(ended.offsets, self.inbox.machine.committed_attempts)
+        if self.policy.is_clear:
+            self.dead_letters.errors.clear()
 
-    def client_failed(self, error: BaseException) -> None:
-        """Handle an error of the poll thread: a passing one is logged, others end the worker."""
-        if isinstance(error, TransactionAborted) or self.context.trouble.is_transient(error):
-            self.context.trouble.note(error)
+    def on_client_error(self, error: BaseException) -> None:
+        """Handle an error of the poll thread: a transient one is logged, others end the worker."""
+        if isinstance(error, TransactionAborted) or self.context.transient_errors.is_transient(
+            error
+        ):
+            self.context.transient_errors.record(error)
             log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
         else:
             self.context.fail(error)
 
 
-def working(cursors: Iterable[Cursor]) -> list[tuple[Reader, HandedOut]]:
-    """Return the readers that have records in hand, with these records."""
+def list_in_flight_records(
+    cursors: Iterable[Cursor],
+) -> list[tuple[StreamReader, DeliveredRecords]]:
+    """Return each reader that has records in flight, with these records."""
     return [
         (reader, held)
         for cursor in cursors
         for reader in cursor.readers
-        if (held := reader.in_hand()) is not None
+        if (held := reader.get_in_flight()) is not None
         # An agent of an aborted attempt may still run; the gate does not wait for it.
-        and held.batch.stamp is cursor.gate.stamp
-        and (held.blamed.partition, held.blamed.end_offset - 1) not in cursor.unacknowledged
+        and held.batch.attempt_id is cursor.gate.attempt_id
+        and (held.culprits.partition, held.culprits.end_offset - 1) not in cursor.unacknowledged
     ]
 
 
 def _has_untracked_records(cursor: Cursor) -> bool:
-    """Return whether a record is in flight that no reader knows.
+    """Return whether the cursor has an in-flight record that none of its readers tracks.
 
     A stream that several tasks read knows only the record that it handed out last.
     """
-    tracked = dict(working([cursor])).values()
-    return cursor.in_progress > sum(held.blamed.records for held in tracked)
+    tracked = dict(list_in_flight_records([cursor])).values()
+    return cursor.in_progress > sum(held.culprits.records for held in tracked)
 
 
-def _failure_of(task: asyncio.Task[Any] | None) -> BaseException | None:
-    """Return the exception of a task; None while it runs, or if it ended well or was cancelled."""
+def _get_task_exception(task: asyncio.Task[Any] | None) -> BaseException | None:
+    """Return a task's exception, or None if it is running, succeeded or was cancelled."""
     return None if task is None or not task.done() or task.cancelled() else task.exception()
 
 

@@ -1,14 +1,14 @@
-"""Lets suspect records be tried alone, by the plan of `decisions.error_policy`.
+"""Isolates suspect records, following the plan of `decisions.error_policy`.
 
 Suspects are held back before the agents, so that agents of all kinds, batches and lists are tried
 by the same code. Without a suspect, nothing here holds records back. Otherwise they wait in the
-queues of `Intake`. Each epoch gets the records that its plan allows: first all records below the
-suspect, then only the suspect. So the marker names the suspect, and an attempt that kills the
-process blames only it.
+queues of `RecordIntake`. Each epoch gets the records that its plan allows: first all records below
+the suspect, then only the suspect. So the marker names the suspect, and an attempt that kills the
+process is attributed to that record only.
 
 Offsets have gaps. Example: of the records 5 and 9, 9 is suspect. While 5 is unread, the epoch ends
-at 6 (`_reached`): at 9 it would wait for a reader that has nothing to read in between. The next one
-ends at 9, which the marker then names.
+at 6 (`_find_epoch_end`): at 9 it would wait for a reader that has nothing to read in between. The
+next one ends at 9, which the marker then names.
 """
 
 from __future__ import annotations
@@ -21,159 +21,173 @@ from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import events as ev
 from onceflow.decisions.error_policy import (
-    Ending,
+    CommitAttemptCountFirst,
+    FailureAction,
     FailurePolicy,
-    Hold,
-    NoteFirst,
-    Plan,
-    ReadUpTo,
-    TryAlone,
+    IsolationPlan,
+    PauseSuspectPartitions,
+    ProcessInIsolation,
+    ReadUntilSuspectRecord,
 )
-from onceflow.engine.execution.input_partition import Input, Inputs
+from onceflow.engine.execution.input_partition import InputPartition, InputPartitions
 from onceflow.environment import env
 from onceflow.ids import Offset, Partition
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import RETRY_BACKOFF_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.epoch_inbox import Inbox
+    from onceflow.engine.execution.epoch_inbox import EpochInbox
     from onceflow.engine.execution.gate import Cursor, Gate
-    from onceflow.engine.failures.dead_letters import DeadLetters
+    from onceflow.engine.failures.dead_letters import DeadLetterWriter
 
 log = EventLogger(__name__)
 
-REST_FACTOR: Final = 9.0
-"""Wait after lost attempts, relative to their duration: they take a tenth of the time."""
+BACKOFF_FACTOR: Final = 9.0
+"""The back-off after aborted attempts, as a multiple of their duration.
+
+With this factor, aborted attempts take at most a tenth of the worker's time.
+"""
 
 _LOST_S_MAX: Final = 0.5
-"""How long suspects may hold up other partitions before they have to wait: enough for all attempts
-of one record."""
+"""How long the retries of suspect records may block other partitions.
+
+Further retries are then postponed. The time is enough for all attempts of one record.
+"""
 
 
 @dataclass(eq=False)
-class Isolation:
-    """Decides which records may be processed while one is suspect.
+class SuspectIsolator:
+    """Holds records back so that a suspected poison pill is processed in an epoch of its own.
 
     Fields:
         inputs: the partitions of this worker.
         cursors: returns the cursors of a partition.
-        release: lets the queued records of a partition go on.
+        release: delivers the queued records of a partition.
         plan: how the open epoch is read; None without restriction.
         performed: whether the planned records of the suspect's partition were handed out.
-        is_lost: whether the epoch has nothing for other partitions: it was aborted, or is a
-            suspect's.
-        lost_s: how long such epochs took, less the tenth of the other ones that makes up for it.
+        is_lost: whether the epoch makes no progress on other partitions, because it was aborted or
+            isolates a suspect.
+        lost_s: the total duration of such epochs, minus that of the other epochs divided by
+            `BACKOFF_FACTOR`.
     """
 
-    inbox: Inbox
+    inbox: EpochInbox
     gate: Gate
     policy: FailurePolicy
-    letters: DeadLetters
-    inputs: Inputs
+    dead_letters: DeadLetterWriter
+    inputs: InputPartitions
     cursors: Callable[[Partition], list[Cursor]]
-    release: Callable[[Input], None]
+    release: Callable[[InputPartition], None]
 
     def __post_init__(self) -> None:
-        self.plan: Plan | None = None
+        self.plan: IsolationPlan | None = None
         self.performed = False
         self.is_lost = False
         self.lost_s = self._opened_s = 0.0
 
-    def wait(self, partition: Partition, after_s: float) -> None:
+    def delay_retry(self, partition: Partition, after_s: float) -> None:
         """Delay the next attempt at a partition's suspect; other partitions are read meanwhile."""
         if after_s > 0:
             at = self.inputs[partition]
-            at.end_wait()
-            at.retry = asyncio.get_running_loop().call_later(after_s, self._waited, at)
+            at.cancel_retry_timer()
+            at.retry = asyncio.get_running_loop().call_later(after_s, self._on_delay_ended, at)
 
-    def rest(self, cursor: Cursor, partition: Partition, tried: int, after_s: float) -> None:
-        """Let a partition rest until its record is tried again, in whatever epoch is open then."""
+    def pause_until_retry(
+        self, cursor: Cursor, partition: Partition, tried: int, after_s: float
+    ) -> None:
+        """Pause a cursor's partition until its failed record is retried, in any epoch."""
         at = self.inputs[partition]
-        at.end_wait()
-        at.retry = asyncio.get_running_loop().call_later(after_s, self._rested, cursor, at, tried)
+        at.cancel_retry_timer()
+        at.retry = asyncio.get_running_loop().call_later(
+            after_s, self._on_pause_ended, cursor, at, tried
+        )
 
-    def _rested(self, cursor: Cursor, at: Input, tried: int) -> None:
-        at.end_wait()
-        if at.partition in cursor.resting:  # else an abort has taken the record back
-            _log_retry(at.partition, cursor.position(at.partition), 1, tried)
-            cursor.resting.discard(at.partition)
+    def _on_pause_ended(self, cursor: Cursor, at: InputPartition, tried: int) -> None:
+        at.cancel_retry_timer()
+        if at.partition in cursor.paused:  # else an abort has taken the record back
+            _log_retry(at.partition, cursor.get_position(at.partition), 1, tried)
+            cursor.paused.discard(at.partition)
             cursor.waiters.wake_one()
         self.release(at)
 
-    def _waited(self, at: Input) -> None:
-        at.end_wait()
+    def _on_delay_ended(self, at: InputPartition) -> None:
+        at.cancel_retry_timer()
         if self.inbox.is_open:
             self.inbox.post(ev.CommitDue(ev.CommitReason.ISOLATION))
 
     @property
-    def waiting(self) -> frozenset[Partition]:
-        """The partitions whose suspect is tried later."""
+    def delayed_partitions(self) -> frozenset[Partition]:
+        """The partitions whose suspect is waiting for its retry delay."""
         return frozenset([each for each, at in self.inputs.items() if at.retry is not None])
 
     @property
     def is_needed(self) -> bool:
         """Whether records may have to wait for a suspect."""
-        return self.plan is not None or bool(self.policy.suspected)
+        return self.plan is not None or bool(self.policy.suspect_partitions)
 
-    def opened(self, in_hand: Mapping[Partition, Offset]) -> None:
-        """Plan the epoch that begins; ``in_hand`` has the first queued offset of each partition."""
+    def plan_epoch(self, next_offsets: Mapping[Partition, Offset]) -> None:
+        """Plan the new epoch. ``next_offsets`` has the first queued offset of each partition."""
         self.gate.targets.clear()
-        self._reckon()
-        self.plan = self._planned(in_hand) if self.policy.suspected else None
-        self.is_lost = isinstance(self.plan, NoteFirst | TryAlone)
+        self._update_isolation_time()
+        self.plan = self._choose_plan(next_offsets) if self.policy.suspect_partitions else None
+        self.is_lost = isinstance(self.plan, CommitAttemptCountFirst | ProcessInIsolation)
         self.performed = False
         match self.plan:
-            case TryAlone(partition, _):
-                self.gate.only_read(frozenset({partition}))
-            case NoteFirst(partition):
-                self.gate.only_read(frozenset())
-                self.inbox.post(ev.NoteAttempt(partition))
+            case ProcessInIsolation(partition, _):
+                self.gate.restrict_reading(frozenset({partition}))
+            case CommitAttemptCountFirst(partition):
+                self.gate.restrict_reading(frozenset())
+                self.inbox.post(ev.IsolatedAttemptDue(partition))
             case _:
-                self.gate.only_read(None)
+                self.gate.restrict_reading(None)
 
-    def _reckon(self) -> None:
-        """Add the time since the gate opened last to what is lost, or make up for that."""
+    def _update_isolation_time(self) -> None:
+        """Increase ``lost_s`` if the last epoch served only suspects; otherwise decrease it."""
         before_s, self._opened_s = self._opened_s, env.monotonic()
         passed_s = self._opened_s - before_s
-        lost_s = self.lost_s + (passed_s if self.is_lost else -passed_s / REST_FACTOR)
-        self.lost_s = min(max(0.0, lost_s), _LOST_S_MAX + RETRY_BACKOFF_S_MAX / REST_FACTOR)
+        lost_s = self.lost_s + (passed_s if self.is_lost else -passed_s / BACKOFF_FACTOR)
+        self.lost_s = min(max(0.0, lost_s), _LOST_S_MAX + RETRY_BACKOFF_S_MAX / BACKOFF_FACTOR)
 
-    def _planned(self, in_hand: Mapping[Partition, Offset]) -> Plan | None:
-        """Return the plan of the policy; without suspects if these have held up others for long."""
+    def _choose_plan(self, next_offsets: Mapping[Partition, Offset]) -> IsolationPlan | None:
+        """Return the policy's plan, postponing suspects that blocked other partitions too long."""
         committed = self.inbox.machine.committed_offsets
-        plan = self.policy.plan(committed, in_hand, self.waiting)
-        is_next = isinstance(plan, NoteFirst) or (isinstance(plan, TryAlone) and not plan.is_noted)
+        plan = self.policy.plan_isolation(committed, next_offsets, self.delayed_partitions)
+        is_next = isinstance(plan, CommitAttemptCountFirst) or (
+            isinstance(plan, ProcessInIsolation) and not plan.is_recorded
+        )
         if not is_next or self.lost_s <= _LOST_S_MAX:
             return plan
-        match self.policy.plan(committed, in_hand, frozenset(committed)):
-            case Hold(held, _) if any(at.partition not in held for at in self.inputs.busy):
-                return Hold(held, frozenset())
-            case ReadUpTo() as others:
+        match self.policy.plan_isolation(committed, next_offsets, frozenset(committed)):
+            case PauseSuspectPartitions(held, _) if any(
+                at.partition not in held for at in self.inputs.busy
+            ):
+                return PauseSuspectPartitions(held, frozenset())
+            case ReadUntilSuspectRecord() as others:
                 return others
             case _:
                 return plan
 
-    def admitted(self, at: Input, run: Run) -> int:
-        """Return how many records of a run the plan allows now; it is the next of its partition."""
+    def count_deliverable(self, at: InputPartition, run: RecordRun) -> int:
+        """Return how many records of a partition's next run the plan allows now."""
         if not self.is_needed:
             return len(run) if at.retry is None else 0
         # Records that are processed await replies from these topics.
-        partition, is_free = run.partition, run.topic in self.gate.asked
+        partition, is_free = run.partition, run.topic in self.gate.awaited_topics
         if self.inbox.is_open:
             match self.plan:
-                case ReadUpTo(suspect, offset, _) if suspect == partition:
-                    return self._below(run, offset)
-                case TryAlone(suspect, records) if suspect == partition:
-                    return self._alone(run, records)
+                case ReadUntilSuspectRecord(suspect, offset, _) if suspect == partition:
+                    return self._count_before_suspect(run, offset)
+                case ProcessInIsolation(suspect, records) if suspect == partition:
+                    return self._count_records_to_isolate(run, records)
                 case None:
                     is_free = True
                 case _ if at.retry is not None:
                     is_free = False
-                case ReadUpTo(_, _, held):
+                case ReadUntilSuspectRecord(_, _, held):
                     is_free = is_free or partition not in held
-                case Hold(held, awaited):
+                case PauseSuspectPartitions(held, awaited):
                     is_free = partition not in held | awaited
                     if partition in awaited:
                         # The record that the plan awaits is there: end the epoch and plan again.
@@ -182,16 +196,19 @@ class Isolation:
                     pass  # Only the suspect is read, and replies.
         return len(run) if is_free else 0
 
-    def _below(self, run: Run, offset: int) -> int:
-        """Return how many records of a run lie below a suspect; end the epoch where none does."""
+    def _count_before_suspect(self, run: RecordRun, offset: int) -> int:
+        """Return how many records of ``run`` precede the suspect record.
+
+        If there are none, request the end of the epoch.
+        """
         records = bisect_left(run.offsets, offset)
         if not records and not self.performed:
             self.performed = True
-            self.gate.targets[run.partition] = self._reached(run.partition, offset)
+            self.gate.targets[run.partition] = self._find_epoch_end(run.partition, offset)
             self.inbox.post(ev.CommitDue(ev.CommitReason.ISOLATION))
         return records
 
-    def _reached(self, partition: Partition, offset: int) -> int:
+    def _find_epoch_end(self, partition: Partition, offset: int) -> int:
         """Return the offset at which the epoch before the suspect at ``offset`` ends.
 
         Offsets have gaps: an epoch with records ends after the last of them, and the next epoch
@@ -201,7 +218,7 @@ class Isolation:
         unread = [
             batch.next_offset
             for cursor in cursors
-            for batch in cursor.unfinished()
+            for batch in cursor.list_unfinished_batches()
             if batch.partition == partition
         ]
         if unread:
@@ -210,26 +227,29 @@ class Isolation:
             cursor.done[partition] = offset
         return offset
 
-    def _alone(self, run: Run, records: int) -> int:
-        """Return how many records, from the first of a run on, are tried alone in this epoch."""
+    def _count_records_to_isolate(self, run: RecordRun, records: int) -> int:
+        """Return the number of a run's leading records to process in isolation in this epoch."""
         if self.performed:
             return 0
-        end_offset = self.policy.end_of_try(run.partition)
+        end_offset = self.policy.get_isolation_limit(run.partition)
         if end_offset is not None:
             records = min(records, max(1, bisect_left(run.offsets, end_offset)))
         return records
 
-    def began(self, run: Run, excluded: frozenset[str]) -> list[Cursor]:
-        """End the epoch after records that are tried alone; return the cursors that skip them.
+    def on_run_released(self, run: RecordRun, excluded: frozenset[str]) -> list[Cursor]:
+        """Request a commit after records that are processed in isolation. Return the cursors whose
+        agents have no retries left and skip the record.
 
         The ``excluded`` agents do not get the record, so their failed attempts no longer count.
         """
         match self.plan:
-            case TryAlone(partition, _) if partition == run.partition and self.inbox.is_open:
+            case ProcessInIsolation(partition, _) if (
+                partition == run.partition and self.inbox.is_open
+            ):
                 self.performed = True
-                skipping = self._endings(run, excluded) if len(run) == 1 else []
+                skipping = self._apply_failure_actions(run, excluded) if len(run) == 1 else []
                 if len(skipping) < len(self.cursors(partition)):
-                    tried = self.policy.tried(partition, Offset(run.offsets[0]))
+                    tried = self.policy.count_failed_attempts(partition, Offset(run.offsets[0]))
                     if tried is not None:
                         _log_retry(partition, run.offsets[0], len(run), tried)
                 self.gate.targets[partition] = run.offsets[-1] + 1
@@ -238,22 +258,24 @@ class Isolation:
             case _:
                 return []
 
-    def _endings(self, run: Run, excluded: frozenset[str]) -> list[Cursor]:
-        """End the record for agents that have no attempts left; return their cursors."""
-        endings: dict[Cursor, Ending] = {}
+    def _apply_failure_actions(self, run: RecordRun, excluded: frozenset[str]) -> list[Cursor]:
+        """Apply the failure action for agents with no retries left, and return their cursors."""
+        actions: dict[Cursor, FailureAction] = {}
         for cursor in self.cursors(run.partition):
-            ending = self.policy.ending(run.partition, Offset(run.offsets[0]), cursor.owner)
-            if ending is not None and cursor.owner not in excluded:
-                endings[cursor] = ending
-        given_up = [each.owner for each in endings if endings[each] is Ending.DEAD_LETTER]
-        if given_up:
-            self.letters.end(Ending.DEAD_LETTER, run, 0, *given_up)
-        for cursor, ending in endings.items():
-            if ending is not Ending.DEAD_LETTER:
-                self.letters.end(ending, run, 0, cursor.owner)
-        return list(endings)
+            action = self.policy.get_failure_action(
+                run.partition, Offset(run.offsets[0]), cursor.owner
+            )
+            if action is not None and cursor.owner not in excluded:
+                actions[cursor] = action
+        exhausted = [each.owner for each in actions if actions[each] is FailureAction.DEAD_LETTER]
+        if exhausted:
+            self.dead_letters.apply_action(FailureAction.DEAD_LETTER, run, 0, *exhausted)
+        for cursor, action in actions.items():
+            if action is not FailureAction.DEAD_LETTER:
+                self.dead_letters.apply_action(action, run, 0, cursor.owner)
+        return list(actions)
 
-    def aborted(self) -> None:
+    def clear_plan(self) -> None:
         """Forget the plan of an aborted attempt."""
         self.plan, self.is_lost = None, True
         self.gate.targets.clear()

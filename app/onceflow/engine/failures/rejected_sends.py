@@ -1,9 +1,9 @@
-"""Finds the records whose sends a broker refused after they were produced.
+"""Finds the input records whose sends a broker rejected after they were produced.
 
-A broker refuses a whole batch, which ends the transaction. Only delivery reports lead back to the
-records that were being processed, and they cost too much for every send. So the first refusal
-blames no record; then all sends of the replay and of some epochs after it are watched. Dead letters
-are watched always. `refusals` decides which records are tried again.
+A broker rejects a whole batch, which fails the transaction. Only delivery reports lead back to the
+input records, and they cost too much to request for every send. So the first rejection is not
+attributed to any record; then all sends are tracked during reprocessing and for some epochs after
+it. Dead letters are always tracked. `txn_error_attribution` decides which records are retried.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from onceflow.engine.execution.event import current_record, suspected
-from onceflow.engine.execution.stream_reader import Blamed, Suspected
+from onceflow.engine.execution.event import current_record, identify_failure_suspects
+from onceflow.engine.execution.stream_reader import FailureOffsetRange, FailureSuspects
 from onceflow.errors import (
     ConfigError,
     OnceflowError,
@@ -22,69 +22,71 @@ from onceflow.errors import (
     RecordError,
     SerializationError,
 )
-from onceflow.kafka.errors import ProducerFull, classify, kind_of
+from onceflow.kafka.errors import ProducerFull, classify_error, get_error_class
 from onceflow.limits import WATCHED_EPOCHS
 
 if TYPE_CHECKING:
     from onceflow.kafka.producer import TransactionalProducer
 
 
-class Refused(NamedTuple):
-    """A refused send; without a suspect no record is to blame for it."""
+class RejectedSend(NamedTuple):
+    """A send that a broker rejected. ``suspected`` is None if no input record caused it."""
 
     error: OnceflowError
-    suspected: Suspected | None
+    suspected: FailureSuspects | None
 
 
-class RefusedSends:
-    """The sends of the open epoch that brokers refused.
+class RejectedSendTracker:
+    """Collects the sends of the open epoch that brokers rejected.
 
     Fields:
-        found: filled by whichever thread serves delivery reports.
-        letters: how often the dead letter of a record was refused.
-        epochs_left: for how many more commits sends are watched.
+        found: the rejections, appended by whichever thread serves delivery reports.
+        dead_letter_rejections: how often each record's dead letter was rejected.
+        epochs_left: for how many more commits sends are tracked.
     """
 
     def __init__(self) -> None:
-        self.found: deque[Refused] = deque()
-        self.letters: Counter[Blamed] = Counter()
+        self.found: deque[RejectedSend] = deque()
+        self.dead_letter_rejections: Counter[FailureOffsetRange] = Counter()
         self.epochs_left = 0
 
-    def watch(self) -> None:
+    def start_tracking(self) -> None:
         self.epochs_left = WATCHED_EPOCHS
 
-    def watched(self, transaction: TransactionalProducer) -> Any:
-        """Return the transaction for the epoch's sends, wrapped if they are watched."""
+    def wrap_transaction(self, transaction: TransactionalProducer) -> Any:
+        """Return the producer for the epoch's sends, wrapped while sends are being tracked."""
         self.found.clear()
-        return _Watched(transaction, self) if self.epochs_left else transaction
+        return _TrackingProducer(transaction, self) if self.epochs_left else transaction
 
-    def committed(self) -> None:
-        """Count a committed epoch; after some of them, sends are watched no more."""
+    def on_commit(self) -> None:
+        """Count a commit. Tracking stops after `WATCHED_EPOCHS` commits."""
         self.epochs_left = max(0, self.epochs_left - 1)
         if not self.epochs_left:
-            self.letters.clear()
+            self.dead_letter_rejections.clear()
 
-    def reporter(self, topic: str, suspected: Suspected | None) -> Callable[[Any, object], None]:
-        def delivered(error: Any, _: object) -> None:
+    def build_delivery_callback(
+        self, topic: str, suspected: FailureSuspects | None
+    ) -> Callable[[Any, object], None]:
+        def on_delivery(error: Any, _: object) -> None:
             if error is None:
                 return
-            refused = classify(error, f"send to {topic}")
-            if isinstance(refused, SerializationError) and suspected is None:
-                refused = ProcessingError(
-                    f"{refused}. The rejected record was sent by on_window_close, so there is no "
+            rejection = classify_error(error, f"send to {topic}")
+            if isinstance(rejection, SerializationError) and suspected is None:
+                rejection = ProcessingError(
+                    f"{rejection}. The rejected record was sent by on_window_close, so there is no "
                     "input record to dead-letter. The window will be closed again when the worker "
                     "restarts. Fix the callback"
                 )
-            if isinstance(refused, (RecordError, ConfigError)):
-                self.found.append(Refused(refused, suspected))
+            if isinstance(rejection, (RecordError, ConfigError)):
+                self.found.append(RejectedSend(rejection, suspected))
 
-        return delivered
+        return on_delivery
 
-    def takes_letter(self, topic: str, letter: Suspected) -> bool:
-        """Return whether a dead letter may be sent whole; else only its coordinates are."""
-        refused = self.letters[letter.blamed]
-        if refused > 1:
-            partition, offset = letter.blamed.partition, letter.blamed.offset
+    def can_send_full_dead_letter(self, topic: str, culprit: FailureSuspects) -> bool:
+        """Return whether a dead letter may include its record, rather than only its location."""
+        rejections = self.dead_letter_rejections[culprit.culprits]
+        if rejections > 1:
+            partition, offset = culprit.culprits.partition, culprit.culprits.offset
             raise ConfigError(
                 f"The dead-letter topic {topic} rejects every record, even one that holds only the "
                 f"location {partition.topic}[{partition.number}] offset {offset}. That input "
@@ -92,30 +94,32 @@ class RefusedSends:
                 "the topic to accept records without a key (cleanup.policy=delete) and records of "
                 "a few kilobytes (max.message.bytes)."
             )
-        return not refused
+        return not rejections
 
-    def letter_reporter(self, topic: str, letter: Suspected) -> Callable[[Any, object], None]:
-        report = self.reporter(topic, letter)
+    def build_dead_letter_callback(
+        self, topic: str, culprit: FailureSuspects
+    ) -> Callable[[Any, object], None]:
+        report = self.build_delivery_callback(topic, culprit)
 
-        def delivered(error: Any, message: object) -> None:
-            if error is not None and kind_of(error) is SerializationError:
-                self.letters[letter.blamed] += 1
+        def on_delivery(error: Any, message: object) -> None:
+            if error is not None and get_error_class(error) is SerializationError:
+                self.dead_letter_rejections[culprit.culprits] += 1
             report(error, message)
 
-        return delivered
+        return on_delivery
 
 
-class _Watched:
+class _TrackingProducer:
     """A transaction that requests a delivery report for every send."""
 
-    def __init__(self, transaction: TransactionalProducer, refused: RefusedSends) -> None:
+    def __init__(self, transaction: TransactionalProducer, tracker: RejectedSendTracker) -> None:
         self._transaction = transaction
-        self._refused = refused
+        self._tracker = tracker
         self.poll, self.savepoint = transaction.poll, transaction.savepoint
 
     @property
     def queued(self) -> int:
-        """Records and requests that wait for the brokers."""
+        """The number of records and requests that are waiting for the brokers."""
         return self._transaction.queued
 
     def produce(
@@ -128,11 +132,15 @@ class _Watched:
         headers: Any = None,
         on_delivery: Callable[[Any, Any], None] | None = None,
     ) -> None:
-        """Add one record; raises as the transaction does."""
+        """Produce one record with a delivery callback. Raises the wrapped producer's errors."""
         if on_delivery is None:
             record = current_record()
-            who = suspected(record) if record is not None and record.channel.is_read else None
-            on_delivery = self._refused.reporter(topic, who)
+            suspected = (
+                identify_failure_suspects(record)
+                if record is not None and record.channel.is_read
+                else None
+            )
+            on_delivery = self._tracker.build_delivery_callback(topic, suspected)
         self._transaction.produce(topic, value, key, partition, timestamp_ms, headers, on_delivery)
 
     def produce_many(
@@ -143,7 +151,7 @@ class _Watched:
         values: Sequence[bytes | None],
         timestamps_ms: Sequence[int] | None = None,
     ) -> int:
-        """Add records, each with its report; returns how many found room."""
+        """Add records, each with its report; return how many fit into the producer's queue."""
         times_ms = timestamps_ms or repeat(-1, len(values))
         for done, (key, value, at_ms) in enumerate(zip(keys, values, times_ms, strict=True)):
             try:

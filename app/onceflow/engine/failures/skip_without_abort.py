@@ -1,4 +1,4 @@
-"""Ends failed records without an abort, if the open epoch has no effects of them.
+"""Dead-letters or skips failed records without an abort, if they have no effects in the open epoch.
 
 This is done for a record that no retry can help, and for which nothing was sent or written. The
 other records of the epoch are not processed again, and the other agents are not disturbed.
@@ -12,10 +12,15 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from faust.exceptions import DecodeError
 
-from onceflow.decisions.error_policy import Failure, FailureKind, FailurePolicy
-from onceflow.engine.execution.batch_slicing import part_of
+from onceflow.decisions.error_policy import FailureKind, FailurePolicy, RecordFailure
+from onceflow.engine.execution.batch_slicing import slice_run
 from onceflow.engine.execution.gate import is_overtaken
-from onceflow.engine.execution.stream_reader import Batch, Blamed, Reader, Suspected
+from onceflow.engine.execution.stream_reader import (
+    FailureOffsetRange,
+    FailureSuspects,
+    InFlightBatch,
+    StreamReader,
+)
 from onceflow.errors import (
     ColumnDecodeError,
     DeserializationError,
@@ -26,17 +31,20 @@ from onceflow.errors import (
 from onceflow.ids import Offset
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.execution.epoch_inbox import Inbox
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.execution.epoch_inbox import EpochInbox
     from onceflow.engine.execution.event import RecordEvent
     from onceflow.engine.execution.gate import Gate
-    from onceflow.engine.failures.dead_letters import DeadLetters
+    from onceflow.engine.failures.dead_letters import DeadLetterWriter
 
-_ENDED_PER_TURN = 4
-"""Records that are ended before other agents run: about a millisecond, while their turns take
-several. So a broken table takes less than a tenth of the time while others are busy."""
+_SKIPPED_PER_TURN = 4
+"""The number of records that an agent skips or dead-letters before other agents run.
 
-_OF_VALUES = (
+Skipping them takes about a millisecond, and each other agent then runs for several. So a failing
+agent uses less than a tenth of the time while others are busy.
+"""
+
+_DATA_ERRORS = (
     ArithmeticError,
     AssertionError,
     AttributeError,
@@ -52,70 +60,75 @@ _UNREADABLE = (DecodeError, DeserializationError)
 """Errors that an agent gets when it reads a key or a column that cannot be decoded."""
 
 
-class Fault(NamedTuple):
-    """An agent failed on records; ``record`` is one of them, as the agent got it."""
+class AgentFault(NamedTuple):
+    """An agent's failure. ``record`` is the event of one of the suspected records."""
 
-    suspected: Suspected
+    suspected: FailureSuspects
     record: RecordEvent | None
     error: BaseException
 
 
 @dataclass(eq=False)
-class EndingHere:
-    """Ends records of the open epoch, and those that an aborted attempt gave up."""
+class FailedRecordSkipper:
+    """Dead-letters or skips failed records without aborting the open epoch.
 
-    context: Context
+    It also handles records whose retries were exhausted in an aborted attempt.
+    """
+
+    context: WorkerContext
     gate: Gate
-    inbox: Inbox
+    inbox: EpochInbox
     policy: FailurePolicy
-    letters: DeadLetters
+    dead_letters: DeadLetterWriter
 
     def __post_init__(self) -> None:
-        self.gate.given_up = self._come_to
-        self._ended = 0
+        self.gate.on_exhausted = self._on_exhausted_record
+        self._skipped = 0
 
-    def _come_to(self, batch: Batch, agent: str) -> None:
-        self.letters.end(self.policy.options_of(agent).ending, batch.run, 0, agent)
+    def _on_exhausted_record(self, batch: InFlightBatch, agent: str) -> None:
+        self.dead_letters.apply_action(self.policy.get_options(agent).action, batch.run, 0, agent)
 
-    def can_end(self, fault: Fault) -> bool:
-        """Return whether a record is to end at once, and may end in the open epoch."""
+    def can_skip_without_abort(self, fault: AgentFault) -> bool:
+        """Return whether a record can be dead-lettered or skipped without a retry or an abort."""
         suspected, record, error = fault
         return (
-            suspected.blamed.records == 1
-            and suspected.stamp is self.gate.stamp
+            suspected.culprits.records == 1
+            and suspected.attempt_id is self.gate.attempt_id
             and record is not None
             and record.is_untouched
-            and self.policy.ending_at_once(failure_of(suspected, error)) is not None
+            and self.policy.get_immediate_action(build_record_failure(suspected, error)) is not None
         )
 
-    def end(self, fault: Fault) -> None:
-        """End the record of a fault that `can_end`.
+    def skip_record(self, fault: AgentFault) -> None:
+        """Report the failure and dead-letter or skip its record. Requires `can_skip_without_abort`.
 
-        If its agent has it in hand, it stays in progress until the agent asks for the next one.
-        Sends and table writes for the record are refused until then.
+        An in-flight record stays in progress until its agent requests the next one. Its sends and
+        table writes are rejected until then.
         """
         suspected, record, error = fault
-        failure = failure_of(suspected, error)
-        self.policy.ended(failure)
-        self.letters.failed(suspected, error)
+        failure = build_record_failure(suspected, error)
+        self.policy.on_action_applied(failure)
+        self.dead_letters.report_failure(suspected, error)
         if record is not None:
-            self.leave(record, suspected.agent)
+            self.apply_failure_action(record, suspected.agent)
 
-    def leave(self, record: RecordEvent, agent: str) -> None:
-        """Give a record up: its rows are left out, and further sends and table writes refused."""
-        self.gate.left_out.add(record)
-        self.letters.end(
-            self.policy.options_of(agent).ending, record.batch.run, record.index, agent
+    def apply_failure_action(self, record: RecordEvent, agent: str) -> None:
+        """Dead-letter or skip a record, drop its sink rows, and reject its further effects."""
+        self.gate.excluded_records.add(record)
+        self.dead_letters.apply_action(
+            self.policy.get_options(agent).action, record.batch.run, record.index, agent
         )
         record.live = None if record.live else record.live
 
-    async def make_way(self) -> None:
-        """Let the other agents work after some ended records, so that these do not hold them up."""
-        self._ended += 1
-        if self._ended % _ENDED_PER_TURN == 0:
+    async def yield_periodically(self) -> None:
+        """Yield to the event loop every few skipped records, so that other agents can run."""
+        self._skipped += 1
+        if self._skipped % _SKIPPED_PER_TURN == 0:
             await asyncio.sleep(0)
 
-    def can_go_on(self, reader: Reader, record: RecordEvent, held: Blamed) -> bool:
+    def can_restart_actor(
+        self, reader: StreamReader, record: RecordEvent, held: FailureOffsetRange
+    ) -> bool:
         """Return whether an agent that raised can be started again within the epoch.
 
         It cannot if it holds records besides ``held``: they would be lost with it. Nor if another
@@ -124,101 +137,110 @@ class EndingHere:
         cursor = record.channel.cursor
         own = [each for each in self.gate.cursors if each.owner == cursor.owner]
         is_alone = own == [cursor] and cursor.in_progress == 1 and not cursor.collected
-        is_last = held.records == 1 or cursor.position(held.partition) == held.end_offset
+        is_last = held.records == 1 or cursor.get_position(held.partition) == held.end_offset
         return is_alone and is_last and reader.is_restarted
 
-    def can_wait(self, fault: Fault) -> bool:
+    def can_retry_without_abort(self, fault: AgentFault) -> bool:
         """Return whether a record may be tried again without an abort.
 
-        Nothing was sent or written for it, as for `can_end`, and its agent has got no later record.
-        And no other agent has read it: the epoch could not end before all have read equally far.
+        Nothing may have been sent or written for the record, and its agent must not have received a
+        later record. No other agent may have read it either, because the epoch can end only when
+        all agents are at the same offset.
         """
         suspected, record, _ = fault
-        partition = suspected.blamed.partition
+        partition = suspected.culprits.partition
         return (
-            suspected.blamed.records == 1
-            and suspected.stamp is self.gate.stamp
+            suspected.culprits.records == 1
+            and suspected.attempt_id is self.gate.attempt_id
             and record is not None
             and record.is_untouched
             and not is_overtaken(record.channel.cursor, partition, record.offset)
             and all(
-                (each.position(partition) or 0) <= record.offset
+                (each.get_position(partition) or 0) <= record.offset
                 for each in self.gate.cursors
                 if each is not record.channel.cursor
             )
         )
 
-    def leave_out(self, fault: Fault, held: Blamed) -> None:
-        """Give an agent its batch in hand again, without the record of a fault.
+    def requeue_without_culprit(self, fault: AgentFault, held: FailureOffsetRange) -> None:
+        """Requeue an agent's in-flight batch, with the failed record marked to be skipped.
 
-        That record ends when the agent comes to it: the epoch may be committed before.
+        The failure action is applied when the agent reaches that record, which may be in a later
+        epoch.
         """
         suspected, record, error = fault
-        failure = failure_of(suspected, error)
-        self.policy.record_failed(failure)
-        self.letters.failed(suspected, error)
+        failure = build_record_failure(suspected, error)
+        self.policy.handle_failure(failure)
+        self.dead_letters.report_failure(suspected, error)
         batch, start = cast("RecordEvent", record).batch, cast("RecordEvent", record).index
         at, agents = batch.run.offsets.index(failure.offset, start), frozenset({failure.agent})
         parts = [
-            Batch(part_of(batch.run, *each), batch.stamp, readers=0, given_up=given_up)
-            for *each, given_up in (
+            InFlightBatch(
+                slice_run(batch.run, *each), batch.attempt_id, readers=0, exhausted_by=exhausted_by
+            )
+            for *each, exhausted_by in (
                 (start, at, frozenset[str]()),
                 (at, at + 1, agents),
                 (at + 1, start + held.records, frozenset[str]()),
             )
             if each[0] < each[1]
         ]
-        cast("RecordEvent", record).channel.cursor.give_back(parts)
+        cast("RecordEvent", record).channel.cursor.requeue_unprocessed(parts)
 
-    def go_on(self, record: RecordEvent) -> None:
-        """Finish the records that an agent has in hand, and restart the agent for the next ones."""
-        self.gate.left_out.add(record)
+    def restart_actor(self, record: RecordEvent) -> None:
+        """Acknowledge the failed record, and restart its actor for the following records."""
+        self.gate.excluded_records.add(record)
         record.ack()
         agents = self.context.app.agents
         self.inbox.spawn(agents[record.channel.cursor.owner].replace_actor_of(record))
 
 
-def narrowed(suspected: Suspected, error: BaseException) -> Suspected:
-    """Suspect only the record of a batch that an error names, if it names one."""
-    blamed = suspected.blamed
+def narrow_suspects(suspected: FailureSuspects, error: BaseException) -> FailureSuspects:
+    """Narrow a batch's suspects to a single record, if the error identifies one."""
+    culprits = suspected.culprits
     if (
         isinstance(error, ColumnDecodeError)
-        and error.partition == blamed.partition
-        and blamed.has(error.offset)
+        and error.partition == culprits.partition
+        and culprits.contains(error.offset)
     ):
-        return suspected._replace(blamed=Blamed.one(blamed.partition, error.offset))
+        return suspected._replace(
+            culprits=FailureOffsetRange.from_offset(culprits.partition, error.offset)
+        )
     return suspected
 
 
-def failure_of(
-    suspected: Suspected, error: BaseException, kind: FailureKind | None = None, reason: str = ""
-) -> Failure:
-    """Describe a failure for the policy; without ``kind`` the error decides it.
+def build_record_failure(
+    suspected: FailureSuspects,
+    error: BaseException,
+    kind: FailureKind | None = None,
+    reason: str = "",
+) -> RecordFailure:
+    """Build a `RecordFailure` for the policy. By default ``kind`` is derived from the error.
 
     ``reason`` is the text of the error. Only a worker that stops because of it needs the text.
     """
-    agent, _, blamed = suspected
-    is_lasting = isinstance(error, _UNREADABLE) or (
+    agent, _, culprits = suspected
+    is_permanent = isinstance(error, _UNREADABLE) or (
         isinstance(error, (RowsRefused, SerializationError)) and error.is_lasting
     )
-    return Failure(
-        blamed.partition,
-        Offset(blamed.offset),
-        Offset(blamed.end_offset),
-        blamed.records,
+    return RecordFailure(
+        culprits.partition,
+        Offset(culprits.offset),
+        Offset(culprits.end_offset),
+        culprits.records,
         agent,
-        kind or (FailureKind.REFUSED if is_lasting else FailureKind.RAISED),
+        kind or (FailureKind.REFUSED if is_permanent else FailureKind.RAISED),
         reason,
-        _cause_of(error),
+        _fingerprint_error(error),
     )
 
 
-def _cause_of(error: BaseException) -> str:
-    """Return the type of an error and the line that raised it; "" if it may pass by itself."""
-    if not isinstance(error, _OF_VALUES):
+def _fingerprint_error(error: BaseException) -> str:
+    """Return the type of an error and the line that raised it; "" if it may be transient."""
+    if not isinstance(error, _DATA_ERRORS):
         return ""
-    place, trace = "", error.__traceback__
+    location, trace = "", error.__traceback__
     while trace is not None:
-        place = f"{trace.tb_frame.f_code.co_filename}:{trace.tb_lineno}"
+        location = f"{trace.tb_frame.f_code.co_filename}:{trace.tb_lineno}"
         trace = trace.tb_next
-    return f"{type(error).__qualname__} {place}"
+    return f"{type(error).__qualname__} {location}"

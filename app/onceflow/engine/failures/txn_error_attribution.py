@@ -1,9 +1,9 @@
-"""Finds the records to blame when a broker refuses a part of a transaction.
+"""Finds the responsible records when a broker rejects part of a transaction.
 
-The first refusal costs an attempt and blames no record. If sends of the replay are refused again
-(`refused_sends`), their records are tried in parts, like those whose rows a sink refuses. If no
-send explains the refusal (a changelog row, an aggregate's result), all records of the epoch are
-suspects. Missing rights end the worker.
+The first rejection costs an attempt and is not attributed to any record. If sends are rejected
+again during reprocessing (`rejected_sends`), their records are retried in parts, like those whose
+rows a sink rejects. If no send explains the rejection (a changelog entry, an aggregate's result),
+all records of the epoch are suspects. Missing ACLs stop the worker.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.error_policy import TryAlone
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded, Inbox
-from onceflow.engine.execution.stream_reader import Blamed, Suspected
+from onceflow.decisions.error_policy import ProcessInIsolation
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochInbox, EpochListener
+from onceflow.engine.execution.stream_reader import FailureOffsetRange, FailureSuspects
 from onceflow.errors import ConfigError, OnceflowError, ProcessingError, SerializationError
 from onceflow.ids import CommitEpoch, Offset
 from onceflow.kafka.broker_probe import examine_topics
@@ -26,32 +26,32 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.failures.failure_handler import Failures
-    from onceflow.engine.failures.rejected_sends import Refused, RefusedSends
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.failures.failure_handler import FailureHandler
+    from onceflow.engine.failures.rejected_sends import RejectedSend, RejectedSendTracker
     from onceflow.engine.output.sender import Sender
-    from onceflow.engine.topology.dataflow_graph import Graph
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 log = EventLogger(__name__)
 
 
 @dataclass(eq=False)
-class Refusals(EndsWithEpoch):
-    """Finds the records to blame when brokers refuse sends or transactions.
+class TransactionErrorHandler(EpochListener):
+    """Diagnoses rejected sends and transactions, and attributes them to input records.
 
     Fields:
         is_fenced: whether the open transaction was fenced.
-        changelogs: topics that the epoch was sealed to.
+        changelogs: the changelog topics that the epoch's seal wrote to.
     """
 
-    context: Context
-    graph: Graph
-    clients: Clients
-    inbox: Inbox
+    context: WorkerContext
+    graph: DataflowGraph
+    clients: KafkaClients
+    inbox: EpochInbox
     sender: Sender
-    failures: Failures
-    sends: RefusedSends
+    failures: FailureHandler
+    sends: RejectedSendTracker
 
     def __post_init__(self) -> None:
         self.is_fenced = False
@@ -59,29 +59,32 @@ class Refusals(EndsWithEpoch):
         self._explained = CommitEpoch(0)
         self._is_spared = False
 
-    def committed(self, ended: EpochEnded) -> None:
-        self.aborted(ended)
-        self.sends.committed()
+    def on_commit(self, ended: EpochEnded) -> None:
+        self.on_abort(ended)
+        self.sends.on_commit()
         self._is_spared = False
 
-    def aborted(self, ended: EpochEnded) -> None:
+    def on_abort(self, ended: EpochEnded) -> None:
         del ended
         self.changelogs = ()
 
-    async def explain(self, commit_epoch: CommitEpoch) -> None:
+    async def diagnose_failure(self, commit_epoch: CommitEpoch) -> None:
         """Find out why the open transaction fails, and post ``SendFailed``, once per epoch."""
         if self._explained != commit_epoch:
             self._explained = commit_epoch
             try:
                 error = await self.clients.transaction_thread.run(
-                    self.clients.transaction.explain, timeout_s=COMMIT_S_MAX
+                    self.clients.transaction.diagnose_failure, timeout_s=COMMIT_S_MAX
                 )
             except CallTimedOut as stuck:
                 error = stuck
-            self.inbox.post(await self.blame(commit_epoch, error))
+            self.inbox.post(await self.attribute_failure(commit_epoch, error))
 
-    def fenced(self, commit_epoch: CommitEpoch, error: BaseException) -> None:
-        """Note that the open transaction was fenced; markers show whether there is a new owner."""
+    def report_fenced(self, commit_epoch: CommitEpoch, error: BaseException) -> None:
+        """Record and log that the open transaction was fenced.
+
+        A later read of the commit markers shows whether another worker owns the partitions.
+        """
         self.is_fenced = True
         log.warning(
             LogEvent.FENCED,
@@ -91,8 +94,10 @@ class Refusals(EndsWithEpoch):
             "producer; the worker reads the committed offsets from Kafka before it continues",
         )
 
-    async def blame(self, commit_epoch: CommitEpoch, error: OnceflowError) -> ev.SendFailed:
-        """Find the records to blame for a failed transaction; return the event that reports it.
+    async def attribute_failure(
+        self, commit_epoch: CommitEpoch, error: OnceflowError
+    ) -> ev.SendFailed:
+        """Find the records that caused a failed transaction, and return the event that reports it.
 
         Its delivery reports must have arrived. ``error`` says why it cannot commit.
         """
@@ -100,11 +105,15 @@ class Refusals(EndsWithEpoch):
         self.sends.found.clear()
         errors = [error, *(each.error for each in found)]
         fatal = next((e for e in errors if isinstance(e, (ConfigError, ProcessingError))), None)
-        if fatal is not None and self.context.trouble.is_transient(fatal):
+        if fatal is not None and self.context.transient_errors.is_transient(fatal):
             error, found = fatal, []  # No record is to blame.
             await asyncio.sleep(REFUSED_BACKOFF_S)
         elif fatal is not None:
-            self.context.fail(await self.named(fatal) if isinstance(fatal, ConfigError) else fatal)
+            self.context.fail(
+                await self.add_denied_topics_to_error(fatal)
+                if isinstance(fatal, ConfigError)
+                else fatal
+            )
             return ev.SendFailed(commit_epoch, ev.SendFailure.ABORTABLE)
         log.warning(
             LogEvent.EPOCH_ABORTED,
@@ -112,23 +121,28 @@ class Refusals(EndsWithEpoch):
             error=str(error),
             kind=ev.SendFailure.ABORTABLE.value,
         )
-        suspects: list[Suspected] = []
+        suspects: list[FailureSuspects] = []
         if found or isinstance(error, SerializationError):
             if self.sends.epochs_left:
-                suspects = self._suspects(found, error)
+                suspects = self._find_suspects(found, error)
             else:
                 # If a topic's limit was lowered, smaller batches may be enough.
-                await self.sender.declarations.reread_bounds(self.written_to())
-        self.sends.watch()
+                await self.sender.topic_creator.refresh_topic_limits(self.get_written_topics())
+        self.sends.start_tracking()
         if not suspects:
             return ev.SendFailed(commit_epoch, ev.SendFailure.ABORTABLE)
         why = found[0].error if found else error
-        stop_message = self.failures.retry_in_parts(suspects, why)
+        stop_message = self.failures.bisect_suspect_records(suspects, why)
         return ev.SendFailed(commit_epoch, ev.SendFailure.BLAMED, stop_message)
 
-    def _suspects(self, found: list[Refused], error: OnceflowError) -> list[Suspected]:
-        """Return the records that may be to blame; none while a refused pending send may be."""
-        is_entry = self.sender.is_entry_refused(is_alone=not found)
+    def _find_suspects(
+        self, found: list[RejectedSend], error: OnceflowError
+    ) -> list[FailureSuspects]:
+        """Return the input records that may have caused the broker's rejection.
+
+        Return [] if a send without an input record may be the cause.
+        """
+        is_entry = self.sender.check_pending_rejected(is_alone=not found)
         if is_entry and not (found and self._is_spared):
             # Without the pending send the broker may accept the others. Spare them only once,
             # because more such sends may follow.
@@ -136,47 +150,50 @@ class Refusals(EndsWithEpoch):
             return []
         if found:
             return [each.suspected for each in found if each.suspected is not None]
-        # librdkafka writes "ProduceRequest for TOPIC [PARTITION] with ...", and in its own refusals
+        # librdkafka writes "ProduceRequest for TOPIC [PARTITION] with ...", and in its own errors
         # "produce to TOPIC: ...". No other text names an agent.
-        read, text = self._all_read(), str(error)
+        read, text = self._list_records_read(), str(error)
         writers = {
             agent
-            for agent, topics in self.graph.written_by_agents().items()
+            for agent, topics in self.graph.map_agent_written_topics().items()
             if any(f" {topic} [" in text or f" {topic}: " in text for topic in topics)
         }
         return [each for each in read if each.agent in writers] or read
 
-    def _all_read(self) -> list[Suspected]:
+    def _list_records_read(self) -> list[FailureSuspects]:
         """Return all records read in this epoch, by reader and partition."""
         gate, isolation = self.sender.gate, self.failures.isolation
         match isolation.plan:
-            case TryAlone(partition, 1) if partition in gate.targets:
+            case ProcessInIsolation(partition, 1) if partition in gate.targets:
                 end = gate.targets[partition]
-                alone = Blamed(partition, end - 1, end, 1)
+                alone = FailureOffsetRange(partition, end - 1, end, 1)
                 return [
-                    Suspected(each.owner, gate.stamp, alone)
+                    FailureSuspects(each.owner, gate.attempt_id, alone)
                     for each in isolation.cursors(partition)
-                    if isolation.policy.ending(partition, Offset(end - 1), each.owner) is None
+                    if isolation.policy.get_failure_action(partition, Offset(end - 1), each.owner)
+                    is None
                 ]
             case _:
                 pass
         committed = self.inbox.machine.committed_offsets
         return [
-            Suspected(
-                cursor.owner, gate.stamp, Blamed(partition, start, stop, max(2, stop - start))
+            FailureSuspects(
+                cursor.owner,
+                gate.attempt_id,
+                FailureOffsetRange(partition, start, stop, max(2, stop - start)),
             )
             for cursor in gate.cursors
             for partition, start in committed.items()
-            if start < (stop := cursor.position(partition) or 0)
+            if start < (stop := cursor.get_position(partition) or 0)
         ]
 
-    def written_to(self) -> frozenset[str]:
+    def get_written_topics(self) -> frozenset[str]:
         """Return the topics that the open transaction may have written to."""
         return frozenset({*self.sender.produced, *self.changelogs})
 
-    async def named(self, error: ConfigError) -> ConfigError:
-        """Add the topics that we may not write to, which a transaction's error does not name."""
-        names = self.written_to()
+    async def add_denied_topics_to_error(self, error: ConfigError) -> ConfigError:
+        """Add the topics that lack the WRITE ACL to an authorization error, as Kafka omits them."""
+        names = self.get_written_topics()
         try:
             topics = await examine_topics(self.clients.admin, names)
         except OnceflowError as unknown:

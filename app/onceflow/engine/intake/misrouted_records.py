@@ -1,11 +1,11 @@
-"""Finds records that are not for the agents here, and passes them on where that is needed.
+"""Detects records that are not meant for this partition's agents, and forwards misrouted ones.
 
-Some were sent back to another application that reads the topic. Others lie in the partition of
-before their topic had more: a producer learns of new partitions some minutes later. `onceflow
-rescale` waits for that, but one may have been suspended, or keep old metadata for longer. The state
-of such a record's key has left the partition. So the record is sent on, in the transaction that
-commits the offset behind it: it takes effect once, wherever a worker is killed. Other applications
-pass it on to themselves.
+Some records were replayed from the DLQ of another application that reads the topic. Others were
+produced with the partition count from before a rescale, because a producer learns of new partitions
+only minutes later. `onceflow rescale` waits for that, but a producer may have been suspended, or
+cache metadata for longer. The state of such a record's key has moved to another partition. So the
+record is forwarded in the transaction that commits its offset, and takes effect once, whenever a
+worker is killed. Other applications forward their own copies.
 """
 
 from __future__ import annotations
@@ -14,98 +14,109 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.rescale import Grown
-from onceflow.engine.clients.context import Context
-from onceflow.engine.execution.batch_slicing import part_of
-from onceflow.engine.execution.timestamp_propagation import resent
-from onceflow.engine.failures.dead_letters import addressed, for_some, is_for_another
+from onceflow.decisions.rescale import RescaledTopic
+from onceflow.engine.clients.context import WorkerContext
+from onceflow.engine.execution.batch_slicing import slice_run
+from onceflow.engine.execution.timestamp_propagation import prepare_resend_time
+from onceflow.engine.failures.dead_letters import (
+    add_readers_header,
+    find_restricted_records,
+    is_for_other_app,
+)
 from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.schemas.registered_schema import without_prefix
+from onceflow.schemas.registered_schema import strip_schema_prefix
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.epoch_inbox import Inbox
-    from onceflow.engine.execution.stream_reader import Batch
-    from onceflow.engine.failures.dead_letters import DeadLetters
+    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.execution.stream_reader import InFlightBatch
+    from onceflow.engine.failures.dead_letters import DeadLetterWriter
 
 log = EventLogger(__name__)
 
-_PASSED_ON = -1
-"""Stands for the partition if the record is on its way there, or for another application."""
+_FORWARDED = -1
+"""Placeholder partition of a record that was already forwarded, or is for another application."""
 
 
 @dataclass(eq=False)
-class Strays:
-    """Finds such records, and passes them on."""
+class MisroutedRecordHandler:
+    """Detects misrouted records and forwards them to the partition of their key."""
 
-    context: Context
-    inbox: Inbox
-    letters: DeadLetters
+    context: WorkerContext
+    inbox: EpochInbox
+    dead_letters: DeadLetterWriter
 
     def __post_init__(self) -> None:
-        self._is_told = False
+        self._has_warned = False
         self._app_id = str(self.context.app.conf.id)
 
-    def _grown(self, run: Run) -> Grown | None:
-        """Return how a run's topic has grown, if records may have strayed there."""
-        growth = self.context.growth
-        at = None if growth is None else growth.settled.get(run.topic)
+    def _get_rescale(self, run: RecordRun) -> RescaledTopic | None:
+        """Return the topic's rescale if the run's partition may have misrouted records."""
+        rescale = self.context.rescale
+        at = None if rescale is None else rescale.completed_topics.get(run.topic)
         return at if at is not None and run.number < at.before else None
 
-    def apart(self, run: Run) -> Iterator[Run]:
-        """Yield the parts of a run; a record that is not for all agents here is one of its own."""
+    def split_out_special_records(self, run: RecordRun) -> Iterator[RecordRun]:
+        """Split ``run`` so that each record that needs special routing is yielded alone.
+
+        Such a record is in the wrong partition, or is not addressed to all agents of this app.
+        """
         start = 0
-        for index in self._alone(run):
+        for index in self._find_special_records(run):
             if start < index:
-                yield part_of(run, start, index)
-            yield part_of(run, index, index + 1)
+                yield slice_run(run, start, index)
+            yield slice_run(run, index, index + 1)
             start = index + 1
         if start == 0:
             yield run
         elif start < len(run):
-            yield part_of(run, start, len(run))
+            yield slice_run(run, start, len(run))
 
-    def _alone(self, run: Run) -> list[int]:
-        grown = self._grown(run)
-        found = for_some(self.context.app_ids, run) if run.headers else []
-        if grown is not None:
-            places = [_place(key, run.number, grown) for key in run.keys]
-            strayed = [index for index, place in enumerate(places) if place != run.number]
-            found = sorted({*found, *strayed})
+    def _find_special_records(self, run: RecordRun) -> list[int]:
+        rescaled = self._get_rescale(run)
+        found = find_restricted_records(self.context.app_ids, run) if run.headers else []
+        if rescaled is not None:
+            places = [_compute_correct_partition(key, run.number, rescaled) for key in run.keys]
+            misrouted = [index for index, place in enumerate(places) if place != run.number]
+            found = sorted({*found, *misrouted})
         return found
 
-    def place_of(self, run: Run) -> int | None:
-        """Return the partition to which a run's only record belongs, if it is another one."""
+    def find_target_partition(self, run: RecordRun) -> int | None:
+        """Return the correct partition of a run's only record if it is misrouted, else None."""
         if len(run) != 1:
             return None
-        if run.headers and is_for_another(self.context.app_ids, run):
-            return _PASSED_ON
-        grown = self._grown(run)
-        if grown is None:
+        if run.headers and is_for_other_app(self.context.app_ids, run):
+            return _FORWARDED
+        rescaled = self._get_rescale(run)
+        if rescaled is None:
             return None
-        place = _place(run.keys[0], run.number, grown)
-        return None if place == run.number else place
+        target = _compute_correct_partition(run.keys[0], run.number, rescaled)
+        return None if target == run.number else target
 
-    def pass_on(self, batch: Batch) -> None:
-        """Send a record to its partition, in the open epoch. Only the first reader's call does."""
-        number, batch.belongs_to = batch.belongs_to, _PASSED_ON
-        if number is None or number == _PASSED_ON:
+    def forward_record(self, batch: InFlightBatch) -> None:
+        """Forward a misrouted record to its partition in the open epoch. Every reader calls this,
+        but only the first call has an effect.
+        """
+        number, batch.belongs_to = batch.belongs_to, _FORWARDED
+        if number is None or number == _FORWARDED:
             return
-        run, sender = batch.run, self.letters.sender
+        run, sender = batch.run, self.dead_letters.sender
         key, value = run.keys[0], run.values[0]
         headers = [] if run.headers is None else run.headers[0] or []
-        *headers, readers = addressed(self._app_id, run.topic, headers)
-        oldest_ms = sender.declarations.oldest_ms.get(run.topic)
-        timestamp_ms, headers = resent(run.topic, run.kafka_timestamps[0], headers, oldest_ms)
+        *headers, readers = add_readers_header(self._app_id, run.topic, headers)
+        oldest_ms = sender.topic_creator.oldest_ms.get(run.topic)
+        timestamp_ms, headers = prepare_resend_time(
+            run.topic, run.kafka_timestamps[0], headers, oldest_ms
+        )
         headers.append(readers)  # It counts only as the last one.
-        transaction, at = self.letters.clients.transaction, (number, timestamp_ms)
+        transaction, at = self.dead_letters.clients.transaction, (number, timestamp_ms)
         if not sender.produce(transaction, run.topic, value, key, headers, at=at):
             return  # The attempt is aborted, and the next one passes the record on.
-        sender.note_effect(run.topic, len(key or b"") + len(value or b""))
-        if not self._is_told:
-            self._is_told = True
+        sender.count_engine_send(run.topic, len(key or b"") + len(value or b""))
+        if not self._has_warned:
+            self._has_warned = True
             log.warning(
                 LogEvent.RECORD_PASSED_ON,
                 topic=run.topic,
@@ -119,11 +130,11 @@ class Strays:
             )
 
 
-def _place(key: bytes | None, number: int, grown: Grown) -> int:
-    """Return the partition to which a record belongs; one without a key may lie anywhere."""
-    chosen = partition_for(key, grown.count)
+def _compute_correct_partition(key: bytes | None, number: int, rescaled: RescaledTopic) -> int:
+    """Return the correct partition of a record. A record without a key stays where it is."""
+    chosen = partition_for(key, rescaled.count)
     if chosen is None or chosen == number:
         return number
-    # Where keys name a schema, it may count or not, as producers differ in this.
-    bare = partition_for(without_prefix(key or b""), grown.count)
-    return number if bare == number else grown.belongs_to(number, chosen)
+    # Producers differ in whether they hash a key's schema id prefix, so accept both.
+    bare = partition_for(strip_schema_prefix(key or b""), rescaled.count)
+    return number if bare == number else rescaled.resolve_correct_partition(number, chosen)

@@ -1,12 +1,12 @@
 """Intake of records: from the poll thread, through a queue per partition, to the agents.
 
-A run goes on at once if nothing holds it back. Otherwise it waits in the queue of its partition, as
-does everything behind it; `HeldBy` has the reasons. Queued records are unread: no epoch waits for
-them, and after a crash they are read again.
+A run is delivered immediately if nothing holds it back. Otherwise it waits in the queue of its
+partition, as does everything behind it; `HoldReason` has the reasons. Queued records are unread: no
+epoch waits for them, and after a crash they are read again.
 
 Queued records count as in flight. Those that wait for tables or calls may have only a share of
-that, because the changes that they wait for need the rest. A partition with more is paused and read
-on later.
+that, because the changes that they wait for need the rest. A partition with more is paused and
+resumed later.
 """
 
 from __future__ import annotations
@@ -19,370 +19,428 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from onceflow.decisions.commit import events as ev
 from onceflow.decisions.error_policy import FailurePolicy
-from onceflow.engine.clients.context import Context
+from onceflow.engine.clients.context import WorkerContext
 from onceflow.engine.execution import reader_lockstep
-from onceflow.engine.execution.batch_slicing import split
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded, Inbox
-from onceflow.engine.execution.input_partition import HeldBy, Input, Inputs, QueuedRun
+from onceflow.engine.execution.batch_slicing import split_run
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochInbox, EpochListener
+from onceflow.engine.execution.input_partition import (
+    HoldReason,
+    InputPartition,
+    InputPartitions,
+    QueuedRun,
+)
 from onceflow.engine.execution.read_progress import ReadProgress
-from onceflow.engine.execution.stream_reader import Batch
-from onceflow.engine.execution.timestamp_extraction import take_times
+from onceflow.engine.execution.stream_reader import InFlightBatch
+from onceflow.engine.execution.timestamp_extraction import assign_event_times
 from onceflow.engine.failures.dead_letters import (
     NOBODY,
-    DeadLetters,
-    alike,
-    recipients,
-    take_readers,
+    DeadLetterWriter,
+    count_leading_same_recipients,
+    pop_readers_header,
+    resolve_recipients,
 )
-from onceflow.engine.failures.poison_pill_search import Isolation
-from onceflow.engine.intake.misrouted_records import Strays
-from onceflow.engine.intake.schema_prefetch import SchemaWait
+from onceflow.engine.failures.poison_pill_search import SuspectIsolator
+from onceflow.engine.intake.misrouted_records import MisroutedRecordHandler
+from onceflow.engine.intake.schema_prefetch import SchemaPrefetcher
 from onceflow.engine.intake.table_waits import TableWaits
 from onceflow.environment import env
 from onceflow.errors import Unreachable, invariant
 from onceflow.ids import Offset, Partition
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.observe import catalogue
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.gate import Cursor, Gate
-    from onceflow.engine.intake.async_io import Calls
+    from onceflow.engine.intake.async_io import AsyncCallManager
     from onceflow.engine.intake.topic_registry import TopicRegistry
-    from onceflow.engine.topology.dataflow_graph import Graph
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.kafka.poll_thread import PollThread
 
 
-_LOOK_S: Final = 0.02
+_TABLE_CHECK_S: Final = 0.02
 """How often to check whether a table has caught up, by the client's statistics."""
 
-_SHARE: Final = 1 / 4
-"""The share of the in-flight bounds for records that wait for tables or calls."""
+_HELD_SHARE: Final = 1 / 4
+"""The share of the in-flight limits for records that wait for tables or async calls."""
 
 
-_BOUNDED: Final = (
-    *(HeldBy.TABLES, HeldBy.PAUSED, HeldBy.CALLS, HeldBy.SUSPECTS, HeldBy.OTHER_VERSION),
+_LONG_HOLDS: Final = (
+    *(
+        HoldReason.TABLES,
+        HoldReason.PAUSED,
+        HoldReason.CALLS,
+        HoldReason.SUSPECTS,
+        HoldReason.OTHER_VERSION,
+    ),
 )
-"""Reasons that last: what they hold back may take only a share of what is in flight."""
+"""The reasons for which queued records may wait a long time.
+
+Records that wait for these reasons may use only a share of the in-flight limits.
+"""
 
 
-def _as_lacking(agent: str) -> bytes:
+def _encode_pause_token(agent: str) -> bytes:
     return f"agent {agent}".encode()
 
 
-class Intake(EndsWithEpoch):
-    """Gives the runs of the poll thread to the agents.
+class RecordIntake(EpochListener):
+    """Queues polled runs per partition and delivers them to the agents.
 
     Fields:
         inputs: the partitions of this worker.
         held_bytes: returns the approximate size of the open epoch.
         records: records finished since the last commit, for commits by number of records.
-        size_bytes: what these take; they are kept until the commit.
+        size_bytes: the size of these records, which are retained until the commit.
         progress: how far the partitions are read.
-        waits, schemas, calls, isolation: hold records back, in this order; see `HeldBy`.
-        strays: records of producers that do not know yet how many partitions the topic has.
-        paused: agents that get no records, and nor does who reads their topics with them.
+        waits, schemas, calls, isolation: the components that hold records back, in this order; see
+            `HoldReason`.
+        misrouted: forwards the records of producers that still use an old partition count.
+        paused: agents that receive no records; other agents of the same topics wait too.
         suspended: partitions that are not fetched, because of the version's role in an upgrade.
     """
 
     def __init__(
         self,
-        context: Context,
+        context: WorkerContext,
         topic_registry: TopicRegistry,
-        graph: Graph,
+        graph: DataflowGraph,
         gate: Gate,
-        inbox: Inbox,
+        inbox: EpochInbox,
         policy: FailurePolicy,
-        letters: DeadLetters,
+        dead_letters: DeadLetterWriter,
         held_bytes: Callable[[], int],
     ) -> None:
         self.context = context
-        self._times = topic_registry.times
+        self._times = topic_registry.time_extractors
         self.gate = gate
         self.inbox = inbox
         self.held_bytes = held_bytes
-        self.calls: Calls
-        self.inputs = Inputs()
+        self.calls: AsyncCallManager
+        self.inputs = InputPartitions()
         self.progress = ReadProgress(context, inbox, self.inputs, lambda: self.poll)
-        self.waits = TableWaits(context, self.progress, self.cursors, self._table_moved)
-        self.schemas = SchemaWait(
-            context, graph, topic_registry.naming, inbox, self._lacking, self._learnt
+        self.waits = TableWaits(context, self.progress, self.get_cursors, self._on_table_progress)
+        self.schemas = SchemaPrefetcher(
+            context,
+            graph,
+            topic_registry.schema_topics,
+            inbox,
+            self._find_schema_waiters,
+            self._on_dependency_ready,
         )
-        self.isolation = Isolation(
-            inbox, gate, policy, letters, self.inputs, self.cursors, self.release
+        self.isolation = SuspectIsolator(
+            inbox, gate, policy, dead_letters, self.inputs, self.get_cursors, self.deliver_queued
         )
-        self.strays = Strays(context, inbox, letters)
-        gate.strayed = self.strays.pass_on
-        gate.finished = lambda batch: self.account(batch.run)
-        self._reasons: dict[HeldBy, Callable[[Input], int]] = {
-            HeldBy.TABLES: self._for_tables,
-            HeldBy.PAUSED: lambda at: 0 if self._paused(at) else len(at.queue[0].run),
-            HeldBy.SCHEMAS: lambda at: 0 if at.queue[0].lacking else len(at.queue[0].run),
-            HeldBy.CALLS: lambda at: self.calls.going(at.queue[0].run),
-            HeldBy.SUSPECTS: lambda at: self.isolation.admitted(at, at.queue[0].run),
-            HeldBy.READERS: self._together,
-            HeldBy.OTHER_VERSION: lambda at: context.succession.readable(at.queue[0].run),
+        self.misrouted = MisroutedRecordHandler(context, inbox, dead_letters)
+        gate.on_misrouted = self.misrouted.forward_record
+        gate.on_batch_finished = lambda batch: self.on_run_finished(batch.run)
+        self._reasons: dict[HoldReason, Callable[[InputPartition], int]] = {
+            HoldReason.TABLES: self._count_ready_for_tables,
+            HoldReason.PAUSED: lambda at: (
+                0 if self._find_paused_agents(at) else len(at.queue[0].run)
+            ),
+            HoldReason.SCHEMAS: lambda at: 0 if at.queue[0].lacking else len(at.queue[0].run),
+            HoldReason.CALLS: lambda at: self.calls.count_deliverable(at.queue[0].run),
+            HoldReason.SUSPECTS: lambda at: self.isolation.count_deliverable(at, at.queue[0].run),
+            HoldReason.READERS: self._count_ready_for_lockstep,
+            HoldReason.OTHER_VERSION: lambda at: context.upgrade.count_processable_records(
+                at.queue[0].run
+            ),
         }
-        """Per reason how many records of a partition's first run need not wait for it."""
+        """Per reason to wait, a function that returns how many queued records need not wait."""
         self.paused = frozenset[str]()
         self.suspended: set[Partition] = set()
         self.records = self.size_bytes = 0
         self.poll: PollThread | None = None
         self._began_s: dict[int, float] = {}
         self._read_s: dict[str, float] = {}
-        """When the readers of each topic had read their last piece."""
+        """Per topic, when its readers last finished a slice of records; see `reader_lockstep`."""
         self._timer: asyncio.TimerHandle | None = None
 
-    def cursors(self, partition: Partition) -> list[Cursor]:
+    def get_cursors(self, partition: Partition) -> list[Cursor]:
         """Return the subscriptions that read ``partition``."""
         topics: Any = self.context.app.topics
-        return topics.cursors(partition)
+        return topics.get_cursors(partition)
 
     # -- into the queues --
 
-    def on_runs(self, runs: list[Run]) -> None:
+    def on_runs(self, runs: list[RecordRun]) -> None:
         """Put the runs of a poll into the queues, and release those that nothing holds back."""
         poll = self.poll
         if poll is None:
             return
         for run in runs:
             if not poll.is_current(run):
-                poll.account(run.partition, len(run), run.size_bytes)
+                poll.mark_finished(run.partition, len(run), run.size_bytes)
                 continue
-            at = self.inputs.arrived(run)
-            self._take_in(at, run)
-            if self._is_crowded(at, poll):
-                self._pause(at, poll)
+            at = self.inputs.add_run(run)
+            self._ingest_run(at, run)
+            if self._needs_backpressure(at, poll):
+                self._pause_fetching(at, poll)
 
-    def _take_in(self, at: Input, run: Run) -> None:
-        """Put a run that has arrived, or that an abort has set back, into its queue."""
+    def _ingest_run(self, at: InputPartition, run: RecordRun) -> None:
+        """Queue a run that was polled, or that is reprocessed after an abort."""
         update = self.context.metrics.update
         update(catalogue.RECORDS_CONSUMED, len(run), run.topic, run.number)
         update(catalogue.RUNS_CONSUMED, 1, run.topic, run.number)
-        for part in self.strays.apart(run):
-            self._queue(at, part)
+        for part in self.misrouted.split_out_special_records(run):
+            self._enqueue_run(at, part)
 
-    def _queue(self, at: Input, run: Run) -> None:
-        # Nothing is called ahead of a paused agent either.
-        lacking, queue = self.schemas.lacking(run) | self._paused(at), at.queue
+    def _enqueue_run(self, at: InputPartition, run: RecordRun) -> None:
+        # A paused agent's async calls do not start either.
+        lacking, queue = (
+            self.schemas.request_missing_schemas(run) | self._find_paused_agents(at),
+            at.queue,
+        )
         if queue:
-            lacking |= queue[-1].lacking  # it cannot go before that one, nor be called for
-        queue.append(QueuedRun(run, self.waits.arrival(), lacking))
+            lacking |= queue[-1].lacking  # neither it nor its async calls may overtake that run
+        queue.append(QueuedRun(run, self.waits.get_arrival_time(), lacking))
         if not lacking:
-            self._readable(run)
-        self.release(at)
+            self._prepare_run(run)
+        self.deliver_queued(at)
 
-    def _paused(self, at: Input) -> set[bytes]:
-        """Return the paused agents that read a partition, as `QueuedRun.lacking` has them."""
+    def _find_paused_agents(self, at: InputPartition) -> set[bytes]:
+        """Return the paused agents that read the partition, as entries of `QueuedRun.lacking`."""
         if not self.paused:
             return set()
-        readers = {cursor.owner for cursor in self.cursors(at.partition)}
-        return {_as_lacking(agent) for agent in self.paused & readers}
+        readers = {cursor.owner for cursor in self.get_cursors(at.partition)}
+        return {_encode_pause_token(agent) for agent in self.paused & readers}
 
-    def pause(self, agents: frozenset[str]) -> None:
-        """Let these agents get no records from now on, and all others go on."""
+    def set_paused_agents(self, agents: frozenset[str]) -> None:
+        """Pause delivery to these agents, and resume it for all others."""
         resumed, self.paused = self.paused - agents, agents
         for agent in resumed:
-            self._learnt(_as_lacking(agent))
-        self.release_all(HeldBy.PAUSED)
+            self._on_dependency_ready(_encode_pause_token(agent))
+        self.deliver_held_partitions(HoldReason.PAUSED)
 
-    def _readable(self, run: Run) -> None:
-        """Use queued records whose schemas are known."""
-        take_times(run, self._times)
-        self.calls.arrived(run)
+    def _prepare_run(self, run: RecordRun) -> None:
+        """Extract event times and start async calls for a queued run whose schemas are known."""
+        assign_event_times(run, self._times)
+        self.calls.add_run(run)
 
-    def _is_crowded(self, at: Input, poll: PollThread) -> bool:
-        """Return whether a partition waits for long, and so much did before its last run came."""
+    def _needs_backpressure(self, at: InputPartition, poll: PollThread) -> bool:
+        """Return whether fetching must pause for a partition whose records have to wait.
+
+        That is the case if two conditions hold. The partition waits for one of the `_LONG_HOLDS`.
+        And all waiting records exceeded their share of the in-flight limits even before its latest
+        records arrived.
+        """
         flight = poll.flight
-        if at.held_by not in _BOUNDED or self._share(flight.records, flight.size_bytes) <= 1:
-            return False  # without a look at what waits, which may be thousands of small runs
-        return self._held_long() - self._taken([at.queue[-1]]) > 1
+        if (
+            at.held_by not in _LONG_HOLDS
+            or self._compute_hold_ratio(flight.records, flight.size_bytes) <= 1
+        ):
+            return False  # without scanning the queues, which may be thousands of small runs
+        return self._compute_total_hold_ratio() - self._compute_runs_hold_ratio([at.queue[-1]]) > 1
 
-    def _share(self, records: int, size_bytes: int) -> float:
-        """Return how much this is of what may wait for long; more than 1 is too much."""
+    def _compute_hold_ratio(self, records: int, size_bytes: int) -> float:
+        """Return this amount as a fraction of the limit for held records; above 1 exceeds it."""
         settings = self.context.settings
         records_share = records / settings.in_flight_records
-        return max(records_share, size_bytes / int(settings.in_flight_bytes)) / _SHARE
+        return max(records_share, size_bytes / int(settings.in_flight_bytes)) / _HELD_SHARE
 
-    def _taken(self, queued: Iterable[QueuedRun]) -> float:
-        """Return how much these records take; see `_share`."""
+    def _compute_runs_hold_ratio(self, queued: Iterable[QueuedRun]) -> float:
+        """Return the size of these runs as a fraction of the limit for held records."""
         runs = [each.run for each in queued]
-        return self._share(sum([len(run) for run in runs]), sum([run.size_bytes for run in runs]))
+        return self._compute_hold_ratio(
+            sum([len(run) for run in runs]), sum([run.size_bytes for run in runs])
+        )
 
-    def _held_long(self) -> float:
-        """Return how much all records take that wait for long; see `_share`."""
-        return self._taken([each for at in self.held(*_BOUNDED) for each in at.queue])
+    def _compute_total_hold_ratio(self) -> float:
+        """Return the size of all long-waiting records, as a fraction of their limit."""
+        return self._compute_runs_hold_ratio(
+            [each for at in self.get_held_partitions(*_LONG_HOLDS) for each in at.queue]
+        )
 
-    def _pause(self, at: Input, poll: PollThread) -> None:
-        """Cut the last run of a queue to an equal part for each partition; read on there later.
+    def _pause_fetching(self, at: InputPartition, poll: PollThread) -> None:
+        """Pause fetching of a partition, and drop its newest records beyond its fair share.
 
-        So a partition that waits for long leaves room for the others. The first record stays in any
-        case: its time decides when the partition may go on.
+        A partition that waits for long then cannot starve the others. The first record always
+        stays, because its event time decides when the partition may continue.
         """
         last = at.queue[-1]
-        part = 1 / len(self.inbox.machine.committed_offsets) - self._taken([*at.queue][:-1])
-        room = int(part / self._taken([last]) * len(last.run))
-        last.run, dropped = split(last.run, max(room, 1))
+        part = 1 / len(self.inbox.machine.committed_offsets) - self._compute_runs_hold_ratio(
+            [*at.queue][:-1]
+        )
+        allowed = int(part / self._compute_runs_hold_ratio([last]) * len(last.run))
+        last.run, dropped = split_run(last.run, max(allowed, 1))
         if dropped is not None:
             poll.pause([at.partition])
-            poll.account(at.partition, len(dropped), dropped.size_bytes)
+            poll.mark_finished(at.partition, len(dropped), dropped.size_bytes)
             at.paused_at = Offset(dropped.offsets[0])
 
     # -- in the queues --
 
-    def held(self, *reasons: HeldBy) -> list[Input]:
+    def get_held_partitions(self, *reasons: HoldReason) -> list[InputPartition]:
         """Return the partitions that are held back for one of these reasons."""
         return [at for at in self.inputs.busy if at.held_by in reasons]
 
-    def opened(self) -> None:
-        """Plan the epoch that begins. `release_all` follows when the gate is open."""
+    def on_epoch_opened(self) -> None:
+        """Reset the epoch's counters, and plan how the new epoch isolates suspect records."""
         self.records = self.size_bytes = 0
-        held = self.held(HeldBy.SUSPECTS, HeldBy.READERS)
-        self.isolation.opened({at.partition: Offset(at.queue[0].run.offsets[0]) for at in held})
+        held = self.get_held_partitions(HoldReason.SUSPECTS, HoldReason.READERS)
+        self.isolation.plan_epoch({at.partition: Offset(at.queue[0].run.offsets[0]) for at in held})
 
-    def release_all(self, *reasons: HeldBy) -> None:
+    def deliver_held_partitions(self, *reasons: HoldReason) -> None:
         """Release the partitions that were held back for one of these reasons."""
-        for at in self.held(*reasons):
-            self.release(at)
+        for at in self.get_held_partitions(*reasons):
+            self.deliver_queued(at)
 
-    def release(self, at: Input) -> None:
-        """Give queued records of a partition to its agents, up to the first that has to wait."""
-        while at.queue and self._may_go(at):
+    def deliver_queued(self, at: InputPartition) -> None:
+        """Deliver a partition's queued records to its agents, until one has to wait."""
+        while at.queue and self._trim_to_deliverable(at):
             run = at.queue.popleft().run
-            skipping = self.isolation.began(run, self._excluded_agents(run))
-            if len(readers := self.cursors(at.partition)) > 1:
-                reader_lockstep.order(at.partition, readers)
-                if not (self.isolation.is_needed or self.strays.place_of(run) is not None):
-                    reader_lockstep.began(at, run)
-            self._deliver(at, run, skipping)
-        if at.paused_at is not None and not (at.queue and self._held_long() > 1 / 2):
+            skipping = self.isolation.on_run_released(run, self._get_excluded_agents(run))
+            if len(readers := self.get_cursors(at.partition)) > 1:
+                reader_lockstep.make_readers_wait_for_priority(at.partition, readers)
+                if not (
+                    self.isolation.is_needed
+                    or self.misrouted.find_target_partition(run) is not None
+                ):
+                    reader_lockstep.start_lockstep_slice(at, run)
+            self._push_to_cursors(at, run, skipping)
+        if at.paused_at is not None and not (at.queue and self._compute_total_hold_ratio() > 1 / 2):
             offset, at.paused_at = at.paused_at, None
-            self.read_on({at.partition: offset})
-        if at.held_by is HeldBy.TABLES and self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_LOOK_S, self._look)
+            self.resume_fetching({at.partition: offset})
+        if at.held_by is HoldReason.TABLES and self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(
+                _TABLE_CHECK_S, self._recheck_table_waits
+            )
 
-    def _may_go(self, at: Input) -> bool:
-        """Cut the first run of a queue to the records that need not wait; False if all have to."""
+    def _trim_to_deliverable(self, at: InputPartition) -> bool:
+        """Split the deliverable records off the first queued run. Return False if all must wait."""
         first = at.queue[0]
         for reason, ready in self._reasons.items():
-            if reason is HeldBy.TABLES is not first.held_by:
+            if reason is HoldReason.TABLES is not first.held_by:
                 continue
             first.held_by = reason
             records = ready(at)
             if not records:
                 return False
-            first.run, rest = split(first.run, records)
+            first.run, rest = split_run(first.run, records)
             if rest is not None:
                 at.queue.insert(1, replace(first, run=rest, lacking={*first.lacking}))
         return True
 
-    def _for_tables(self, at: Input) -> int:
+    def _count_ready_for_tables(self, at: InputPartition) -> int:
         """Return how many records of a partition's first run need not wait for a table."""
         first, topic = at.queue[0], at.partition.topic
         if first.lacking and topic in self._times and topic in self.waits.waits:
             return 0  # their times are not known yet
-        return self.waits.ready(first.run, first.arrival)
+        return self.waits.count_deliverable(first.run, first.arrival)
 
-    def _together(self, at: Input) -> int:
+    def _count_ready_for_lockstep(self, at: InputPartition) -> int:
         """Return how many records all readers of a partition may get now."""
-        run, is_alone = at.queue[0].run, len(self.cursors(at.partition)) <= 1
+        run, is_alone = at.queue[0].run, len(self.get_cursors(at.partition)) <= 1
         if self.isolation.is_needed or (is_alone and at.piece is None):
             return len(run)
-        if self.strays.place_of(run) is not None:
+        if self.misrouted.find_target_partition(run) is not None:
             return 1  # no agent reads it
-        return 0 if at.piece is not None else min(at.piece_records, self._alike(run))
+        return (
+            0 if at.piece is not None else min(at.piece_records, self._count_same_recipients(run))
+        )
 
-    def _table_moved(self) -> None:
+    def _on_table_progress(self) -> None:
         if self._timer is not None:
-            asyncio.get_running_loop().call_soon(self.release_all, HeldBy.TABLES)
+            asyncio.get_running_loop().call_soon(self.deliver_held_partitions, HoldReason.TABLES)
 
-    def _look(self) -> None:
+    def _recheck_table_waits(self) -> None:
         self._timer = None
-        self.release_all(HeldBy.TABLES)
+        self.deliver_held_partitions(HoldReason.TABLES)
 
-    def _lacking(self, schema: bytes) -> list[Partition]:
+    def _find_schema_waiters(self, schema: bytes) -> list[Partition]:
         """Return the partitions with queued records that lack a schema."""
         busy = self.inputs.busy
         return [at.partition for at in busy if any(schema in each.lacking for each in at.queue)]
 
-    def _learnt(self, schema: bytes) -> None:
+    def _on_dependency_ready(self, schema: bytes) -> None:
         for each in [each for at in self.inputs.busy for each in at.queue]:
             if schema in each.lacking:
                 each.lacking.remove(schema)
                 if not each.lacking:
-                    self._readable(each.run)
-        self.release_all(HeldBy.SCHEMAS)
+                    self._prepare_run(each.run)
+        self.deliver_held_partitions(HoldReason.SCHEMAS)
 
     # -- out of the queues --
 
-    def _deliver(self, at: Input, run: Run, skipping: Sequence[Cursor] = ()) -> None:
+    def _push_to_cursors(
+        self, at: InputPartition, run: RecordRun, skipping: Sequence[Cursor] = ()
+    ) -> None:
         """Push records to the cursors of their agents, except those in ``skipping``."""
-        readers, policy = self.cursors(run.partition), self.isolation.policy
+        readers, policy = self.get_cursors(run.partition), self.isolation.policy
         cursors = [each for each in readers if each not in skipping] if skipping else readers
-        rest: Run | None = run
+        rest: RecordRun | None = run
         while rest is not None:
             only = frozenset[str]()
-            belongs_to = self.strays.place_of(rest)
+            belongs_to = self.misrouted.find_target_partition(rest)
             if belongs_to is not None:
                 run, rest = rest, None
             else:
                 is_alone = len(readers) == 1
-                most = self._until_given_up(rest) if is_alone else self._alike(rest)
-                run, rest = split(rest, most)
+                most = (
+                    self._count_until_skipped(rest)
+                    if is_alone
+                    else self._count_same_recipients(rest)
+                )
+                run, rest = split_run(rest, most)
                 if run.headers is not None:
                     subscribers = [each.owner for each in readers]
-                    only = recipients(run, 0, subscribers, self.context.succession.lineage)
-                    take_readers(run)
-            if excluded := self._excluded_agents(run):
+                    only = resolve_recipients(run, 0, subscribers, self.context.upgrade.lineage)
+                    pop_readers_header(run)
+            if excluded := self._get_excluded_agents(run):
                 owners = only or frozenset([each.owner for each in readers])
                 only = owners - excluded or NOBODY
-            given_up = policy.given_up(run.partition).get(Offset(run.offsets[0]), ())
-            batch = Batch(run, self.gate.stamp, len(cursors), only, frozenset(given_up))
+            exhausted_by = policy.get_exhausted_records(run.partition).get(
+                Offset(run.offsets[0]), ()
+            )
+            batch = InFlightBatch(
+                run, self.gate.attempt_id, len(cursors), only, frozenset(exhausted_by)
+            )
             batch.belongs_to = belongs_to
             for cursor in cursors:
                 cursor.push(batch)
             for cursor in skipping:
                 cursor.done[run.partition] = batch.next_offset
-            self.progress.handed_out(at, run)
+            self.progress.on_run_delivered(at, run)
             self._began_s[id(run)] = env.monotonic()
             if not batch.readers_left:
-                self.account(run)
+                self.on_run_finished(run)
 
-    def _excluded_agents(self, run: Run) -> frozenset[str]:
+    def _get_excluded_agents(self, run: RecordRun) -> frozenset[str]:
         """Return the agents that must not get the first record of a run because of an upgrade."""
-        succession = self.context.succession
-        excluded = frozenset(succession.plan.idle_agents if succession.is_silent else ())
-        if left_out := succession.left_out.get(run.partition):
+        upgrade = self.context.upgrade
+        excluded = frozenset(upgrade.plan.idle_agents if upgrade.is_shadow else ())
+        if left_out := upgrade.left_out.get(run.partition):
             return excluded.union(left_out.get(run.offsets[0], ()))
         return excluded
 
-    def _alike(self, run: Run) -> int:
-        """Return how many records of a run, from the first on, go to the same agents."""
-        return min(alike(run), self._until_given_up(run))
+    def _count_same_recipients(self, run: RecordRun) -> int:
+        """Return the number of a run's leading records that go to the same agents."""
+        return min(count_leading_same_recipients(run), self._count_until_skipped(run))
 
-    def _until_given_up(self, run: Run) -> int:
-        """Return how many records come before one that no agent gets; 1 for such a record.
+    def _count_until_skipped(self, run: RecordRun) -> int:
+        """Return the number of records before the first that an agent must skip, at least 1.
 
-        It was given up, or has no event time.
+        Such a record has exhausted its retries, has no event time, or is excluded by an upgrade.
         """
-        given_up = self.isolation.policy.given_up(run.partition)
-        left_out = self.context.succession.left_out.get(run.partition, ())
-        if not given_up and not run.untimed and not left_out:
+        exhausted = self.isolation.policy.get_exhausted_records(run.partition)
+        left_out = self.context.upgrade.left_out.get(run.partition, ())
+        if not exhausted and not run.untimed and not left_out:
             return len(run)
         ending = (
             index
             for index, offset in enumerate(run.offsets)
-            if offset in run.untimed or offset in given_up or offset in left_out
+            if offset in run.untimed or offset in exhausted or offset in left_out
         )
         return next(ending, len(run)) or 1
 
-    def account(self, run: Run) -> None:
+    def on_run_finished(self, run: RecordRun) -> None:
         """Free the back-pressure share of a finished or dropped run; request a commit if due."""
         if self.poll is not None:
-            self.poll.account(run.partition, len(run), run.size_bytes)
+            self.poll.mark_finished(run.partition, len(run), run.size_bytes)
         began_s = self._began_s.pop(id(run), None)
         if began_s is not None:
             self.context.metrics.update(catalogue.RECORD_LATENCY, env.monotonic() - began_s)
-        if not self.records:  # an idle worker would look for a commit only a second later
+        if not self.records:  # otherwise an idle worker checks for a commit a second later
             self.gate.progress.set()
         self.records += len(run)
         self.size_bytes += run.size_bytes
@@ -392,45 +450,49 @@ class Intake(EndsWithEpoch):
         elif inbox.is_open and self.held_bytes() >= settings.commit_bytes:
             inbox.post(ev.CommitDue(ev.CommitReason.BYTES))
         at = self.inputs.get(run.partition)
-        if at is not None and reader_lockstep.finished(at, run, self._read_s.get(run.topic, 0.0)):
+        if at is not None and reader_lockstep.finish_lockstep_slice(
+            at, run, self._read_s.get(run.topic, 0.0)
+        ):
             self._read_s[run.topic] = env.monotonic()
-            self.release(at)
+            self.deliver_queued(at)
 
     # -- aborts, and partitions that come and go --
 
-    def read_on(self, offsets: Mapping[Partition, Offset]) -> None:
-        """Fetch partitions from these offsets on, unless the version's role does not read them."""
-        is_fetched = self.context.succession.is_fetched
+    def resume_fetching(self, offsets: Mapping[Partition, Offset]) -> None:
+        """Fetch partitions from these offsets, unless the upgrade role suspends them."""
+        is_fetched = self.context.upgrade.should_consume_topic
         self.suspended.difference_update(offsets)
-        self.suspend({each: at for each, at in offsets.items() if not is_fetched(each.topic)})
+        self.suspend_fetching(
+            {each: at for each, at in offsets.items() if not is_fetched(each.topic)}
+        )
         offsets = {each: at for each, at in offsets.items() if each not in self.suspended}
         # Do not await: the poll thread may be in a revocation, which waits for later events.
         if offsets:
             poll = self.poll
             invariant(poll is not None, "INV-EPOCH-3: only a subscribed consumer is positioned")
             for partition in offsets.keys() & self.inputs.keys():
-                self.inputs[partition].unfinished.cut(offsets[partition])
-            self.inbox.spawn(self._positioned(cast("PollThread", poll).start_at(offsets)))
+                self.inputs[partition].unfinished.truncate(offsets[partition])
+            self.inbox.spawn(self._wait_for_seek(cast("PollThread", poll).start_at(offsets)))
 
-    def suspend(self, offsets: Mapping[Partition, Offset]) -> None:
+    def suspend_fetching(self, offsets: Mapping[Partition, Offset]) -> None:
         """Stop fetching partitions, and forget their records from these offsets on."""
         if not offsets:
             return
         if self.poll is not None:
             self.poll.pause(offsets)
-        self.drop(offsets)
-        self.calls.leave(frozenset(offsets))
+        self.drop_queues(offsets)
+        self.calls.drop_partitions(frozenset(offsets))
         for partition in offsets.keys() & self.inputs.keys():
-            self.inputs[partition].unfinished.cut(offsets[partition])
+            self.inputs[partition].unfinished.truncate(offsets[partition])
         self.suspended.update(offsets)
 
-    def begin(self, offsets: Mapping[Partition, Offset]) -> None:
-        """Deliver those partitions from these offsets on that are not read at present."""
+    def start_fetching(self, offsets: Mapping[Partition, Offset]) -> None:
+        """Start fetching, at these offsets, the partitions that are not being read yet."""
         paused = {each for each, at in self.inputs.items() if at.paused_at is not None}
         read = self.progress.delivering | paused
-        self.read_on({each: at for each, at in offsets.items() if each not in read})
+        self.resume_fetching({each: at for each, at in offsets.items() if each not in read})
 
-    async def _positioned(self, started: Coroutine[Any, Any, int]) -> None:
+    async def _wait_for_seek(self, started: Coroutine[Any, Any, int]) -> None:
         try:
             await started
         except Unreachable:
@@ -438,52 +500,52 @@ class Intake(EndsWithEpoch):
             if not self.inbox.stopped.is_set():
                 raise
 
-    def aborted(self, ended: EpochEnded) -> None:
-        """Empty all queues; `set_back` follows."""
+    def on_abort(self, ended: EpochEnded) -> None:
+        """Empty all queues. `requeue_uncommitted` follows."""
         del ended
-        self.waits.aborted()
-        self.isolation.aborted()
+        self.waits.on_abort()
+        self.isolation.clear_plan()
         for at in [*self.inputs.busy]:
-            self._empty(at)
+            self._clear_queue(at)
 
-    def set_back(self) -> None:
-        """Queue everything again that is not committed, once the readers have dropped it.
+    def requeue_uncommitted(self) -> None:
+        """Queue all uncommitted records again, after the readers have dropped them.
 
-        What may have to wait for long is read again later, so that it takes no room: records that
-        a sink refuses, those of a partition with a suspect, and those for a paused agent.
+        Records that may wait for long are fetched again later instead, to save memory: those of a
+        partition that a sink holds back, that has a suspect, or whose agent is paused.
         """
         poll = self.poll
         if poll is None:
             return
-        suspected = self.isolation.policy.suspected
+        suspected = self.isolation.policy.suspect_partitions
         for at in [*self.inputs.busy]:
-            if at.is_refused or at.partition in suspected or self._paused(at):
+            if at.is_held_by_sink or at.partition in suspected or self._find_paused_agents(at):
                 at.paused_at = None
                 poll.pause([at.partition])
-            elif at.partition in poll.started or at.paused_at is not None:
-                for run in at.unfinished.runs(at.paused_at):
-                    poll.account(run.partition, -len(run), -run.size_bytes)
-                    self._take_in(at, run)
+            elif at.partition in poll.started_partitions or at.paused_at is not None:
+                for run in at.unfinished.get_runs(at.paused_at):
+                    poll.mark_finished(run.partition, -len(run), -run.size_bytes)
+                    self._ingest_run(at, run)
 
-    def drop(self, partitions: Iterable[Partition]) -> None:
-        """Drop the queues of partitions; they are read again if the partitions are positioned."""
+    def drop_queues(self, partitions: Iterable[Partition]) -> None:
+        """Drop the queues of partitions. Their records are fetched again after the next seek."""
         for at in [self.inputs[each] for each in partitions if each in self.inputs]:
-            at.end_wait()
-            at.followed_ms = at.first_end = at.paused_at = None
-            self._empty(at)
+            at.cancel_retry_timer()
+            at.materialized_ms = at.first_end = at.paused_at = None
+            self._clear_queue(at)
 
-    def _empty(self, at: Input) -> None:
+    def _clear_queue(self, at: InputPartition) -> None:
         at.piece = None
         queue, at.queue = at.queue, deque()
         for queued in queue:
-            self.account(queued.run)
+            self.on_run_finished(queued.run)
 
-    def leave(self, partitions: frozenset[Partition]) -> None:
-        """Stop reading partitions that this worker lost. `Tasks.close` forgets them."""
+    def drop_partitions(self, partitions: frozenset[Partition]) -> None:
+        """Stop reading partitions that this worker lost. `TaskManager.close` forgets them."""
         if self.poll is not None:
             self.poll.pause(partitions)
-        self.drop(partitions)
-        self.calls.leave(partitions)
+        self.drop_queues(partitions)
+        self.calls.drop_partitions(partitions)
         self.suspended.difference_update(partitions)
         for partition in partitions:
-            self.context.metrics.forget(topic=partition.topic, partition=partition.number)
+            self.context.metrics.remove_gauges(topic=partition.topic, partition=partition.number)

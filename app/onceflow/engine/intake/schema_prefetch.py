@@ -1,7 +1,7 @@
-"""Asks the registry for the schemas that queued records name; see `Intake` for the queues.
+"""Prefetches the schemas that records queued in `RecordIntake` need from the Schema Registry.
 
-So agents never wait for the registry, and no record is blamed if it is away: the records that need
-a schema wait, in their order, and all others go on. Event loop only.
+Agents therefore never wait for the registry, and no record fails if it is unavailable: records that
+need a schema wait in order, and all others continue. Event loop only.
 """
 
 from __future__ import annotations
@@ -12,167 +12,182 @@ from typing import Final, NamedTuple
 
 from faust.types import AppT, SchemaT
 
-from onceflow.engine.clients.context import Context
-from onceflow.engine.clients.topic_creation import plans_of
-from onceflow.engine.execution.epoch_inbox import Inbox
-from onceflow.engine.serde.schema_codec import NamingCodec, SchemaPart, TopicSchemas, naming_codec
-from onceflow.engine.topology.dataflow_graph import Graph
+from onceflow.engine.clients.context import WorkerContext
+from onceflow.engine.clients.topic_creation import get_topic_plans
+from onceflow.engine.execution.epoch_inbox import EpochInbox
+from onceflow.engine.serde.schema_codec import (
+    SchemaAwareCodec,
+    SchemaSerde,
+    TopicSchemas,
+    get_schema_aware_codec,
+)
+from onceflow.engine.topology.dataflow_graph import DataflowGraph
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.schemas.registered_schema import KEY_HEADER, VALUE_HEADER, Use, take_from_headers
+from onceflow.schemas.registered_schema import (
+    KEY_HEADER,
+    VALUE_HEADER,
+    SchemaUsage,
+    prepend_header_schema_ids,
+)
 from onceflow.schemas.registry import RETRY_S
 
 log = EventLogger(__name__)
 
-_QUESTIONS_AT_ONCE: Final = 4
-"""Requests to the registry at a time. Several, so that one without an answer does not block the
-rest."""
+_CONCURRENT_REQUESTS: Final = 4
+"""The number of concurrent registry requests, so that one slow request blocks no others."""
 
 
-class Naming(NamedTuple):
-    """The codecs of a topic's keys and values that name schemas; None for the others.
+class RegistryCodecs(NamedTuple):
+    """The Schema Registry codecs of a topic's keys and values; None for a part that has none.
 
     Fields:
         described: the topic's types and serializers, by its first declaration.
     """
 
-    keys: NamingCodec | None
-    values: NamingCodec | None
+    keys: SchemaAwareCodec | None
+    values: SchemaAwareCodec | None
     described: SchemaT
 
 
-def note_naming(naming: dict[str, Naming], topics: Iterable[str], described: SchemaT) -> None:
-    """Record how topics are described, if their keys or values name schemas."""
-    keys = naming_codec(described.key_serializer)
-    values = naming_codec(described.value_serializer)
+def register_registry_codecs(
+    codecs: dict[str, RegistryCodecs], topics: Iterable[str], described: SchemaT
+) -> None:
+    """Register the codecs of these topics if their keys or values use the Schema Registry."""
+    keys = get_schema_aware_codec(described.key_serializer)
+    values = get_schema_aware_codec(described.value_serializer)
     if keys is None and values is None:
         return
     for topic in topics:
         # Two agents may describe a topic differently.
-        known = naming.get(topic, Naming(None, None, described))
-        naming[topic] = Naming(known.keys or keys, known.values or values, known.described)
+        known = codecs.get(topic, RegistryCodecs(None, None, described))
+        codecs[topic] = RegistryCodecs(known.keys or keys, known.values or values, known.described)
 
 
-def parts_in_use(
-    app: AppT, graph: Graph, codecs: Mapping[str, Naming]
-) -> Iterator[tuple[SchemaPart, frozenset[Use]]]:
-    """Yield the keys and values in the topics of an app that name schemas, and how they are used.
+def iter_schema_uses(
+    app: AppT, graph: DataflowGraph, codecs: Mapping[str, RegistryCodecs]
+) -> Iterator[tuple[SchemaSerde, frozenset[SchemaUsage]]]:
+    """Yield each key and value serde that uses the Schema Registry, with its usage.
 
     Topics that no agent is known to write to count as only read: a first send checks again.
     """
-    plans = plans_of(app)
-    found = [graph.connections(agent) for agent in app.agents.values()]
+    plans = get_topic_plans(app)
+    found = [graph.get_connections(agent) for agent in app.agents.values()]
     read = {name for each in found for name in each.reads}
     written = {name for each in found for name in each.sends}
     for topic, naming in sorted(codecs.items()):
         if topic in plans and plans[topic].is_internal:
             continue  # Records are sent there unchanged.
-        uses = frozenset({Use.WRITE} if topic in written else {Use.READ})
+        uses = frozenset({SchemaUsage.WRITE} if topic in written else {SchemaUsage.READ})
         if topic in read:
-            uses |= {Use.READ}
-        for part in TopicSchemas.of(app, naming.described, topic) or ():
+            uses |= {SchemaUsage.READ}
+        for part in TopicSchemas.from_faust_schema(app, naming.described, topic) or ():
             if part is not None:
                 yield part, uses
 
 
-class SchemaWait:
-    """The schemas that queued records lack."""
+class SchemaPrefetcher:
+    """Fetches the unknown schemas that queued records need."""
 
     def __init__(
         self,
-        context: Context,
-        graph: Graph,
-        naming: dict[str, Naming],
-        inbox: Inbox,
+        context: WorkerContext,
+        graph: DataflowGraph,
+        codecs: dict[str, RegistryCodecs],
+        inbox: EpochInbox,
         lacking: Callable[[bytes], list[Partition]],
-        learnt: Callable[[bytes], None],
+        on_fetched: Callable[[bytes], None],
     ) -> None:
-        """Each schema is named by the prefix of its values.
+        """Create the prefetcher. A schema is identified by the id prefix of its encoded values.
 
         Args:
-            context: of the app.
-            graph: tells which topics the app reads and writes.
-            naming: `TopicRegistry.naming`.
-            inbox: runs the requests.
+            context: the worker's context.
+            graph: the graph that shows which topics the app reads and writes.
+            codecs: the registry codecs by topic, `TopicRegistry.schema_topics`.
+            inbox: runs the requests as background jobs.
             lacking: returns the partitions whose queued records lack a schema.
-            learnt: called when a schema is known.
+            on_fetched: called when a schema has been fetched.
         """
         self._context = context
         self._graph = graph
-        self._naming = naming
+        self._codecs = codecs
         self._inbox = inbox
         self._partitions_lacking = lacking
-        self._learnt = learnt
-        self._asking: set[bytes] = set()
-        self._turns = asyncio.Semaphore(_QUESTIONS_AT_ONCE)
-        self._troubles: dict[bytes, str] = {}
-        """Per schema that could not be fetched yet the reason."""
+        self._on_fetched = on_fetched
+        self._fetching: set[bytes] = set()
+        self._semaphore = asyncio.Semaphore(_CONCURRENT_REQUESTS)
+        self._errors: dict[bytes, str] = {}
+        """The last error of each schema that could not be fetched yet."""
 
     @property
-    def why(self) -> str:
-        """Why records wait, for the worker's health; empty while the registry answers."""
-        trouble = next(iter(self._troubles.values()), "")
-        return trouble and f"records are waiting for their schemas: {trouble}"
+    def wait_reason(self) -> str:
+        """The reason why records wait, for health checks; empty while the registry responds."""
+        error = next(iter(self._errors.values()), "")
+        return error and f"records are waiting for their schemas: {error}"
 
     async def start(self) -> None:
-        """Return when the registry has answered, if a topic needs it."""
-        naming = self._naming
-        for topic, (_, _, described) in list(naming.items()):
+        """Check that the Schema Registry responds, if any topic needs it."""
+        codecs = self._codecs
+        for topic, (_, _, described) in list(codecs.items()):
             # The application may have registered codecs of its own with these names since.
-            if not any(map(naming_codec, (described.key_serializer, described.value_serializer))):
-                del naming[topic]
-        if naming:
-            # In a thread, because making the client alone takes a third of a second.
-            await asyncio.to_thread(self._ask_first)
+            if not any(
+                map(get_schema_aware_codec, (described.key_serializer, described.value_serializer))
+            ):
+                del codecs[topic]
+        if codecs:
+            # In a thread, because creating the client alone takes a third of a second.
+            await asyncio.to_thread(self._check_registry)
 
-    def _ask_first(self) -> None:
-        """Check that the registry answers and no schema has rules; raises as `start`. Blocks."""
+    def _check_registry(self) -> None:
+        """Check that the registry responds and that no schema has client-side rules. Blocks."""
         schemas = self._context.schemas
-        schemas.registry.check()
-        for part, uses in parts_in_use(self._context.app, self._graph, self._naming):
-            schemas.check_rules(part.wish(), uses)
+        schemas.registry.check_connection()
+        for part, uses in iter_schema_uses(self._context.app, self._graph, self._codecs):
+            schemas.check_no_required_data_rules(part.build_writer_spec(), uses)
 
-    def lacking(self, run: Run) -> set[bytes]:
-        """Return the schemas of a run that are not known, and begin to request them."""
-        naming = self._naming.get(run.topic)
-        if naming is None:
+    def request_missing_schemas(self, run: RecordRun) -> set[bytes]:
+        """Return the unknown schemas of a run, and start fetching them."""
+        codecs = self._codecs.get(run.topic)
+        if codecs is None:
             return set()
         lacking: set[bytes] = set()
-        columns = ((naming.keys, run.keys, KEY_HEADER), (naming.values, run.values, VALUE_HEADER))
+        columns = ((codecs.keys, run.keys, KEY_HEADER), (codecs.values, run.values, VALUE_HEADER))
         for codec, column, header in columns:
             if codec is None:
                 continue
             if run.headers is not None:
-                take_from_headers(column, run.headers, header)
-            lacking |= self._context.schemas.lacking(codec.naming(column))
-        for prefix in lacking - self._asking:
-            self._asking.add(prefix)
-            self._inbox.spawn(self._ask(prefix))
+                prepend_header_schema_ids(column, run.headers, header)
+            lacking |= self._context.schemas.find_unknown_schema_prefixes(
+                codec.iter_schema_payloads(column)
+            )
+        for prefix in lacking - self._fetching:
+            self._fetching.add(prefix)
+            self._inbox.spawn(self._fetch_schema(prefix))
         return lacking
 
-    async def _ask(self, prefix: bytes) -> None:
-        """Request a schema until no record waits for it."""
+    async def _fetch_schema(self, prefix: bytes) -> None:
+        """Fetch a schema, retrying for as long as records wait for it."""
         try:
             while self._partitions_lacking(prefix):
                 try:
-                    async with self._turns:
-                        await asyncio.to_thread(self._context.schemas.learn, prefix)
+                    async with self._semaphore:
+                        await asyncio.to_thread(self._context.schemas.fetch_schema, prefix)
                 except OnceflowError as error:
-                    self._tell(prefix, error)
+                    self._report_error(prefix, error)
                     await asyncio.sleep(RETRY_S)
                 else:
-                    self._learnt(prefix)
+                    self._on_fetched(prefix)
         finally:
             # Deleted at once, so that the next run that lacks the schema requests it again.
-            self._asking.remove(prefix)
-            self._troubles.pop(prefix, None)
+            self._fetching.remove(prefix)
+            self._errors.pop(prefix, None)
 
-    def _tell(self, prefix: bytes, error: OnceflowError) -> None:
-        self._context.trouble.note(error)
-        if str(error) not in self._troubles.values():
+    def _report_error(self, prefix: bytes, error: OnceflowError) -> None:
+        self._context.transient_errors.record(error)
+        if str(error) not in self._errors.values():
             held = self._partitions_lacking(prefix)
             log.error(
                 LogEvent.PARTITIONS_HELD_BACK,
@@ -181,4 +196,4 @@ class SchemaWait:
                 meaning="these partitions are paused until a schema that their records need has "
                 "been fetched; other partitions continue",
             )
-        self._troubles[prefix] = str(error)
+        self._errors[prefix] = str(error)

@@ -1,7 +1,8 @@
 """Decides how long records wait for the tables that their agents read: ``after=[prices]``.
 
-The records wait in the queues of `Intake`, and `decisions.table_waits` decides when they go on. If
-the agent waited instead, its epoch would stay open, and could not get the changes that it needs.
+The records wait in the queues of `RecordIntake`, and `decisions.table_waits` decides when they are
+delivered. If the agent waited instead, its epoch would stay open, and could not get the changes
+that it needs.
 """
 
 from __future__ import annotations
@@ -9,15 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from onceflow.decisions.event_time.watermarks import latest_of
-from onceflow.decisions.table_waits import Followed, check_waits, going
+from onceflow.decisions.event_time.watermarks import summarize_timestamps
+from onceflow.decisions.table_waits import (
+    TableReadProgress,
+    check_circular_waits,
+    count_deliverable_records,
+)
 from onceflow.engine.clients.components import components_of
-from onceflow.engine.clients.context import Context, wall_ms
-from onceflow.engine.execution.input_partition import Arrival, Inputs
+from onceflow.engine.clients.context import WorkerContext, wall_ms
+from onceflow.engine.execution.input_partition import ArrivalTime, InputPartitions
 from onceflow.environment import env
 from onceflow.errors import TopologyError
 from onceflow.ids import Partition
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.observe import catalogue
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -31,19 +36,19 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 
-def _process_ms() -> int:
+def _monotonic_ms() -> int:
     return int(env.monotonic() * 1000)
 
 
-class Wait(NamedTuple):
+class TableWaitRule(NamedTuple):
     """The tables that the records of a topic wait for.
 
     Fields:
-        followers: per topic of changes the agents that write these into tables.
+        materializers: per source topic, the agents that materialize it into tables.
         wait_ms: how long a record waits at most; may be infinite.
     """
 
-    followers: Mapping[str, frozenset[str]]
+    materializers: Mapping[str, frozenset[str]]
     wait_ms: float
 
 
@@ -52,43 +57,51 @@ class TableWaits:
 
     Fields:
         waits: the tables that records wait for, by the records' topic.
-        process_ms: a clock that never goes back.
+        process_ms: returns the monotonic time in milliseconds.
     """
 
     def __init__(
         self,
-        context: Context,
+        context: WorkerContext,
         progress: ReadProgress,
         cursors: Callable[[Partition], list[Cursor]],
         changed: Callable[[], None],
     ) -> None:
-        """``cursors`` returns those of a partition; ``changed`` is called when a table read on."""
-        self.waits: dict[str, Wait] = {}
-        self.process_ms: Callable[[], int] = _process_ms
+        """Create the tracker. ``cursors`` returns the cursors of a partition, and ``changed`` is
+        called when a table makes progress.
+        """
+        self.waits: dict[str, TableWaitRule] = {}
+        self.process_ms: Callable[[], int] = _monotonic_ms
         self._context = context
         self._progress = progress
         self._cursors = cursors
-        self._changed = changed
-        self._inputs: Inputs = progress.inputs
-        self._given_up: set[str] = set()
+        self._on_progress = changed
+        self._inputs: InputPartitions = progress.inputs
+        self._warned_topics: set[str] = set()
 
-    def declare(self, topic: str, followers: Mapping[str, frozenset[str]], wait_ms: float) -> None:
-        """Let the records of a topic wait, for all tables of all its agents."""
+    def add_wait_rule(
+        self, topic: str, materializers: Mapping[str, frozenset[str]], wait_ms: float
+    ) -> None:
+        """Make a topic's records wait for these tables.
+
+        The rule is merged with those of the topic's other agents.
+        """
         known = self.waits.get(topic)
         if known is not None:
-            names = {*known.followers, *followers}
+            names = {*known.materializers, *materializers}
             none = frozenset[str]()
-            followers = {
-                each: known.followers.get(each, none) | followers.get(each, none) for each in names
+            materializers = {
+                each: known.materializers.get(each, none) | materializers.get(each, none)
+                for each in names
             }
             wait_ms = max(wait_ms, known.wait_ms)
-        self.waits[topic] = Wait(followers, wait_ms)
-        check_waits({name: each.followers.keys() for name, each in self.waits.items()})
+        self.waits[topic] = TableWaitRule(materializers, wait_ms)
+        check_circular_waits({name: each.materializers.keys() for name, each in self.waits.items()})
 
-    def check_counts(self, partition_counts: Mapping[str, int]) -> None:
-        """Check that records and the changes that they wait for are in the same tasks."""
+    def check_copartitioning(self, partition_counts: Mapping[str, int]) -> None:
+        """Raise `TopologyError` unless topics are co-partitioned with the tables they wait for."""
         for topic, wait in self.waits.items():
-            for other in wait.followers.keys() & partition_counts.keys():
+            for other in wait.materializers.keys() & partition_counts.keys():
                 here, there = partition_counts.get(topic), partition_counts[other]
                 if here is not None and here != there:
                     raise TopologyError(
@@ -99,59 +112,59 @@ class TableWaits:
                         f"partition count is {there}. See app/docs/joins.md."
                     )
 
-    def arrival(self) -> Arrival:
-        """Return the present moment, for records that arrive now."""
-        return Arrival(self.process_ms(), env.monotonic())
+    def get_arrival_time(self) -> ArrivalTime:
+        """Return the arrival time for records that arrive now."""
+        return ArrivalTime(self.process_ms(), env.monotonic())
 
-    def followed(self, partition: Partition, times_ms: Sequence[int]) -> None:
-        """Record that changes with these times are in their table."""
-        bound_ms = wall_ms() + self._context.settings.clock_ahead_ms
-        latest_ms = latest_of(times_ms, bound_ms).latest_ms
+    def on_table_updated(self, partition: Partition, times_ms: Sequence[int]) -> None:
+        """Record that a table has applied a partition's changes with these event times."""
+        limit_ms = wall_ms() + self._context.settings.clock_ahead_ms
+        latest_ms = summarize_timestamps(times_ms, limit_ms).latest_ms
         if latest_ms is not None:
             at = self._inputs[partition]
-            known_ms = at.followed_ms
-            at.followed_ms = latest_ms if known_ms is None else max(latest_ms, known_ms)
-        self._changed()
+            known_ms = at.materialized_ms
+            at.materialized_ms = latest_ms if known_ms is None else max(latest_ms, known_ms)
+        self._on_progress()
 
-    def awaited(self, partition: Partition) -> list[Partition]:
+    def get_awaited_partitions(self, partition: Partition) -> list[Partition]:
         """Return the partitions whose changes the records of a partition wait for."""
-        topics = self.waits[partition.topic].followers
+        topics = self.waits[partition.topic].materializers
         return [Partition(topic, partition.number) for topic in topics]
 
-    def aborted(self) -> None:
+    def on_abort(self) -> None:
         """Forget how far the tables have read: they lost the changes of the aborted attempt."""
         for at in self._inputs.values():
-            at.followed_ms = None
+            at.materialized_ms = None
 
-    def ready(self, run: Run, arrival: Arrival) -> int:
+    def count_deliverable(self, run: RecordRun, arrival: ArrivalTime) -> int:
         """Return how many records of a run need not wait for a table any more."""
         wait = self.waits.get(run.topic)
         if wait is None:
             return len(run)
-        followed = [
-            self._of(Partition(topic, run.number), agent, arrival.monotonic_s)
-            for topic, agents in wait.followers.items()
-            if self._context.succession.is_fetched(topic)  # else a standby copies the table
+        tables = [
+            self._get_table_progress(Partition(topic, run.number), agent, arrival.monotonic_s)
+            for topic, agents in wait.materializers.items()
+            if self._context.upgrade.should_consume_topic(topic)  # else a standby copies the table
             for agent in agents
         ]
-        count = going(run.event_times, followed, has_waited=False)
+        count = count_deliverable_records(run.event_times, tables, has_waited=False)
         if count == len(run) or self.process_ms() - arrival.process_ms < wait.wait_ms:
             return count
-        late = going(run.event_times, followed, has_waited=True) - count
+        late = count_deliverable_records(run.event_times, tables, has_waited=True) - count
         if late and wait.wait_ms:
-            self._gave_up(run.topic, wait, late)
+            self._report_timeout(run.topic, wait, late)
         return count + late
 
-    def _gave_up(self, topic: str, wait: Wait, records: int) -> None:
-        """Count records that no longer wait for their table; log the first ones of a topic."""
-        self._context.metrics.update(catalogue.WAITS_GIVEN_UP, records, topic)
-        if topic in self._given_up:
+    def _report_timeout(self, topic: str, wait: TableWaitRule, records: int) -> None:
+        """Count records whose wait timed out, and log the first timeout of each topic."""
+        self._context.metrics.update(catalogue.TABLE_WAITS_EXPIRED, records, topic)
+        if topic in self._warned_topics:
             return
-        self._given_up.add(topic)
+        self._warned_topics.add(topic)
         log.warning(
             LogEvent.TABLE_WAIT_OVER,
             topic=topic,
-            waited_for=sorted(wait.followers),
+            waited_for=sorted(wait.materializers),
             waited_s=wait.wait_ms / 1000,
             meaning="the wait timed out, so records are processed although the tables in after= "
             "may lack updates up to the records' event time",
@@ -159,24 +172,26 @@ class TableWaits:
             "onceflow_waits_given_up_total counts the affected records",
         )
 
-    def _of(self, partition: Partition, agent: str, since_s: float) -> Followed:
+    def _get_table_progress(
+        self, partition: Partition, agent: str, since_s: float
+    ) -> TableReadProgress:
         position = next(
-            (c.position(partition) for c in self._cursors(partition) if c.owner == agent), None
+            (c.get_position(partition) for c in self._cursors(partition) if c.owner == agent), None
         )
         if position is None:
-            return Followed(has_all=False, has_start=False, latest_ms=None)
+            return TableReadProgress(has_all=False, has_start=False, latest_ms=None)
         at = self._inputs[partition]
         if at.first_end is None:
             at.first_end = at.end_offset
         # The client may have passed control records, or records of an open transaction.
         has_passed = at.lag is not None and at.lag[0] == 0 and at.reached <= position
-        return Followed(
-            has_all=self._progress.has_all_since(at, position, since_s),
+        return TableReadProgress(
+            has_all=self._progress.has_processed_all_as_of(at, position, since_s),
             has_start=has_passed or (at.first_end is not None and position >= at.first_end),
-            latest_ms=at.followed_ms,
+            latest_ms=at.materialized_ms,
         )
 
 
-def table_waits_of(app: AppT) -> TableWaits:
-    """Return the waiting records of an app whose broker is ``onceflow://``."""
+def get_table_waits(app: AppT) -> TableWaits:
+    """Return the `TableWaits` of an app whose broker is ``onceflow://``."""
     return components_of(app)[TableWaits]

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.timestamp_extraction import TopicTime
-    from onceflow.engine.intake.schema_prefetch import Naming
+    from onceflow.engine.execution.timestamp_extraction import TimestampExtractor
+    from onceflow.engine.intake.schema_prefetch import RegistryCodecs
 
 
 @dataclass(frozen=True, eq=False)
@@ -15,9 +15,9 @@ class TopicRegistry:
     """The options of one application's topics, by topic name. Declaring a topic adds to it.
 
     Attributes:
-        naming: the codecs of the topics whose keys or values use Schema Registry schemas.
-        times: the timestamp extractors; topics that use Kafka's timestamps have none.
+        schema_topics: the codecs of the topics whose keys or values use Schema Registry schemas.
+        time_extractors: the timestamp extractors; topics that use Kafka's timestamps have none.
     """
 
-    naming: dict[str, Naming] = field(default_factory=dict)
-    times: dict[str, TopicTime] = field(default_factory=dict)
+    schema_topics: dict[str, RegistryCodecs] = field(default_factory=dict)
+    time_extractors: dict[str, TimestampExtractor] = field(default_factory=dict)

@@ -1,1 +1,1 @@
-"""Joins: which records and rows wait for partners, and what they get from them."""
+"""Joins at run time: buffers records and table entries, and matches them with the other side."""

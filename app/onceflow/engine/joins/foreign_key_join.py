@@ -1,16 +1,16 @@
-"""Joins by a foreign key: rows of one table with the rows of another that they name.
+"""Foreign-key joins: join each entry of one table with the entry it references in another.
 
-The two rows may be on different workers. So a left row sends a question to the partition of the
-right row. It gets an answer at once and at each change, until it asks for another row
-(`decisions.joins.table_join`). Questions and answers go through topics of the application, and
-belong to the epochs on both sides.
+The two entries may be on different workers. So a left entry sends a subscription to the partition
+of the right entry. It gets a response immediately and on every change, until it subscribes to
+another key (`decisions.joins.table_join`). Subscriptions and responses travel through internal
+topics, and are part of the epochs on both sides.
 
-The last answer is kept beside the left row, so that changes of that row need no question. The left
-rows that ask, the *askers*, are kept beside the right rows. If many ask for a row that changes,
-each epoch answers a bounded number of them. The remaining ones are kept as well, so that the next
-epochs go on with them, on whichever worker.
+The last response is stored next to the left entry, so a change of that entry needs no new
+subscription. The *subscribers* are stored next to the right entries. If a changed entry has many
+subscribers, each epoch notifies a limited number. The pending ones are stored too, so that later
+epochs continue with them on any worker.
 
-`join_tables` declares joins of tables of either kind, for ``table.join(other)``.
+`join_tables` declares both kinds of table-table join, for ``table.join(other)``.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ from faust.types.models import FieldDescriptorT
 from onceflow.decisions.joins.stream_join import JoinKind
 from onceflow.decisions.joins.table_join import (
     STALE,
-    Answer,
-    Asked,
-    Change,
-    Pair,
-    Question,
-    Stretch,
-    last_sent,
-    step,
-    told_again,
+    JoinedPair,
+    KeyRange,
+    Subscription,
+    SubscriptionResponseStatus,
+    SubscriptionState,
+    ValueChange,
+    last_emitted_result,
+    plan_foreign_key_effects,
+    restart_notification_ranges,
 )
 from onceflow.engine.clients.components import components_of
 from onceflow.engine.clients.faust_internals import model_fields
@@ -45,197 +45,229 @@ from onceflow.engine.execution.event import current_record
 from onceflow.engine.intake.topic_registry import TopicRegistry
 from onceflow.engine.joins.table_join import (
     PLAIN_KEYS,
-    EqualKeys,
-    JoinState,
-    Outgoing,
-    PassingPartition,
+    BackfillingPartition,
+    JoinResultProducer,
+    JoinStatePartition,
+    PrimaryKeyJoin,
     TableJoin,
-    check_counts,
-    check_plain,
+    check_copartitioned,
+    check_tables_joinable,
 )
-from onceflow.engine.serde.topic_codecs import Codecs
+from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.stores.table_codec import PlainCodec
-from onceflow.engine.stores.table_partition import Cell, TablePartition
-from onceflow.engine.stores.topic_materialization import misplaced
+from onceflow.engine.stores.table_cell import TableCell
+from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.engine.stores.topic_materialization import build_misplaced_key_error
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError, SerializationError
 from onceflow.ids import TaskId
 from onceflow.kafka.partitioner import partition_for
 from onceflow.observe import catalogue
-from onceflow.observe.health import task_name
-from onceflow.safe_text import text_of
+from onceflow.observe.health import format_task_name
+from onceflow.safe_text import format_error
 from onceflow.state.foreign_key_rows import (
-    ASKERS,
-    UNTOLD,
-    Asker,
-    askers_of,
-    is_same_question,
-    pack_asked,
-    pack_asker,
-    pack_stretches,
-    unpack_asked,
-    unpack_asker,
-    unpack_stretches,
-    untold_key,
-    wanted_of,
+    PENDING_RANGE,
+    SUBSCRIBER_RANGE,
+    ForeignKeySubscriber,
+    is_same_subscription,
+    pack_key_ranges,
+    pack_pending_key,
+    pack_subscriber,
+    pack_subscription_state,
+    subscriber_key_range,
+    unpack_key_ranges,
+    unpack_pending_key,
+    unpack_subscriber,
+    unpack_subscription_state,
 )
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.task_watermarks import TaskClocks
+    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
 
-TOLD_BYTES_MAX: Final = 4_000_000
-"""Answers that a partition sends in an epoch for changed rows: some 10,000, or 50 ms of work. No
-record is processed meanwhile."""
+RESPONSE_BYTES_MAX: Final = 4_000_000
+"""Maximum size of the change notifications that a partition sends per epoch: about 10,000, or 50 ms
+of work, during which no record is processed.
+"""
 
-_ANSWER_BYTES: Final = 200
-"""Size of an answer besides the row in it."""
+_RESPONSE_OVERHEAD_BYTES: Final = 200
+"""The size of a response without its value."""
 
-_PLACES_KEPT: Final = 10_000
-"""Foreign keys whose partitions are kept, to save working them out again."""
+_CACHED_LOCATIONS_MAX: Final = 10_000
+"""The number of foreign keys whose partitions are cached."""
 
 _ROWS_CHECKED: Final = 100
-"""Rows of a partition that are checked for keys that belong elsewhere. A producer with another
-partitioner puts keys anywhere, so that a few rows are enough."""
+"""The number of entries per partition that are checked for being in the wrong partition.
 
-_UNTOLD_READ: Final = 1_000
-"""Rows changed in earlier epochs for which an epoch sends more answers."""
+A few entries are enough, because a different partitioner misplaces most keys.
+"""
+
+_PENDING_KEYS_MAX: Final = 1_000
+"""The maximum number of right keys whose overdue notifications one epoch sends."""
 
 
-class NamingPartition(TablePartition):
-    """A partition whose rows name rows of other tables."""
+class ForeignKeyPartition(TablePartition):
+    """A left table's partition, which tracks the foreign keys written in this epoch."""
 
-    __slots__ = ("questions",)
+    __slots__ = ("subscriptions",)
 
-    def __init__(self, joins: Iterable[ForeignKey], codec: Any, number: int, store: Any) -> None:
+    def __init__(
+        self, joins: Iterable[ForeignKeyJoin], codec: Any, number: int, store: Any
+    ) -> None:
         super().__init__(codec, number, store)
-        self.questions: dict[ForeignKey, dict[bytes, Question | None]] = {
+        self.subscriptions: dict[ForeignKeyJoin, dict[bytes, Subscription | None]] = {
             join: {} for join in joins
         }
 
-    def write(self, cell: Cell, value: Any) -> None:
-        """Set a cell's value. If no key can be made of it, the current record is to blame."""
-        asked = [(questions, join.question_of(value)) for join, questions in self.questions.items()]
-        super().write(cell, value)  # may fail as well; then the row keeps its question
-        for questions, question in asked:
-            questions[cell.store_key] = question
+    def write(self, cell: TableCell, value: Any) -> None:
+        """Set a cell's value. If its foreign key is invalid, the current record fails."""
+        extracted = [
+            (subscriptions, join.build_subscription(value))
+            for join, subscriptions in self.subscriptions.items()
+        ]
+        super().write(cell, value)  # may fail as well; then the entry keeps its subscription
+        for subscriptions, subscription in extracted:
+            subscriptions[cell.store_key] = subscription
 
-    def end(self) -> None:
-        """Forget what belongs to an epoch that ended."""
-        for questions in self.questions.values():
-            questions.clear()
+    def clear_epoch_state(self) -> None:
+        """Clear the subscriptions recorded in the epoch that ended."""
+        for subscriptions in self.subscriptions.values():
+            subscriptions.clear()
 
 
-class AskersPartition(PassingPartition):
-    """The askers of the rows of a partition.
+class SubscriberPartition(BackfillingPartition):
+    """The subscribers of the entries in one partition of the right table.
 
     Fields:
-        is_behind: whether changes of earlier epochs may still have to go to left rows.
-        place: the store key at which the next epoch goes on with that.
-        is_checked: whether the right rows from before the join were checked.
+        is_behind: whether notifications from earlier epochs may still be pending.
+        resume_key: the store key at which the next epoch resumes sending them.
+        is_checked: whether the right entries that predate the join were checked for placement.
     """
 
-    __slots__ = ("is_behind", "is_checked", "place")
+    __slots__ = ("is_behind", "is_checked", "resume_key")
 
     def __init__(self, codec: Any, number: int, store: Any) -> None:
         super().__init__(codec, number, store, None)
-        self.is_behind = next(store.scan_keys(codec.name, *UNTOLD), None) is not None
-        self.place = UNTOLD[0]
+        self.is_behind = next(store.scan_keys(codec.name, *PENDING_RANGE), None) is not None
+        self.resume_key = PENDING_RANGE[0]
         self.is_checked = False
 
     @property
     def is_dirty(self) -> bool:
-        """Whether the epoch changed anything, or askers may still have to get a change."""
+        """Whether the epoch changed anything, or notifications may be pending."""
         return self.is_behind or super().is_dirty
 
-    def asked_before(self) -> list[tuple[bytes, bytes]]:
-        """Return some of the askers that get another answer even if their row has not changed.
+    def next_backfill_subscribers(self) -> list[tuple[bytes, bytes]]:
+        """Return the next batch of subscribers to notify even though their entry is unchanged.
 
-        This is needed if a program without the join may have changed rows.
+        This is needed if a version without the join may have changed entries.
         """
-        if self.reached is None:
+        if self.backfill_position is None:
             return []
         changed = {cell.store_key for cell in self.dirty}
-        rows = self.store.scan(self.codec.name, max(self.reached, ASKERS[0]), ASKERS[1])
-        return [(key, row) for key, row in self.pass_by(rows) if key not in changed]
+        rows = self.store.scan(
+            self.codec.name, max(self.backfill_position, SUBSCRIBER_RANGE[0]), SUBSCRIBER_RANGE[1]
+        )
+        return [(key, row) for key, row in self.take_backfill_batch(rows) if key not in changed]
 
-    def untold(self) -> dict[bytes, tuple[Stretch, ...]]:
-        """Return, by row, the askers that still have to get a change, as far as one epoch goes."""
+    def read_pending_ranges(self) -> dict[bytes, tuple[KeyRange, ...]]:
+        """Return the subscriber ranges still to notify, by right key, up to the epoch's limit."""
         if not self.is_behind:
             return {}
-        for start in (self.place, UNTOLD[0]):
-            rows = list(islice(self.store.scan(self.codec.name, start, UNTOLD[1]), _UNTOLD_READ))
+        for start in (self.resume_key, PENDING_RANGE[0]):
+            rows = list(
+                islice(self.store.scan(self.codec.name, start, PENDING_RANGE[1]), _PENDING_KEYS_MAX)
+            )
             if rows:
-                return {wanted_of(key): unpack_stretches(row) for key, row in rows}
+                return {unpack_pending_key(key): unpack_key_ranges(row) for key, row in rows}
         return {}
 
-    def still_untold(self, wanted: bytes) -> tuple[Stretch, ...]:
-        """Return the askers that still have to get a change of a row."""
+    def get_pending_ranges(self, right_key: bytes) -> tuple[KeyRange, ...]:
+        """Return the subscriber ranges with pending notifications for one right key."""
         if not self.is_behind:
             return ()
-        row = self.store.get(self.codec.name, untold_key(wanted))
-        return () if row is None else unpack_stretches(row)
+        row = self.store.get(self.codec.name, pack_pending_key(right_key))
+        return () if row is None else unpack_key_ranges(row)
 
-    def are_any(self, wanted: bytes) -> bool:
-        """Return whether a row had askers before this epoch."""
-        return next(self.store.scan_keys(self.codec.name, *askers_of(wanted)), None) is not None
+    def has_subscribers(self, right_key: bytes) -> bool:
+        """Return whether a right key had subscribers before this epoch."""
+        return (
+            next(self.store.scan_keys(self.codec.name, *subscriber_key_range(right_key)), None)
+            is not None
+        )
 
 
-class _Answers:
-    """The answers that a partition gives in an epoch."""
+class _SubscriptionResponseBatch:
+    """The responses that one partition sends in an epoch."""
 
     def __init__(self, number: int) -> None:
         self.by_partition: dict[int, dict[bytes, bytes | None]] = defaultdict(dict)
         self.size_bytes = 0
         self._number = number
 
-    def add(self, asker: Asker, version: bytes, right: bytes | None) -> None:
-        """Add the answer for an asker: the row that it asks for."""
-        question = Question(asker.wanted, self._number, int(version))
-        answer = Answer.MISSING if right is None else Answer.FOUND
-        self.by_partition[asker.number][asker.key] = pack_asked(Asked(question, answer, right))
-        self.size_bytes += _ANSWER_BYTES + len(right or b"")
+    def add(self, subscriber: ForeignKeySubscriber, version: bytes, right: bytes | None) -> None:
+        """Add a response with the right value for one subscriber."""
+        subscription = Subscription(subscriber.wanted, self._number, int(version))
+        status = (
+            SubscriptionResponseStatus.MISSING
+            if right is None
+            else SubscriptionResponseStatus.FOUND
+        )
+        self.by_partition[subscriber.number][subscriber.key] = pack_subscription_state(
+            SubscriptionState(subscription, status, right)
+        )
+        self.size_bytes += _RESPONSE_OVERHEAD_BYTES + len(right or b"")
 
-    def tell(
-        self, askers: AskersPartition, stretches: tuple[Stretch, ...], right: bytes | None
-    ) -> tuple[Stretch, ...]:
-        """Add answers for the earlier askers of a changed row; return the askers that are left."""
-        for place, (start, stop) in enumerate(stretches, 1):
-            for row_key, version in askers.store.scan(askers.codec.name, start, stop):
-                if self.size_bytes >= env.limit("foreign_key_bytes", TOLD_BYTES_MAX):
-                    return ((row_key, stop), *stretches[place:])
-                cell = askers.by_store_key.get(row_key)
+    def notify_subscribers(
+        self,
+        subscribers: SubscriberPartition,
+        key_ranges: tuple[KeyRange, ...],
+        right: bytes | None,
+    ) -> tuple[KeyRange, ...]:
+        """Add a response for each existing subscriber of a changed right entry.
+
+        Return the key ranges of the subscribers that did not fit into this epoch.
+        """
+        for place, (start, stop) in enumerate(key_ranges, 1):
+            for row_key, version in subscribers.store.scan(subscribers.codec.name, start, stop):
+                if self.size_bytes >= env.limit("foreign_key_bytes", RESPONSE_BYTES_MAX):
+                    return ((row_key, stop), *key_ranges[place:])
+                cell = subscribers.by_store_key.get(row_key)
                 if cell is None or not cell.dirty:
-                    self.add(unpack_asker(row_key), version, right)
+                    self.add(unpack_subscriber(row_key), version, right)
         return ()
 
 
-def _changed(right: TablePartition, askers: AskersPartition) -> list[bytes]:
-    """Return the keys of rows that the epoch changed, and that had askers before."""
-    if askers.store.first_key(askers.codec.name) is None:
+def _find_changed_subscribed_keys(
+    right: TablePartition, subscribers: SubscriberPartition
+) -> list[bytes]:
+    """Return the right keys that this epoch changed and that already had subscribers."""
+    if subscribers.store.first_key(subscribers.codec.name) is None:
         return []
     keys = [cell.store_key for cell in right.dirty]
-    rows = zip(keys, right.changes(keys), strict=True)
-    return [key for key, row in rows if row.now != row.before and askers.are_any(key)]
+    rows = zip(keys, right.read_changes(keys), strict=True)
+    return [key for key, row in rows if row.now != row.before and subscribers.has_subscribers(key)]
 
 
-def _both_asked(row: Change) -> tuple[Asked | None, Asked | None]:
-    """Decode the question of a left row and its answer, as of the last commit and now."""
-    before = None if row.before is None else unpack_asked(row.before)
+def _decode_subscription_states(
+    row: ValueChange,
+) -> tuple[SubscriptionState | None, SubscriptionState | None]:
+    """Decode a left entry's subscription state as of the last commit and as of now."""
+    before = None if row.before is None else unpack_subscription_state(row.before)
     if row.now is row.before:
         return before, before
-    return before, None if row.now is None else unpack_asked(row.now)
+    return before, None if row.now is None else unpack_subscription_state(row.now)
 
 
-class ForeignKey(TableJoin):
-    """A join by a key that the left rows have.
+class ForeignKeyJoin(TableJoin):
+    """A table-table join on a foreign key in the left table's values.
 
     Args:
-        key_in: returns the foreign key in a value of the left table; None if it has none.
+        extract_foreign_key: returns the foreign key of a left value, or None if it has none.
 
     Fields:
-        state: also has the question of each left row, and its last answer.
-        askers: table of the askers of each right row.
+        state: also stores each left entry's subscription and last response.
+        subscribers: the table of the subscribers of each right entry.
     """
 
     def __init__(
@@ -244,64 +276,68 @@ class ForeignKey(TableJoin):
         right: StoredTable,
         kind: JoinKind,
         name: str,
-        key_in: Callable[[Any], Any],
+        extract_foreign_key: Callable[[Any], Any],
     ) -> None:
         super().__init__(left, right, kind, name)
-        self._key_in = key_in
-        self._places: dict[str, tuple[bytes, int]] = {}
-        self.questions = self.topic("questions", right)
-        self.answers = self.topic("answers", left)
-        self.askers = self.table(f"{name}-askers", right, AskersPartition)
-        self.witnesses.append((self.questions, self.askers))
-        left.become(left.kind._replace(part=self._naming))
-        right.is_sought = True
-        self._read()
+        self._extract_foreign_key = extract_foreign_key
+        self._locations: dict[str, tuple[bytes, int]] = {}
+        self.subscription_topic = self.add_internal_topic("questions", right)
+        self.response_topic = self.add_internal_topic("answers", left)
+        self.subscribers = self.add_internal_table(f"{name}-askers", right, SubscriberPartition)
+        self.witnesses.append((self.subscription_topic, self.subscribers))
+        left.set_kind(left.kind._replace(part=self._create_left_partition))
+        right.is_foreign_key_target = True
+        self._register_agents()
 
-    def _naming(self, codec: Any, number: int, store: Any) -> NamingPartition:
-        """Make a partition of the left table, which may be that of several joins."""
+    def _create_left_partition(self, codec: Any, number: int, store: Any) -> ForeignKeyPartition:
+        """Create a partition of the left table, which several joins may share."""
         joins = [
             join
             for join in self.registry
-            if isinstance(join, ForeignKey) and join.left is self.left
+            if isinstance(join, ForeignKeyJoin) and join.left is self.left
         ]
-        return NamingPartition(joins, codec, number, store)
+        return ForeignKeyPartition(joins, codec, number, store)
 
-    def _read(self) -> None:
-        """Add the agents that take questions and answers."""
-        state, askers = self.state, self.askers
+    def _register_agents(self) -> None:
+        """Register the agents that consume subscriptions and responses."""
+        state, subscribers = self.state, self.subscribers
 
-        async def ask(stream: Any) -> None:
+        async def store_subscriptions(stream: Any) -> None:
             async for batch in stream.batches():
-                part = askers.part_for_write()
+                part = subscribers.part_for_write()
                 for row_key, version in zip(batch.keys, batch.values, strict=True):
                     part.put(row_key, version)
 
-        async def tell(stream: Any) -> None:
+        async def store_responses(stream: Any) -> None:
             async for batch in stream.batches():
                 part = state.part_for_write()
-                known = part.changes(batch.keys)
-                for key, row, answer in zip(batch.keys, known, batch.values, strict=True):
-                    if row.now is not None and is_same_question(row.now, answer):
-                        part.put(key, answer)
+                known = part.read_changes(batch.keys)
+                for key, row, status in zip(batch.keys, known, batch.values, strict=True):
+                    if row.now is not None and is_same_subscription(row.now, status):
+                        part.put(key, status)
 
         for topic, purpose, agent in (
-            (self.questions, "questions", ask),
-            (self.answers, "answers", tell),
+            (self.subscription_topic, "questions", store_subscriptions),
+            (self.response_topic, "answers", store_responses),
         ):
             self.left.app.agent(topic, name=f"{self.name}-{purpose}")(agent)
             self.parts.append(f"agent:{self.name}-{purpose}")
 
-    async def declare(self, sources: Mapping[str, Collection[str]]) -> None:
-        """Make the topics; see `TableJoin.declare`."""
-        if not self.right.followed:
+    async def create_topics(self, sources: Mapping[str, Collection[str]]) -> None:
+        """Validate the right table and create the join's topics."""
+        if not self.right.materialized_topics:
             raise ConfigError(
                 f"Join {self.name}: table {self.right.name} does not follow a topic. A foreign-key "
                 "join needs that topic's partitioning to locate a key. No records were processed. "
                 "Materialize the table from a topic: "
                 f'app.Table("{self.right.name}").follow(changes). See app/docs/joins.md.'
             )
-        naming = components_of(self.right.app)[TopicRegistry].naming
-        named = {topic for topic in self.right.followed if topic in naming and naming[topic].keys}
+        naming = components_of(self.right.app)[TopicRegistry].schema_topics
+        named = {
+            topic
+            for topic in self.right.materialized_topics
+            if topic in naming and naming[topic].keys
+        }
         if named:
             raise ConfigError(
                 f"Join {self.name}: the keys of {', '.join(sorted(named))} contain a Schema "
@@ -310,42 +346,42 @@ class ForeignKey(TableJoin):
                 "Forward the changes to a topic with key_type=str, and have the table follow that "
                 "topic."
             )
-        if self.right.followed & {str(join.pairs) for join in self.registry}:
+        if self.right.materialized_topics & {str(join.pairs) for join in self.registry}:
             raise ConfigError(
                 f"Join {self.name}: table {self.right.name} follows another table-table join, "
                 "whose results are not partitioned by their key. No records were processed. "
                 "Forward the results to a topic with send() in an agent, and have the table follow "
                 "that topic."
             )
-        await super().declare(sources)
+        await super().create_topics(sources)
 
-    def is_busy(self) -> bool:
-        return super().is_busy() or self.askers.is_dirty()
+    def has_pending_output(self) -> bool:
+        return super().has_pending_output() or self.subscribers.is_dirty()
 
-    def question_of(self, value: Any) -> Question | None:
-        """Return the question of a left row; None if it has no foreign key.
+    def build_subscription(self, value: Any) -> Subscription | None:
+        """Return the subscription for a left value, or None if it has no foreign key.
 
         Raises:
             SerializationError: the foreign key cannot be a key of the right table.
         """
-        key = self._key_in(value)
+        key = self._extract_foreign_key(value)
         if key is None:
             return None
         record = current_record()
         version = 0 if record is None else record.offset
-        place = self._places.get(key) if key.__class__ is str else None
-        if place is None:
-            place = self._place_of(key)
+        location = self._locations.get(key) if key.__class__ is str else None
+        if location is None:
+            location = self._locate_right_key(key)
             if key.__class__ is str:
-                if len(self._places) > _PLACES_KEPT:
-                    self._places.clear()
-                self._places[key] = place
-        return Question(*place, version)
+                if len(self._locations) > _CACHED_LOCATIONS_MAX:
+                    self._locations.clear()
+                self._locations[key] = location
+        return Subscription(*location, version)
 
-    def _place_of(self, key: Any) -> tuple[bytes, int]:
+    def _locate_right_key(self, key: Any) -> tuple[bytes, int]:
         """Return the stored form of a key of the right table, and its partition."""
-        encoded, keys = self._of_topic.encode_key(key), self.right.followed_keys
-        found = self._of_topic.decode_key(encoded) if isinstance(encoded, bytes) else None
+        encoded, keys = self._topic_codecs.encode_key(key), self.right.materialized_key_type
+        found = self._topic_codecs.decode_key(encoded) if isinstance(encoded, bytes) else None
         if found is None or (keys in PLAIN_KEYS and found.__class__ is not keys):
             raise SerializationError(
                 f"Join {self.name}: the foreign key {key!r} is not a valid key for the topic that "
@@ -353,128 +389,152 @@ class ForeignKey(TableJoin):
                 "topic's key type, as in by=lambda row: str(row.number)."
             )
         # "7" and 7.0 may stand for the key 7, whose row is in the partition that 7 chooses.
-        again = self._of_topic.encode_key(found)
+        again = self._topic_codecs.encode_key(found)
         placed = again if isinstance(again, bytes) else encoded
         number = cast("int", partition_for(placed, self.right.partition_count))
-        return self._of_right.store_key(found), number
+        return self._right_codec.store_key(found), number
 
-    def _check_places(self, right: TablePartition) -> None:
-        """Check some rows that the right table had before the join."""
-        keys = self.right.followed_keys
+    def _check_right_key_partitioning(self, right: TablePartition) -> None:
+        """Check that a sample of the right table's existing entries is in the right partition."""
+        keys = self.right.materialized_key_type
         if keys not in PLAIN_KEYS:
             return
         for store_key, row in islice(right.store.scan(right.codec.name), _ROWS_CHECKED):
-            key = self._of_right.key_of(store_key, row)
-            # A topic of numbers takes them as text.
-            if self._place_of(str(key) if keys is int else key)[1] != right.number:
-                raise misplaced(self.right, key, right.number)
+            key = self._right_codec.decode_key(store_key, row)
+            # A topic with integer keys encodes them from strings.
+            if self._locate_right_key(str(key) if keys is int else key)[1] != right.number:
+                raise build_misplaced_key_error(self.right, key, right.number)
 
-    def _stored_question(self, row: bytes, asked: Asked | None) -> Question | None:
-        """Return the question of a left row that the epoch has not changed."""
-        if asked is not None:
-            return asked.question
+    def _get_stored_subscription(
+        self, row: bytes, state: SubscriptionState | None
+    ) -> Subscription | None:
+        """Return the subscription of a left entry that this epoch has not changed."""
+        if state is not None:
+            return state.subscription
         try:
-            return self.question_of(self._of_left.decode_value(row))
+            return self.build_subscription(self._left_codec.decode_value(row))
         except Exception as error:
             raise ProcessingError(
                 f"Join {self.name}: by= failed for {row!r:.200}, an entry that was in table "
-                f"{self.left.name} before the join was added: {text_of(error).reason}. The current "
-                "transaction was not committed. Make by= return None for such entries."
+                f"{self.left.name} before the join was added: {format_error(error).reason}. The "
+                "current transaction was not committed. Make by= return None for such entries."
             ) from error
 
     @cached_property
-    def _of_left(self) -> PlainCodec:
-        return self.left.codec()
+    def _left_codec(self) -> PlainTableCodec:
+        return self.left.create_codec()
 
     @cached_property
-    def _of_topic(self) -> Codecs:
-        return self.right.codecs_of_changes()
+    def _topic_codecs(self) -> TopicCodecs:
+        return self.right.get_source_codecs()
 
     @cached_property
-    def _of_right(self) -> PlainCodec:
-        return self.right.codec()
+    def _right_codec(self) -> PlainTableCodec:
+        return self.right.create_codec()
 
-    async def collect(self, out: Outgoing, clocks: TaskClocks) -> None:
-        """Find what the epoch has changed on both sides, and send it."""
+    async def emit_changes(self, out: JoinResultProducer, watermarks: TaskWatermarks) -> None:
+        """Emit the subscriptions, responses and results for this epoch's changes on both sides."""
         for number in self.left.parts.keys() & self.state.parts.keys():
             task = TaskId(self.left.partition_count, number)
-            await self._follow_left(out, number, self.reached_ms(clocks, task))
-        for number in self.right.parts.keys() & self.askers.parts.keys():
+            await self._emit_left_changes(out, number, self.result_timestamp_ms(watermarks, task))
+        for number in self.right.parts.keys() & self.subscribers.parts.keys():
             task = TaskId(self.right.partition_count, number)
-            answers = self._answers(number)
-            for to, records in answers.by_partition.items():
-                await out.send(self.answers, to, records, self.reached_ms(clocks, task))
+            responses = self._collect_responses(number)
+            for to, records in responses.by_partition.items():
+                await out.send(
+                    self.response_topic, to, records, self.result_timestamp_ms(watermarks, task)
+                )
 
-    async def _follow_left(self, out: Outgoing, number: int, at_ms: int | None) -> None:
-        """Send the new questions of a partition's left rows, and their results."""
-        left = cast("NamingPartition", self.left.parts[number])
-        told = cast("JoinState", self.state.parts[number])
-        changed = {cell.store_key for cell in (*left.dirty, *told.dirty)}
-        touched, unsure = told.touched(changed, [left])
-        keys, written = list(touched), left.questions[self]
-        results: dict[bytes, Pair | None] = {}
-        questions: dict[int, dict[bytes, bytes | None]] = defaultdict(dict)
-        for key, row, of_told in zip(keys, left.changes(keys), told.changes(keys), strict=True):
-            before, now = _both_asked(of_told)
-            question = None
+    async def _emit_left_changes(
+        self, out: JoinResultProducer, number: int, at_ms: int | None
+    ) -> None:
+        """Send the subscription changes and join results of one partition of the left table."""
+        left = cast("ForeignKeyPartition", self.left.parts[number])
+        state = cast("JoinStatePartition", self.state.parts[number])
+        changed = {cell.store_key for cell in (*left.dirty, *state.dirty)}
+        touched, unsure = state.find_affected_keys(changed, [left])
+        keys, written = list(touched), left.subscriptions[self]
+        results: dict[bytes, JoinedPair | None] = {}
+        subscriptions: dict[int, dict[bytes, bytes | None]] = defaultdict(dict)
+        for key, row, state_change in zip(
+            keys, left.read_changes(keys), state.read_changes(keys), strict=True
+        ):
+            before, now = _decode_subscription_states(state_change)
+            subscription = None
             if row.now is not None:
                 known = None if key in unsure else now
-                question = written[key] if key in written else self._stored_question(row.now, known)
+                subscription = (
+                    written[key]
+                    if key in written
+                    else self._get_stored_subscription(row.now, known)
+                )
             if key in unsure:
-                stood = None if unsure[key] is None else STALE
+                last_result = None if unsure[key] is None else STALE
             else:
-                stood = last_sent(self.kind, row.before, before)
-            after = step(self.kind, row.now, question, before, now, stood)
-            if after.asked != now:
-                told.put(key, after.asked and pack_asked(after.asked))
-            if after.left is not None:
-                asker = Asker(after.left.key, number, key)
-                questions[after.left.number][pack_asker(asker)] = None
-            if after.is_new and question is not None:
-                asker = Asker(question.key, number, key)
-                questions[question.number][pack_asker(asker)] = b"%d" % question.version
+                last_result = last_emitted_result(self.kind, row.before, before)
+            after = plan_foreign_key_effects(
+                self.kind, row.now, subscription, before, now, last_result
+            )
+            if after.state != now:
+                state.put(key, after.state and pack_subscription_state(after.state))
+            if after.cancelled is not None:
+                subscriber = ForeignKeySubscriber(after.cancelled.key, number, key)
+                subscriptions[after.cancelled.partition_number][pack_subscriber(subscriber)] = None
+            if after.is_new and subscription is not None:
+                subscriber = ForeignKeySubscriber(subscription.key, number, key)
+                subscriptions[subscription.partition_number][pack_subscriber(subscriber)] = (
+                    b"%d" % subscription.version
+                )
             if after.is_sent:
-                told.give(results, after.pair, key, row, unsure)
-        for to, records in questions.items():
-            await out.send(self.questions, to, records, at_ms)
+                state.add_result(results, after.pair, key, row, unsure)
+        for to, records in subscriptions.items():
+            await out.send(self.subscription_topic, to, records, at_ms)
         if results:
-            await self.send_pairs(out, number, results, at_ms)
+            await self.send_joined_pairs(out, number, results, at_ms)
 
-    def _answers(self, number: int) -> _Answers:
-        """Return the answers to new questions, and to old ones for rows that have changed."""
+    def _collect_responses(self, number: int) -> _SubscriptionResponseBatch:
+        """Return the responses to new subscriptions, and the notifications for changed entries."""
         right = self.right.parts[number]
-        askers = cast("AskersPartition", self.askers.parts[number])
-        is_first = not askers.is_checked
+        subscribers = cast("SubscriberPartition", self.subscribers.parts[number])
+        is_first = not subscribers.is_checked
         if is_first:
-            self._check_places(right)
-            askers.is_checked = True
-        answers = _Answers(number)
-        asking = [(cell.store_key, cell.row) for cell in askers.dirty if cell.row]
-        asking += askers.asked_before()
-        new = [(unpack_asker(row_key), version) for row_key, version in asking]
-        rows = right.changes([asker.wanted for asker, _ in new])
-        for (asker, version), row in zip(new, rows, strict=True):
-            answers.add(asker, version, row.now)
-        untold = askers.untold()
-        before, unfinished = dict(untold), 0
-        for wanted in _changed(right, askers):
-            before[wanted] = untold.pop(wanted, ()) or askers.still_untold(wanted)
-            untold[wanted] = told_again(before[wanted], askers_of(wanted))
-        for wanted, row in zip(untold, right.changes(list(untold)), strict=True):
-            left = answers.tell(askers, untold[wanted], row.now)
-            if left != before[wanted]:
-                askers.put(untold_key(wanted), pack_stretches(left) if left else None)
-            if left and not unfinished:
-                askers.place = untold_key(wanted) + b"\x00"
-            unfinished += bool(left)
-        if is_first or askers.is_behind or unfinished:
-            label = task_name(TaskId(self.right.partition_count, number))
-            self.context.metrics.update(catalogue.ROWS_UNTOLD, unfinished, label, self.name)
-        askers.is_behind = unfinished > 0 or any(before.values())
-        return answers
+            self._check_right_key_partitioning(right)
+            subscribers.is_checked = True
+        responses = _SubscriptionResponseBatch(number)
+        subscribing = [(cell.store_key, cell.row) for cell in subscribers.dirty if cell.row]
+        subscribing += subscribers.next_backfill_subscribers()
+        new = [(unpack_subscriber(row_key), version) for row_key, version in subscribing]
+        rows = right.read_changes([subscriber.wanted for subscriber, _ in new])
+        for (subscriber, version), row in zip(new, rows, strict=True):
+            responses.add(subscriber, version, row.now)
+        pending = subscribers.read_pending_ranges()
+        before, unfinished = dict(pending), 0
+        for right_key in _find_changed_subscribed_keys(right, subscribers):
+            before[right_key] = pending.pop(right_key, ()) or subscribers.get_pending_ranges(
+                right_key
+            )
+            pending[right_key] = restart_notification_ranges(
+                before[right_key], subscriber_key_range(right_key)
+            )
+        for right_key, row in zip(pending, right.read_changes(list(pending)), strict=True):
+            remaining = responses.notify_subscribers(subscribers, pending[right_key], row.now)
+            if remaining != before[right_key]:
+                subscribers.put(
+                    pack_pending_key(right_key), pack_key_ranges(remaining) if remaining else None
+                )
+            if remaining and not unfinished:
+                subscribers.resume_key = pack_pending_key(right_key) + b"\x00"
+            unfinished += bool(remaining)
+        if is_first or subscribers.is_behind or unfinished:
+            label = format_task_name(TaskId(self.right.partition_count, number))
+            self.context.metrics.update(
+                catalogue.JOIN_UPDATES_PENDING, unfinished, label, self.name
+            )
+        subscribers.is_behind = unfinished > 0 or any(before.values())
+        return responses
 
 
-class JoinWish(NamedTuple):
+class JoinOptions(NamedTuple):
     """The arguments of ``table.join`` besides the tables, as the user gave them."""
 
     by: Any
@@ -482,31 +542,31 @@ class JoinWish(NamedTuple):
     name: str | None
 
 
-def join_tables(left: StoredTable, right: Any, wish: JoinWish) -> Any:
-    """Declare a join of two tables; returns the topic of its pairs."""
+def join_tables(left: StoredTable, right: Any, options: JoinOptions) -> Any:
+    """Declare a table-table join, and return the topic of its results."""
     if not isinstance(cast("object", right), CollectionT):
         raise ConfigError(
             f"table.join() takes a table, but got {right!r}. No records were processed. For a "
             "stream-stream join of two topics, use app.join(orders, payments, within=(0, 900)). "
             "See app/docs/joins.md."
         )
-    name = wish.name or f"{left.name}-{right.name}"
-    _check(left, right, name)
-    kind = _kind(name, wish)
-    if wish.by is not None:
-        join = ForeignKey(left, right, kind, name, _key_in(left, name, wish.by))
-        by = wish.by.field if isinstance(wish.by, FieldDescriptorT) else wish.by
-        join.show(by if isinstance(by, str) else "a function of the left row")
+    name = options.name or f"{left.name}-{right.name}"
+    _validate_join_tables(left, right, name)
+    kind = _parse_join_kind(name, options)
+    if options.by is not None:
+        join = ForeignKeyJoin(left, right, kind, name, _build_key_extractor(left, name, options.by))
+        by = options.by.field if isinstance(options.by, FieldDescriptorT) else options.by
+        join.register_description(by if isinstance(by, str) else "a function of the left row")
         return join.pairs
     if left.partitions and right.partitions:  # else their topics decide, once they are known
-        check_counts(name, left, right)
-    join = EqualKeys(left, right, kind, name)
-    join.show("key")
+        check_copartitioned(name, left, right)
+    join = PrimaryKeyJoin(left, right, kind, name)
+    join.register_description("key")
     return join.pairs
 
 
-def _check(left: StoredTable, right: Any, name: str) -> None:
-    check_plain(name, left, right)
+def _validate_join_tables(left: StoredTable, right: Any, name: str) -> None:
+    check_tables_joinable(name, left, right)
     if left.app is not right.app:
         raise ConfigError(
             f"Join {name}: the two tables belong to different applications. No records were "
@@ -519,18 +579,22 @@ def _check(left: StoredTable, right: Any, name: str) -> None:
         )
 
 
-def _kind(name: str, wish: JoinWish) -> JoinKind:
-    kinds = list(JoinKind) if wish.by is None else [JoinKind.INNER, JoinKind.LEFT]
-    if wish.how not in kinds:
-        why = "" if wish.by is None else " with by=, because the results have the left table's keys"
-        raise ConfigError(
-            f"Join {name}: how={wish.how!r} is not supported{why}. No records were processed. Use "
-            f"one of {', '.join(kinds)}."
+def _parse_join_kind(name: str, options: JoinOptions) -> JoinKind:
+    kinds = list(JoinKind) if options.by is None else [JoinKind.INNER, JoinKind.LEFT]
+    if options.how not in kinds:
+        why = (
+            ""
+            if options.by is None
+            else " with by=, because the results have the left table's keys"
         )
-    return JoinKind(wish.how)
+        raise ConfigError(
+            f"Join {name}: how={options.how!r} is not supported{why}. No records were processed. "
+            f"Use one of {', '.join(kinds)}."
+        )
+    return JoinKind(options.how)
 
 
-def _key_in(left: StoredTable, name: str, by: Any) -> Callable[[Any], Any]:
+def _build_key_extractor(left: StoredTable, name: str, by: Any) -> Callable[[Any], Any]:
     """Return the function that finds the foreign key in a value of the left table."""
     if isinstance(by, FieldDescriptorT):
         return by.getattr
@@ -551,7 +615,7 @@ def _key_in(left: StoredTable, name: str, by: Any) -> Callable[[Any], Any]:
             )
     field = attrgetter(by)
 
-    def key_in(value: Any) -> Any:
+    def extract_key(value: Any) -> Any:
         return value.get(by) if isinstance(value, Mapping) else field(value)
 
-    return key_in
+    return extract_key

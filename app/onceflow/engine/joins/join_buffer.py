@@ -1,12 +1,13 @@
-"""One partition of a join: the records that wait for partners, by side and block of time.
+"""One partition of a stream-stream join's buffer, organized by side and block of time.
 
-`decisions.joins.stream_join` says which records belong together, and in which blocks of time they
-wait. A block of one key and side is one row, or several if it is long, so that a record of a busy
-key writes a small row. Here the rows of one side and block are a *shelf*. Records of a stretch of
-time have the same shelves, so that the rows of all their keys are read from the store together.
-With one row per record each search would read a range of the store, which costs five times as much.
+`decisions.joins.stream_join` decides which records match, and in which time blocks they are
+buffered. The records of one key, side and block form one row, or several if there are many, so that
+a record of a busy key rewrites only a small row. All rows of one side and block form a *time
+segment*. Records that are close in time use the same segments, so the rows of all their keys are
+read from the store together. With one row per record, each lookup would be a range scan, which
+costs five times as much.
 
-Ended blocks are deleted as a whole, without a callback.
+Expired blocks are deleted as a whole, without a callback.
 """
 
 from __future__ import annotations
@@ -19,141 +20,157 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from onceflow.decisions.joins.stream_join import (
+    BlockAlignedRange,
     JoinInterval,
     JoinKind,
-    Side,
-    Stretch,
-    blocks_between,
-    stretch_around,
+    JoinSide,
+    block_starts_between,
+    find_aligned_range,
 )
 from onceflow.engine.event_time.due_rows import DueWindows
-from onceflow.engine.event_time.grace_window_table import GracePartition
+from onceflow.engine.event_time.grace_window_table import GraceWindowPartition
 from onceflow.engine.stores.epoch_seal import SealedRows
 from onceflow.environment import env
 from onceflow.errors import ConfigError
-from onceflow.state.join_buffer_rows import Block, Waiting, pack_block, unpack_block
+from onceflow.state.join_buffer_rows import (
+    BufferedRecord,
+    BufferedRecordBlock,
+    pack_block,
+    unpack_block,
+)
 from onceflow.state.keys import (
     BOUNDS_BYTES,
     GRACE_KEY,
     SIDES_KEY,
     split_window_key,
-    to_changelog,
-    to_changelog_many,
+    to_changelog_key,
+    to_changelog_keys,
     window_bounds,
 )
 from onceflow.state.task_store import TaskStore
 
 _ROWS_MAX: Final = 64
 _ROWS_BYTES_MAX: Final = 64_000
-"""Records and bytes of a full row: longer rows would be slower to write, shorter ones to find."""
+"""A row is full at this many records or bytes. Longer rows are slower to write; shorter rows are
+slower to look up.
+"""
 
 JOINED_ROWS_PER_EPOCH: Final = 20_000
-"""Rows that an epoch deletes because they are over: some 40 ms. A record that waited may be a row
-of its own."""
+"""Maximum number of expired rows that an epoch deletes (about 40 ms). Each buffered record may have
+its own row.
+"""
 
-_BYTES_KEPT: Final = 8_000_000
-"""Memory that a partition's rows may take after an epoch, to save reading them again.
-`keep_cells` bounds the sum of all partitions."""
+_CACHE_BYTES_MAX: Final = 8_000_000
+"""Memory for a partition's cached rows between epochs. `trim_cell_caches` limits the total over all
+partitions.
+"""
 
 _RECORD_BYTES: Final = 300
-"""Memory that Python needs for a record besides its value."""
+"""Python's memory overhead per buffered record, excluding its value."""
 
-_SHELVES_KEPT: Final = 64
-"""Shelves that are known after an epoch: those of the newest blocks."""
+_CACHED_SEGMENTS_MAX: Final = 64
+"""The number of most recent time segments that stay cached when memory is freed."""
 
-_REACHES_KEPT: Final = 1_024
-"""Stretches of time whose shelves are known: records move between a few."""
+_CACHED_PLANS_MAX: Final = 1_024
+"""The maximum number of cached lookup plans, one per time range. Records usually alternate between
+only a few time ranges.
+"""
 
-_MARKS_BYTES: Final = 1 << 18
-_MARKS: Final = _MARKS_BYTES * 8 - 1
-"""Size of the marks of a shelf: with 200,000 keys a tenth of the searches reads for nothing."""
+_BLOOM_BYTES: Final = 1 << 18
+_BLOOM_MASK: Final = _BLOOM_BYTES * 8 - 1
+"""The bit mask of a segment's Bloom filter: about 10 % false positives at 200,000 keys."""
 
 _AFTER: Final = b"\xff"
-"""Sorts after all that may follow the beginning of a key, which is JSON."""
+"""A suffix that sorts after every continuation of a key prefix, since keys are JSON."""
 
 
-class Role(NamedTuple):
-    """The role of a topic's records in a join. A topic that is joined with itself has two.
+class JoinRole(NamedTuple):
+    """The role of a topic's records in a join. In a self-join, a topic has two roles.
 
     Fields:
         side: the side of the records.
-        is_kept: whether records without a partner are passed on, as in an outer join.
-        first_ms, last_ms: how far from a record its first and last partner may be.
+        emits_unmatched: whether unmatched records are emitted, as in an outer join.
+        first_ms, last_ms: the time offsets from a record to its earliest and latest possible
+            matches.
     """
 
-    side: Side
-    is_kept: bool
+    side: JoinSide
+    emits_unmatched: bool
     first_ms: int
     last_ms: int
 
 
-def role_of(side: Side, kind: JoinKind, interval: JoinInterval) -> Role:
-    return Role(side, kind.keeps(side), *interval.around(side))
+def build_join_role(side: JoinSide, kind: JoinKind, interval: JoinInterval) -> JoinRole:
+    return JoinRole(side, kind.emits_unmatched(side), *interval.match_range_ms(side))
 
 
-class Shelf:
-    """The records that wait on one side in one block of time.
+class TimeSegment:
+    """The buffered records of one side in one block of time.
 
     Fields:
-        begin: prefix of the store keys of its rows. The key follows, as `text_of` gives it; then,
-            from the key's second row on, a comma and a number; then a bracket.
-        rows: rows read or written of late, by the part of their key from ``begin`` to the bracket.
-        changed: those that the epoch changed.
+        prefix: the common prefix of its store keys. The encoded key follows; then, from a key's
+            second row on, a comma and a number; then a bracket.
+        rows: the cached rows, by the part of their store key between ``prefix`` and the bracket.
+        changed: the rows that this epoch changed.
     """
 
-    __slots__ = ("_last", "_marks", "begin", "changed", "rows")
+    __slots__ = ("_bloom", "_last_row_numbers", "changed", "prefix", "rows")
 
-    def __init__(self, begin: bytes, *, is_new: bool) -> None:
-        self.begin = begin
-        self.rows: dict[bytes, Block] = {}
+    def __init__(self, prefix: bytes, *, is_new: bool) -> None:
+        self.prefix = prefix
+        self.rows: dict[bytes, BufferedRecordBlock] = {}
         self.changed: dict[bytes, None] = {}
-        self._last: dict[bytes, int] = {}
-        """The number of the last row of keys with several rows, as far as it is known."""
-        self._marks: bytearray | None = bytearray() if is_new else None
-        """A bit for each key that may be in the store and not in ``rows``; None: any may be."""
+        self._last_row_numbers: dict[bytes, int] = {}
+        """For each key with several rows, the highest row number known so far."""
+        self._bloom: bytearray | None = bytearray() if is_new else None
+        """A Bloom filter of the keys that may be in the store but not in ``rows``. None means that
+        any key may be.
+        """
 
-    def unread(self, texts: set[bytes]) -> list[bytes]:
-        """Return the keys whose first row may be in the store only."""
-        unread, marks = texts.difference(self.rows), self._marks
-        if marks is None:
+    def find_uncached_keys(self, texts: set[bytes]) -> list[bytes]:
+        """Return the keys whose first row is not cached but may be in the store."""
+        unread, bloom = texts.difference(self.rows), self._bloom
+        if bloom is None:
             return list(unread)
-        if not marks:
+        if not bloom:
             return []
         return [
-            text for text in unread if marks[(place := hash(text) & _MARKS) >> 3] >> (place & 7) & 1
+            text
+            for text in unread
+            if bloom[(bit := hash(text) & _BLOOM_MASK) >> 3] >> (bit & 7) & 1
         ]
 
-    def rows_of(self, text: bytes) -> list[Block]:
+    def get_rows(self, text: bytes) -> list[BufferedRecordBlock]:
         block = self.rows.get(text)
-        found: list[Block] = []
+        found: list[BufferedRecordBlock] = []
         while block is not None:
             found.append(block)
-            block = self.rows.get(b"%b,%d" % (text, len(found))) if is_full(block) else None
+            block = self.rows.get(b"%b,%d" % (text, len(found))) if is_row_full(block) else None
         return found
 
-    def enter(self, texts: list[bytes], records: Iterable[Waiting]) -> None:
-        """Let records wait for later partners; there may be more keys than records."""
+    def buffer_records(self, texts: list[bytes], records: Iterable[BufferedRecord]) -> None:
+        """Buffer records for later matches. ``texts`` may have more keys than there are records."""
         rows = self.rows
         for text, record in zip(texts, records, strict=False):
             block, size_bytes = rows.get(text), len(record[2])
             if block is None:
-                block = rows[text] = Block()
+                block = rows[text] = BufferedRecordBlock()
                 block.size_bytes = 0
-            elif is_full(block) or size_bytes >= _ROWS_BYTES_MAX:
-                self._enter_behind(text, record)
+            elif is_row_full(block) or size_bytes >= _ROWS_BYTES_MAX:
+                self._buffer_overflow_record(text, record)
                 continue
             block.append(record)
             block.size_bytes += size_bytes
             self.changed[text] = None
 
-    def _enter_behind(self, text: bytes, record: Waiting) -> None:
-        """Let a record wait whose key has a row already."""
+    def _buffer_overflow_record(self, text: bytes, record: BufferedRecord) -> None:
+        """Buffer a record that does not fit into the first row of its key."""
         block, tail, number = self.rows.get(text), text, 0
-        if block is not None and is_full(block):
-            number = self._last.get(text, 1)
-            while (block := self.rows.get(b"%b,%d" % (text, number))) and is_full(block):
+        if block is not None and is_row_full(block):
+            number = self._last_row_numbers.get(text, 1)
+            while (block := self.rows.get(b"%b,%d" % (text, number))) and is_row_full(block):
                 number += 1
-            self._last[text] = number
+            self._last_row_numbers[text] = number
             tail = b"%b,%d" % (text, number)
         if block is not None and len(record[2]) >= _ROWS_BYTES_MAX:
             # Together they might be too large for Kafka. A long record fills a row: it goes first.
@@ -161,169 +178,176 @@ class Shelf:
             self.rows[behind], block = block, None
             self.changed[behind] = None
         if block is None:
-            block = self.rows[tail] = Block()
+            block = self.rows[tail] = BufferedRecordBlock()
             block.size_bytes = 0
         block.append(record)
         block.size_bytes += len(record[2])
         self.changed[tail] = None
 
-    def free(self) -> None:
-        """Drop the rows from memory, and mark the keys that may have rows in the store."""
-        if self._marks is not None and self.rows:
-            marks = self._marks = self._marks or bytearray(_MARKS_BYTES)
+    def evict_rows(self) -> None:
+        """Evict the cached rows, and add their keys to the Bloom filter."""
+        if self._bloom is not None and self.rows:
+            bloom = self._bloom = self._bloom or bytearray(_BLOOM_BYTES)
             for text in self.rows:
-                place = hash(text) & _MARKS
-                marks[place >> 3] |= 1 << (place & 7)
+                bit = hash(text) & _BLOOM_MASK
+                bloom[bit >> 3] |= 1 << (bit & 7)
         self.rows.clear()
         self.changed.clear()
-        self._last.clear()
+        self._last_row_numbers.clear()
 
 
-def is_full(block: Block) -> bool:
-    """Return whether the next record of its key begins another row."""
+def is_row_full(block: BufferedRecordBlock) -> bool:
+    """Return whether the key's next record must start a new row."""
     return len(block) >= _ROWS_MAX or block.size_bytes >= _ROWS_BYTES_MAX
 
 
-class Search(NamedTuple):
-    """Where records of one role wait, and where they look for partners."""
+class JoinSegmentSearch(NamedTuple):
+    """The parts of a join's buffer that the records of one side use. The records are stored in
+    ``own``, and their matches are searched for in ``others``.
+    """
 
-    role: Role
-    own: Shelf
-    others: tuple[Shelf, ...]
-
-
-class Reach(NamedTuple):
-    """The shelves of all records of a stretch of time."""
-
-    stretch: Stretch
-    searches: tuple[Search, ...]
+    role: JoinRole
+    own: TimeSegment
+    others: tuple[TimeSegment, ...]
 
 
-class JoinPartition(GracePartition):
+class JoinLookupPlan(NamedTuple):
+    """The parts of a join's buffer that all records of one time range write and search."""
+
+    time_range: BlockAlignedRange
+    searches: tuple[JoinSegmentSearch, ...]
+
+
+class JoinBufferPartition(GraceWindowPartition):
     """One partition of a join.
 
     Fields:
-        shelves: by the prefix of their rows' keys.
+        segments: the cached time segments, by store key prefix.
 
     Raises:
-        ConfigError: records that wait there would be on the other side now.
+        ConfigError: the topics of buffered records have changed sides.
     """
 
     __slots__ = (
         "_block_ms",
-        "_found_stored",
-        "_kept_bytes",
+        "_cached_bytes",
         "_lengths_ms",
-        "_reaches",
+        "_plans",
         "_sides",
-        "shelves",
+        "_stored_blocks",
+        "segments",
     )
     has_blocks = True
 
     def __init__(
         self,
-        sides: Mapping[str, list[Side]],
+        sides: Mapping[str, list[JoinSide]],
         interval: JoinInterval,
         codec: Any,
         number: int,
         store: Any,
     ) -> None:
-        stored = stored_blocks(store, codec.name)
+        stored = list_stored_blocks(store, codec.name)
         if stored:
-            _check_sides(codec.name, store.get(codec.name, SIDES_KEY), sides)
+            _check_join_sides_unchanged(codec.name, store.get(codec.name, SIDES_KEY), sides)
         lengths_ms = {interval.block_ms, *stored}
         super().__init__(replace(interval, longest_ms=max(lengths_ms)), codec, number, store)
-        self.shelves: dict[bytes, Shelf] = {}
+        self.segments: dict[bytes, TimeSegment] = {}
         self._sides = orjson.dumps(sides)
         self._block_ms = interval.block_ms
         self._lengths_ms = lengths_ms
-        self._found_stored = stored
-        self._reaches: dict[tuple[tuple[Role, ...], Stretch], Reach] = {}
-        self._kept_bytes = 0
+        self._stored_blocks = stored
+        self._plans: dict[tuple[tuple[JoinRole, ...], BlockAlignedRange], JoinLookupPlan] = {}
+        self._cached_bytes = 0
         """Size of the rows that were read or written since memory was last freed."""
 
-    # -- searching and entering --
+    # -- lookups and buffering --
 
-    def reaches(self, roles: tuple[Role, ...], times_ms: list[int]) -> list[tuple[Reach, int]]:
-        """Return the shelves of records, and how many consecutive records share them.
+    def plan_lookups(
+        self, roles: tuple[JoinRole, ...], times_ms: list[int]
+    ) -> list[tuple[JoinLookupPlan, int]]:
+        """Determine which parts of the buffer the records with these timestamps use. Return (plan,
+        count) pairs, where ``count`` consecutive records share the plan.
 
-        Then call `read_for`, which reads the stored rows of these records' keys.
+        Call `prefetch_rows` next, to read the stored rows of these records' keys.
         """
-        found: list[tuple[Reach, int]] = []
+        found: list[tuple[JoinLookupPlan, int]] = []
         since_ms = until_ms = start = 0
-        reach: Reach | None = None
+        plan: JoinLookupPlan | None = None
         for index, at_ms in enumerate(times_ms):
-            if reach is None or not since_ms <= at_ms < until_ms:
-                if reach is not None:
-                    found.append((reach, index - start))
-                reach, start = self._reach(roles, at_ms), index
-                since_ms, until_ms = reach.stretch
-        if reach is not None:
-            found.append((reach, len(times_ms) - start))
+            if plan is None or not since_ms <= at_ms < until_ms:
+                if plan is not None:
+                    found.append((plan, index - start))
+                plan, start = self._get_lookup_plan(roles, at_ms), index
+                since_ms, until_ms = plan.time_range
+        if plan is not None:
+            found.append((plan, len(times_ms) - start))
         return found
 
-    def _reach(self, roles: tuple[Role, ...], at_ms: int) -> Reach:
+    def _get_lookup_plan(self, roles: tuple[JoinRole, ...], at_ms: int) -> JoinLookupPlan:
         distances_ms = [each for role in roles for each in (role.first_ms, role.last_ms)]
-        stretch = stretch_around(at_ms, distances_ms, self._lengths_ms)
-        reach = self._reaches.get((roles, stretch))
-        if reach is None:
-            if len(self._reaches) > _REACHES_KEPT:
-                self._reaches.clear()
-            searches = tuple([self._search(role, at_ms) for role in roles])
-            reach = self._reaches[roles, stretch] = Reach(stretch, searches)
-        return reach
+        time_range = find_aligned_range(at_ms, distances_ms, self._lengths_ms)
+        plan = self._plans.get((roles, time_range))
+        if plan is None:
+            if len(self._plans) > _CACHED_PLANS_MAX:
+                self._plans.clear()
+            searches = tuple([self._build_segment_search(role, at_ms) for role in roles])
+            plan = self._plans[roles, time_range] = JoinLookupPlan(time_range, searches)
+        return plan
 
-    def _search(self, role: Role, at_ms: int) -> Search:
+    def _build_segment_search(self, role: JoinRole, at_ms: int) -> JoinSegmentSearch:
         first_ms, last_ms = at_ms + role.first_ms, at_ms + role.last_ms
-        own = self._shelf(role.side, at_ms - at_ms % self._block_ms, self._block_ms)
+        own = self._get_segment(role.side, at_ms - at_ms % self._block_ms, self._block_ms)
         others = [
-            self._shelf(role.side.other, start_ms, self._block_ms)
-            for start_ms in blocks_between(first_ms, last_ms, self._block_ms)
+            self._get_segment(role.side.other, start_ms, self._block_ms)
+            for start_ms in block_starts_between(first_ms, last_ms, self._block_ms)
         ]
-        for block_ms, starts in self._found_stored.items():
+        for block_ms, starts in self._stored_blocks.items():
             if block_ms != self._block_ms:
-                # An earlier program left few blocks, and no record enters them any more.
-                starts_ms = blocks_between(first_ms, last_ms, block_ms)
+                # These few blocks are from an earlier application version and get no new records.
+                starts_ms = block_starts_between(first_ms, last_ms, block_ms)
                 found = [each for each in starts if each in starts_ms]
-                others += [self._shelf(role.side.other, each, block_ms) for each in found]
-        return Search(role, own, tuple(others))
+                others += [self._get_segment(role.side.other, each, block_ms) for each in found]
+        return JoinSegmentSearch(role, own, tuple(others))
 
-    def _shelf(self, side: Side, start_ms: int, block_ms: int) -> Shelf:
+    def _get_segment(self, side: JoinSide, start_ms: int, block_ms: int) -> TimeSegment:
         bounds = window_bounds(start_ms / 1000, (start_ms + block_ms) / 1000)
         begin = b'%b["%b",' % (bounds, side.encode())
-        shelf = self.shelves.get(begin)
-        if shelf is None:
+        segment = self.segments.get(begin)
+        if segment is None:
             stored = next(self.store.scan_keys(self.codec.name, begin, begin + _AFTER), None)
-            shelf = self.shelves[begin] = Shelf(begin, is_new=stored is None)
-        return shelf
+            segment = self.segments[begin] = TimeSegment(begin, is_new=stored is None)
+        return segment
 
-    def read_for(self, reaches: list[tuple[Reach, int]], texts: list[bytes]) -> None:
-        """Read the stored rows of keys, on the shelves where their records search or wait."""
-        wanted: dict[Shelf, set[bytes]] = {}
+    def prefetch_rows(self, plans: list[tuple[JoinLookupPlan, int]], texts: list[bytes]) -> None:
+        """Load the stored rows of these keys into the segments that their records use."""
+        wanted: dict[TimeSegment, set[bytes]] = {}
         start = 0
-        for reach, count in reaches:
+        for plan, count in plans:
             present = texts[start : start + count]
             start += count
-            for _, own, others in reach.searches:
-                for shelf in (own, *others):
-                    wanted.setdefault(shelf, set()).update(present)
-        for shelf, keys in wanted.items():
-            unread, number = shelf.unread(keys), 0
+            for _, own, others in plan.searches:
+                for segment in (own, *others):
+                    wanted.setdefault(segment, set()).update(present)
+        for segment, keys in wanted.items():
+            unread, number = segment.find_uncached_keys(keys), 0
             while unread:
                 tails = [b"%b,%d" % (text, number) for text in unread] if number else unread
-                store_keys = [b"%b%b]" % (shelf.begin, tail) for tail in tails]
+                store_keys = [b"%b%b]" % (segment.prefix, tail) for tail in tails]
                 found = self.store.get_many(self.codec.name, store_keys)
-                unread = self._put(shelf, zip(unread, tails, found, strict=True))
+                unread = self._cache_rows(segment, zip(unread, tails, found, strict=True))
                 number += 1
 
-    def _put(self, shelf: Shelf, found: Iterable[tuple[bytes, bytes, bytes | None]]) -> list[bytes]:
-        """Put rows on their shelf; return the keys that may have more."""
+    def _cache_rows(
+        self, segment: TimeSegment, found: Iterable[tuple[bytes, bytes, bytes | None]]
+    ) -> list[bytes]:
+        """Add fetched rows to their segment, and return the keys that may have more rows."""
         more: list[bytes] = []
         for text, tail, row in found:
             if row is not None:
-                block = shelf.rows[tail] = unpack_block(row)
-                self._kept_bytes += len(row) + _RECORD_BYTES * len(block)
-                if is_full(block):
+                block = segment.rows[tail] = unpack_block(row)
+                self._cached_bytes += len(row) + _RECORD_BYTES * len(block)
+                if is_row_full(block):
                     more.append(text)
         return more
 
@@ -331,61 +355,61 @@ class JoinPartition(GracePartition):
 
     @property
     def is_dirty(self) -> bool:
-        """Whether the epoch changed anything, or blocks that are over wait to be deleted."""
+        """Whether the epoch changed anything, or expired blocks have yet to be deleted."""
         return bool(self.changed_bytes or self.expired.keys or self.expiry.backlog)
 
     def changed_rows(self) -> SealedRows:
-        """Return the blocks that records have entered."""
+        """Return the rows to which this epoch added records."""
         rows = SealedRows()
-        for shelf in self.shelves.values():
-            rows.store_keys += [b"%b%b]" % (shelf.begin, tail) for tail in shelf.changed]
-            rows.values += [pack_block(shelf.rows[tail]) for tail in shelf.changed]
-        rows.changelog_keys = to_changelog_many(rows.store_keys)
+        for segment in self.segments.values():
+            rows.store_keys += [b"%b%b]" % (segment.prefix, tail) for tail in segment.changed]
+            rows.values += [pack_block(segment.rows[tail]) for tail in segment.changed]
+        rows.changelog_keys = to_changelog_keys(rows.store_keys)
         return rows
 
     def seal(self) -> SealedRows:
-        """Return the changed rows, and those that are over."""
+        """Return the changed rows and the expired ones."""
         rows = super().seal()
         if len(rows) and self.store.get(self.codec.name, SIDES_KEY) != self._sides:
-            rows.add(SIDES_KEY, to_changelog(SIDES_KEY), self._sides)
+            rows.add(SIDES_KEY, to_changelog_key(SIDES_KEY), self._sides)
         return rows
 
-    def settle(self) -> None:
-        self._kept_bytes += self.changed_bytes
-        super().settle()
-        for shelf in self.shelves.values():
-            shelf.changed.clear()
-        if self._kept_bytes > _BYTES_KEPT:
-            self.free()
+    def on_commit(self) -> None:
+        self._cached_bytes += self.changed_bytes
+        super().on_commit()
+        for segment in self.segments.values():
+            segment.changed.clear()
+        if self._cached_bytes > _CACHE_BYTES_MAX:
+            self.evict_cache()
 
-    def drop(self) -> None:
-        super().drop()
-        self.free()
+    def on_abort(self) -> None:
+        super().on_abort()
+        self.evict_cache()
 
-    def entered(self, records: int, size_bytes: int) -> None:
-        """Count records that wait from now on."""
+    def account_for_buffered_records(self, records: int, size_bytes: int) -> None:
+        """Account for the memory of newly buffered records."""
         self.changed_bytes += size_bytes
-        self._kept_bytes += _RECORD_BYTES * records
+        self._cached_bytes += _RECORD_BYTES * records
 
     @property
-    def kept_bytes(self) -> int:
-        return super().kept_bytes + self._kept_bytes
+    def cached_bytes(self) -> int:
+        return super().cached_bytes + self._cached_bytes
 
-    def free(self) -> None:
-        super().free()
-        for begin in [*self.shelves][:-_SHELVES_KEPT]:
-            del self.shelves[begin]
-        for shelf in self.shelves.values():
-            shelf.free()
-        self._reaches.clear()
-        self._kept_bytes = 0
+    def evict_cache(self) -> None:
+        super().evict_cache()
+        for begin in [*self.segments][:-_CACHED_SEGMENTS_MAX]:
+            del self.segments[begin]
+        for segment in self.segments.values():
+            segment.evict_rows()
+        self._plans.clear()
+        self._cached_bytes = 0
 
-    # -- blocks that are over --
+    # -- expired blocks --
 
-    def over(self, clock_ms: int) -> set[bytes]:
-        """Return the bounds of the blocks that are over at a clock."""
-        name, horizon = self.codec.name, self.horizon(clock_ms)
-        found = {begin[:BOUNDS_BYTES] for begin in self.shelves if begin < horizon}
+    def find_expired_blocks(self, watermark_ms: int) -> set[bytes]:
+        """Return the bounds of the blocks that have expired at a watermark."""
+        name, horizon = self.codec.name, self.horizon_key(watermark_ms)
+        found = {begin[:BOUNDS_BYTES] for begin in self.segments if begin < horizon}
         first: bytes | None = self.expiry.floor
         while first is not None and first < horizon:
             first = next(self.store.scan_keys(name, first or None, horizon), None)
@@ -395,45 +419,47 @@ class JoinPartition(GracePartition):
         return found
 
     def delete_block(self, bounds: bytes, rows_max: int) -> int:
-        """Delete a block, at most ``rows_max`` of its stored rows; return how many were deleted."""
-        for side in Side:
-            self.shelves.pop(b'%b["%b",' % (bounds, side.encode()), None)
-        self._reaches.clear()
+        """Delete up to ``rows_max`` stored rows of a block, and return the number deleted."""
+        for side in JoinSide:
+            self.segments.pop(b'%b["%b",' % (bounds, side.encode()), None)
+        self._plans.clear()
         rows = self.store.scan_keys(self.codec.name, bounds, bounds + _AFTER)
         found = list(islice(rows, rows_max))
         if found:
             self.expired.keys += found
             self.expired.stop = found[-1] + b"\x00"
-            self.expiry.pass_on(self.expired.stop)
+            self.expiry.advance_on_commit(self.expired.stop)
         return len(found)
 
 
-class DueBlocks(DueWindows):
-    """The blocks of one partition that are over by a clock; no callback gets them."""
+class DueJoinBlocks(DueWindows):
+    """The expired blocks of one join partition. They are deleted without a callback."""
 
-    part: JoinPartition
+    part: JoinBufferPartition
 
-    def search(self) -> dict[bytes, bytes]:
+    def read_due_rows(self) -> dict[bytes, bytes]:
         self.part.expiry.backlog = False
-        return dict.fromkeys(self.part.over(self.clock_ms), b"")
+        return dict.fromkeys(self.part.find_expired_blocks(self.watermark_ms), b"")
 
-    def take(self, row_key: bytes) -> None:
-        """Delete a block, as far as the epoch may."""
+    def pop_due(self, row_key: bytes) -> None:
+        """Delete a block, up to the per-epoch row limit."""
         del self.stored[row_key]
-        self.closed += self.part.delete_block(row_key, self._rows_max - self.closed)
+        self.closed_count += self.part.delete_block(row_key, self._rows_max - self.closed_count)
 
     def finish(self, *, is_left: bool) -> None:
-        """Let the next epoch go on at once if this one had no time for all, or too many rows."""
+        """Report a backlog if this epoch ran out of time or reached the row limit."""
         del is_left
-        self.part.expiry.backlog = bool(self.stored) or self.closed >= self._rows_max
+        self.part.expiry.backlog = bool(self.stored) or self.closed_count >= self._rows_max
 
     @property
     def _rows_max(self) -> int:
         return env.limit("joined_rows", JOINED_ROWS_PER_EPOCH)
 
 
-def _check_sides(join: str, stored: bytes | None, sides: Mapping[str, list[Side]]) -> None:
-    """Refuse to take records that wait on one side for those of the other."""
+def _check_join_sides_unchanged(
+    join: str, stored: bytes | None, sides: Mapping[str, list[JoinSide]]
+) -> None:
+    """Raise `ConfigError` if a topic with buffered records has switched sides in the join."""
     for topic, former in orjson.loads(stored or b"{}").items():
         now = sides.get(topic, former)
         if not {*former}.intersection(now):
@@ -445,8 +471,10 @@ def _check_sides(join: str, stored: bytes | None, sides: Mapping[str, list[Side]
             )
 
 
-def stored_blocks(store: TaskStore, table: str) -> dict[int, list[int]]:
-    """Return the starts of the stored blocks by length, in ms; one step per block, not per key."""
+def list_stored_blocks(store: TaskStore, table: str) -> dict[int, list[int]]:
+    """Return the start times of a join's stored time blocks, keyed by block length. All values are
+    in ms. The function seeks once per block.
+    """
     starts_ms: dict[int, list[int]] = {}
     key = store.first_key(table)
     while key is not None and key < GRACE_KEY:

@@ -1,12 +1,12 @@
-"""Joins of tables with equal keys, and what all joins of tables have in common.
+"""The base class of table-table joins, and the join on equal keys.
 
 The changes of an epoch are known when it is sealed. So at most one result per key and commit goes
 to a topic of the application, in the same transaction. Agents read the join from that topic. If a
 result stays as it was, nothing is sent.
 
-A join may be added to tables that have rows already, or come back after a program without it has
-changed them. It goes through all rows in the order of their keys, a bounded number per epoch. It
-keeps a digest of each result, so that it sends only results that have changed.
+A join may be added to tables that already have entries, or be re-added after a version without it
+has changed them. It then backfills all entries in key order, a limited number per epoch. It keeps a
+digest of each result, so that it sends only results that have changed.
 """
 
 from __future__ import annotations
@@ -21,18 +21,19 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from faust.serializers.codecs import Codec
 
-from onceflow.decisions.commit.events import Start
+from onceflow.decisions.commit.events import StartPosition
 from onceflow.decisions.joins.stream_join import JoinKind
-from onceflow.decisions.joins.table_join import Pair, pair_of
+from onceflow.decisions.joins.table_join import JoinedPair, join_values
 from onceflow.engine.clients.components import components_of
 from onceflow.engine.clients.context import DeclaredJoin
-from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG, plan_partitions
+from onceflow.engine.clients.topic_creation import REPARTITION_CONFIG, unpin_partition_counts
 from onceflow.engine.output.sender import Sender
-from onceflow.engine.serde.typed_json import note_before
-from onceflow.engine.stores.epoch_seal import produce_results
+from onceflow.engine.serde.typed_json import read_leading_hint
+from onceflow.engine.stores.epoch_seal import produce_timestamped_results
 from onceflow.engine.stores.stored_table import StoredTable, TableKind
-from onceflow.engine.stores.table_codec import PlainCodec
-from onceflow.engine.stores.table_partition import Cell, TablePartition
+from onceflow.engine.stores.table_cell import TableCell
+from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.topology.dataflow_graph import graph_of
 from onceflow.environment import env
 from onceflow.errors import ConfigError
@@ -42,35 +43,37 @@ from onceflow.state.join_buffer_rows import pack_pair, unpack_pair
 from onceflow.state.restore import KeyLayout
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.task_watermarks import TaskClocks
+    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
     from onceflow.kafka.producer import TransactionalProducer
 
 
-class _OfTables(Codec):
-    """Decodes the stored form of tables; only the join itself sends it."""
+class _TableBackedCodec(Codec):
+    """A codec that decodes join results from the stored format of the joined tables. It cannot
+    encode, because only the join itself sends these records.
+    """
 
     def __init__(self, children: Any = None, *, tables: tuple[StoredTable, ...]) -> None:
         super().__init__(children, tables=tables)
         self._tables = tables
 
     @cached_property
-    def _codecs(self) -> list[PlainCodec]:
-        return [table.codec() for table in self._tables]
+    def _codecs(self) -> list[PlainTableCodec]:
+        return [table.create_codec() for table in self._tables]
 
 
-class KeyCodec(_OfTables):
-    """Codec of the keys of pairs: the left table's keys, behind the notes that its rows have."""
+class JoinKeyCodec(_TableBackedCodec):
+    """Decodes the keys of join results: the left table's keys, prefixed with their type hints."""
 
     def _loads(self, s: bytes) -> Any:
         of_left = self._codecs[0]
-        if note_before(s) is None:
-            return of_left.key_of(s)
+        if read_leading_hint(s) is None:
+            return of_left.decode_key(s)
         key = s.lstrip()
-        return of_left.key_of(key, s[: len(s) - len(key)])
+        return of_left.decode_key(key, s[: len(s) - len(key)])
 
 
-class RowsCodec(_OfTables):
-    """Codec of pairs of rows."""
+class JoinPairCodec(_TableBackedCodec):
+    """Decodes the values of join results into (left, right) pairs."""
 
     def _loads(self, s: bytes) -> tuple[Any, ...]:
         rows = zip(self._codecs, unpack_pair(s), strict=True)
@@ -78,32 +81,32 @@ class RowsCodec(_OfTables):
 
 
 PLAIN_KEYS: Final = frozenset({str, int, bytes})
-"""Classes of keys that topics have as a rule. Text is stored in quotes, the others without."""
+"""The usual key types of topics. Strings are stored in quotes; the others are not."""
 
 
-class Outgoing:
-    """What a join sends in an epoch."""
+class JoinResultProducer:
+    """Produces and counts the records that a join emits in one epoch."""
 
     def __init__(self, transaction: TransactionalProducer, sender: Sender) -> None:
         self._rules = sender.timestamps
         self.produced: Counter[str] = Counter()
-        self.pairs = self.alone = 0
+        self.pairs = self.unmatched = 0
         self._transaction = transaction
 
     async def send(
         self, topic: Any, number: int, records: Mapping[bytes, bytes | None], at_ms: int | None
     ) -> None:
-        """Send records by their keys to a partition, all with the same time."""
+        """Produce keyed records to one partition, all with the same timestamp."""
         keys, values = list(records), list(records.values())
         times_ms = None if at_ms is None else [at_ms] * len(keys)
-        await produce_results(
+        await produce_timestamped_results(
             self._transaction, self._rules, str(topic), number, keys, values, times_ms
         )
         self.produced[str(topic)] += len(keys)
 
 
-def check_plain(name: str, *tables: Any) -> None:
-    """Check that a join can follow the changes of tables."""
+def check_tables_joinable(name: str, *tables: Any) -> None:
+    """Raise `ConfigError` unless all these tables are plain and not global."""
     for table in tables:
         if table.is_global or table.layout is not KeyLayout.PLAIN:
             raise ConfigError(
@@ -113,8 +116,8 @@ def check_plain(name: str, *tables: Any) -> None:
             )
 
 
-def check_counts(name: str, left: StoredTable, right: StoredTable) -> None:
-    """Check that rows with equal keys are on the same worker."""
+def check_copartitioned(name: str, left: StoredTable, right: StoredTable) -> None:
+    """Raise `ConfigError` unless both tables have the same partition count."""
     if left.partition_count != right.partition_count:
         raise ConfigError(
             f"Join {name}: the tables are not co-partitioned. {left.name} has "
@@ -124,8 +127,8 @@ def check_counts(name: str, left: StoredTable, right: StoredTable) -> None:
         )
 
 
-class Note(NamedTuple):
-    """A record for the changelog of a join's table."""
+class BackfillRecord(NamedTuple):
+    """A changelog record that makes a table-table join recompute all its results."""
 
     topic: str
     value: bytes
@@ -133,15 +136,15 @@ class Note(NamedTuple):
     partition: int
 
 
-def look_back(
-    joins: Sequence[TableJoin], counts: Mapping[str, int], starts: Mapping[Partition, Start]
+def restart_stale_backfills(
+    joins: Sequence[TableJoin], counts: Mapping[str, int], starts: Mapping[Partition, StartPosition]
 ) -> None:
-    """Let joins begin again in tasks whose tables a program without them may have changed.
+    """Restart a join's backfill where a version without the join may have changed its tables.
 
-    A program with this join commits to all topics of a task together. If the other topics name
-    another owner than the join's topic, a program without the join has run since. This claim makes
-    the owners equal again, so it commits a note into the join's changelog. The first epoch writes
-    the same row, so that the store gets it too.
+    A version with the join commits all topics of a task together. So if the other topics name a
+    different last owner than the join's topic, a version without the join has run since. This claim
+    makes the owners equal again, so it also commits a record to the join's changelog that restarts
+    the backfill. The first epoch writes the same entry, so that the store gets it too.
     """
     of_joins = {str(topic) for join in joins for topic in join.topics}
     owners: dict[TaskId, set[Incarnation | None]] = defaultdict(set)
@@ -150,31 +153,34 @@ def look_back(
             task = TaskId(counts[partition.topic], partition.number)
             owners[task].add(start.last_owner)
     for join in joins:
-        join.overdue = []
+        join.backfill_records = []
         for topic, table in join.witnesses:
             for number, part in table.parts.items():
                 own = starts.get(Partition(str(topic), number))
                 others = owners[TaskId(table.partition_count, number)]
                 is_known = part.store.first_key(table.name) is not None
                 if own is not None and is_known and others - {own.last_owner}:
-                    part.begin_again()
-                    note = Note(table.changelog_topic_name, FROM_THE_START, BEGUN, number)
-                    join.overdue.append(note)
+                    part.restart_backfill()
+                    record = BackfillRecord(
+                        table.changelog_topic_name, BACKFILL_PREFIX, BACKFILL_KEY, number
+                    )
+                    join.backfill_records.append(record)
 
 
 class TableJoin(ABC):
     """A join of two tables.
 
     Fields:
-        name: of the join.
+        name: the join's name.
         left, right: the tables.
-        kind: which rows are sent without a partner.
+        kind: the join type.
         pairs: the topic that the results go through.
         topics: ``pairs``, and the other topics of the join.
-        state: table of the rows that the join keeps beside the left rows.
+        state: the internal table that holds the join's state for each left entry.
         parts: agents and tables of the join, as ``agent:name`` and ``table:name``.
-        witnesses: topics of the join, each with the table whose tasks read it.
-        overdue: the notes that the claim of tasks is to commit, see `look_back`.
+        witnesses: (topic, table) pairs: each join topic with the table whose tasks read it.
+        backfill_records: the backfill records that the next claim must commit, see
+            `restart_stale_backfills`.
         sources: the topics whose records change the tables, as far as they are known.
     """
 
@@ -186,33 +192,35 @@ class TableJoin(ABC):
         self.topics: list[Any] = []
         self.parts: list[str] = []
         tables = left, right
-        self.pairs = self.topic(
+        self.pairs = self.add_internal_topic(
             "pairs",
             left,
-            key_serializer=KeyCodec(tables=tables),
-            value_serializer=RowsCodec(tables=tables),
+            key_serializer=JoinKeyCodec(tables=tables),
+            value_serializer=JoinPairCodec(tables=tables),
         )
         self.sources: Collection[str] = ()
         self._has_unknown_sources = False
-        self.state = self.table(name, left, self._begun)
+        self.state = self.add_internal_table(name, left, self._create_state_partition)
         self.witnesses = [(self.pairs, self.state)]
-        self.overdue: list[Note] = []
+        self.backfill_records: list[BackfillRecord] = []
         self._terms = b""
-        self._sent: Outgoing | None = None
+        self._sent: JoinResultProducer | None = None
         self.registry.append(self)
 
-    def show(self, by: str) -> None:
-        """Let the join be shown as one; ``by`` says what partners have in common."""
+    def register_description(self, by: str) -> None:
+        """Add a description of this join to the worker's list of declared joins. ``by`` describes
+        the join key.
+        """
         left, right = ((f"table:{each.name}",) for each in (self.left, self.right))
         parts = *(f"topic:{topic}" for topic in self.topics), *self.parts
         self.context.joins.append(DeclaredJoin(self.name, left, right, self.kind.value, by, parts))
         self._terms = f"how={self.kind.value}, by {by}".encode()
 
-    def _begun(self, codec: Any, number: int, store: Any) -> JoinState:
-        return JoinState(codec, number, store, self._terms)
+    def _create_state_partition(self, codec: Any, number: int, store: Any) -> JoinStatePartition:
+        return JoinStatePartition(codec, number, store, self._terms)
 
-    def topic(self, purpose: str, like: StoredTable, **options: Any) -> Any:
-        """Name a topic of the join; its records are deleted once they are processed.
+    def add_internal_topic(self, purpose: str, like: StoredTable, **options: Any) -> Any:
+        """Declare an internal topic of the join, whose records are deleted once processed.
 
         It has the partitions of the table ``like``.
         """
@@ -223,70 +231,80 @@ class TableJoin(ABC):
             config=REPARTITION_CONFIG,
             **options,
         )
-        plan_partitions(app, topic.topics, like.changelog_topic_name)
+        unpin_partition_counts(app, topic.topics, like.changelog_topic_name)
         self.context.repartition_topics.update(topic.topics)
         self.topics.append(topic)
         return topic
 
-    def table(self, name: str, like: StoredTable, make_part: Any) -> Any:
-        """Make a table of the join, with the partitions of the table ``like``."""
+    def add_internal_table(self, name: str, like: StoredTable, make_part: Any) -> Any:
+        """Declare an internal table of the join, co-partitioned with the table ``like``."""
         table: Any = self.left.app.Table(name, value_type=bytes)
-        plan_partitions(self.left.app, [table.changelog_topic_name], like.changelog_topic_name)
-        table.become(TableKind(make_part))
+        unpin_partition_counts(
+            self.left.app, [table.changelog_topic_name], like.changelog_topic_name
+        )
+        table.set_kind(TableKind(make_part))
         table.split_keys = None  # each partition has its own rows
         self.parts.append(f"table:{name}")
         return table
 
-    async def declare(self, sources: Mapping[str, Collection[str]]) -> None:
-        """Make the topics, and let their event time follow that of the tables."""
-        check_plain(self.name, self.left, self.right)  # they may have got windows since
+    async def create_topics(self, sources: Mapping[str, Collection[str]]) -> None:
+        """Create the join's topics, and derive their watermarks from the tables' sources."""
+        check_tables_joinable(
+            self.name, self.left, self.right
+        )  # they may have become windowed since
         self.sources = {*sources.get(self.left.name, ()), *sources.get(self.right.name, ())}
         self._has_unknown_sources = not {self.left.name, self.right.name} <= sources.keys()
         names = [str(topic) for topic in self.topics]
-        self.graph.add_origins(names, self.sources)
+        self.graph.add_forwarding_edges(names, self.sources)
         for topic in self.topics:
             await topic.declare()
-        await self.left.sender.declarations.require(names)
+        await self.left.sender.topic_creator.require_topics(names)
 
-    async def emit(self, transaction: TransactionalProducer, clocks: TaskClocks) -> Counter[str]:
-        """Send what the epoch has changed; returns how many records went to which topic."""
-        out = Outgoing(transaction, self.left.sender)
-        await self.collect(out, clocks)
+    async def emit(
+        self, transaction: TransactionalProducer, watermarks: TaskWatermarks
+    ) -> Counter[str]:
+        """Emit the results of this epoch's changes. Return the number of records sent per topic."""
+        out = JoinResultProducer(transaction, self.left.sender)
+        await self.emit_changes(out, watermarks)
         self._sent = out
         return out.produced
 
     @abstractmethod
-    async def collect(self, out: Outgoing, clocks: TaskClocks) -> None:
-        """Find what the epoch has changed, and send it."""
+    async def emit_changes(self, out: JoinResultProducer, watermarks: TaskWatermarks) -> None:
+        """Compute and emit the results of this epoch's changes."""
 
-    def is_busy(self) -> bool:
-        """Return whether something is to be sent although nothing is left to read."""
+    def has_pending_output(self) -> bool:
+        """Return whether the join has output to send even if no records are left to read."""
         return self.state.is_dirty()
 
     def settle(self) -> None:
-        """Count what was sent, because the epoch is committed."""
+        """Update the metrics for the records that the committed epoch emitted."""
         if self._sent is not None:
             self.context.metrics.update(catalogue.PAIRS_JOINED, self._sent.pairs, self.name)
-            self.context.metrics.update(catalogue.JOINED_ALONE, self._sent.alone, self.name)
+            self.context.metrics.update(catalogue.JOINED_UNMATCHED, self._sent.unmatched, self.name)
             self._sent = None
 
-    async def send_pairs(
-        self, out: Outgoing, number: int, results: Mapping[bytes, Pair | None], at_ms: int | None
+    async def send_joined_pairs(
+        self,
+        out: JoinResultProducer,
+        number: int,
+        results: Mapping[bytes, JoinedPair | None],
+        at_ms: int | None,
     ) -> None:
-        """Send the results of a partition by their keys; None takes the last one back."""
+        """Send a partition's results by key. None retracts the previous result."""
         records = {key: pair and pack_pair(*pair) for key, pair in results.items()}
         alone = sum([None in pair for pair in results.values() if pair is not None])
-        out.alone += alone
+        out.unmatched += alone
         out.pairs += len(records) - list(records.values()).count(None) - alone
         await out.send(self.pairs, number, records, at_ms)
 
-    def reached_ms(self, clocks: TaskClocks, task: TaskId) -> int | None:
-        """Return the event time of what a task sends; None if it is unknown.
+    def result_timestamp_ms(self, watermarks: TaskWatermarks, task: TaskId) -> int | None:
+        """Return the timestamp for a task's results, or None if it is unknown.
 
         It is that of the newest record, so it is never late for tables that follow the same topics.
         """
-        last_s = clocks.progress.last_timestamp_s
-        # Perhaps only questions or answers of other workers were read since the start.
+        last_s = watermarks.progress.get_last_event_time_s
+        # Perhaps only subscriptions or responses of other workers were read since the start.
         topics = {*self.sources, *map(str, self.topics)}
         if self._has_unknown_sources:
             counts = self.context.partition_counts
@@ -294,9 +312,9 @@ class TableJoin(ABC):
         topics.discard(str(self.pairs))
         read = [last_s(Partition(topic, task.number)) for topic in topics]
         times_ms = [round(each * 1000) for each in read if each is not None]
-        at = clocks.tasks.get(task)
+        at = watermarks.tasks.get(task)
         if at is not None and at.pending is not None:
-            times_ms += [each.clock_ms or 0 for each in at.pending.inputs.values()]
+            times_ms += [each.watermark_ms or 0 for each in at.pending.inputs.values()]
         return max(times_ms, default=None)
 
 
@@ -304,140 +322,156 @@ class JoinRegistry(list[TableJoin]):
     """The table-table joins of one application; each adds itself when it is declared."""
 
 
-class EqualKeys(TableJoin):
-    """A join of tables whose rows meet by their own keys, in the same task."""
+class PrimaryKeyJoin(TableJoin):
+    """A join of two co-partitioned tables on their own keys."""
 
-    async def declare(self, sources: Mapping[str, Collection[str]]) -> None:
-        """Make the topic; see `TableJoin.declare`."""
-        left, right = self.left.followed_keys, self.right.followed_keys
+    async def create_topics(self, sources: Mapping[str, Collection[str]]) -> None:
+        """Validate the key types and partition counts, and create the join's topic."""
+        left, right = self.left.materialized_key_type, self.right.materialized_key_type
         if {left, right} <= PLAIN_KEYS and (left is str) != (right is str):
             raise ConfigError(
                 f"Join {self.name}: the keys of {self.left.name} are {left.__name__}, but the keys "
                 f"of {self.right.name} are {right.__name__}, so they would never match. No records "
                 "were processed. Set the same key_type on the topics that the tables follow."
             )
-        check_counts(self.name, self.left, self.right)
-        await super().declare(sources)
+        check_copartitioned(self.name, self.left, self.right)
+        await super().create_topics(sources)
 
-    async def collect(self, out: Outgoing, clocks: TaskClocks) -> None:
-        """Find what the epoch has changed, and send it."""
+    async def emit_changes(self, out: JoinResultProducer, watermarks: TaskWatermarks) -> None:
+        """Emit a result for each key whose joined pair changed in this epoch."""
         for number in self.left.parts.keys() & self.right.parts.keys() & self.state.parts.keys():
             left, right = self.left.parts[number], self.right.parts[number]
-            state: JoinState = self.state.parts[number]
+            state: JoinStatePartition = self.state.parts[number]
             changed = {cell.store_key for cell in (*left.dirty, *right.dirty)}
-            touched, unsure = state.touched(changed, [left, right])
-            keys, results = list(touched), dict[bytes, "Pair | None"]()
+            touched, unsure = state.find_affected_keys(changed, [left, right])
+            keys, results = list(touched), dict[bytes, "JoinedPair | None"]()
             for key, of_left, of_right in zip(
-                keys, left.changes(keys), right.changes(keys), strict=True
+                keys, left.read_changes(keys), right.read_changes(keys), strict=True
             ):
-                pair = pair_of(self.kind, of_left.now, of_right.now)
-                if key in unsure or pair != pair_of(self.kind, of_left.before, of_right.before):
-                    state.give(results, pair, key, (*of_left, *of_right), unsure)
+                pair = join_values(self.kind, of_left.now, of_right.now)
+                if key in unsure or pair != join_values(self.kind, of_left.before, of_right.before):
+                    state.add_result(results, pair, key, (*of_left, *of_right), unsure)
             if results:
                 task = TaskId(self.left.partition_count, number)
-                await self.send_pairs(out, number, results, self.reached_ms(clocks, task))
+                await self.send_joined_pairs(
+                    out, number, results, self.result_timestamp_ms(watermarks, task)
+                )
 
 
-BEGUN: Final = b"\x00begun"
-"""Key of the row that says how far a join has come. No key is spelled so: JSON has no such byte."""
+BACKFILL_KEY: Final = b"\x00begun"
+"""The key of the entry that stores a join's backfill position. It cannot collide with a table key,
+because JSON has no zero byte.
+"""
 
-FROM_THE_START: Final = b"to "
-_ALL: Final = b"all"
+BACKFILL_PREFIX: Final = b"to "
+_BACKFILL_DONE: Final = b"all"
 
-_TERMS: Final = b"\x00terms"
-"""Key of the row that says how the rows are joined."""
+_DEFINITION_KEY: Final = b"\x00terms"
+"""The key of the entry that stores the join's type and join key."""
 
 _SENT: Final = b"\x00sent "
 _SENT_STOP: Final = b"\x00sent!"
-"""The prefix of the keys of digests, before the key of the result, and a key behind them all."""
+"""The exclusive end of the key range that stores digests of emitted join results.
 
-BEGUN_ROWS_MAX: Final = 2_000
-"""Rows of a table that a join begins with in an epoch: some 50 ms of work."""
+A digest's key is ``_SENT`` followed by the key of the result.
+"""
+
+BACKFILL_ROWS_MAX: Final = 2_000
+"""The number of entries per table that a join backfills in one epoch (about 50 ms)."""
 
 
-def noted(key: bytes, *rows: bytes | None) -> bytes:
-    """Return a key with the note that its rows have, by which `KeyCodec` reads it."""
+def prefix_key_with_type_hint(key: bytes, *rows: bytes | None) -> bytes:
+    """Prefix a key with the type hint of its rows, which `JoinKeyCodec` needs to decode it."""
     row = next((row for row in rows if row is not None), b"")
-    return key if note_before(row) is None else row[: len(row) - len(row.lstrip())] + key
+    return key if read_leading_hint(row) is None else row[: len(row) - len(row.lstrip())] + key
 
 
-def _digest(pair: Pair) -> bytes:
+def _digest_pair(pair: JoinedPair) -> bytes:
     return b'"%b"' % blake2b(pack_pair(*pair), digest_size=10).hexdigest().encode()
 
 
-class RowPartition(TablePartition):
-    """A partition of rows that are written as they are stored."""
+class RawRowPartition(TablePartition):
+    """A table partition whose rows are written as bytes, without encoding."""
 
     __slots__ = ()
 
     def put(self, store_key: bytes, row: bytes | None) -> None:
-        """Write a row, or delete it."""
+        """Write a row, or delete it if ``row`` is None."""
         cell = self.by_store_key.get(store_key)
         if cell is None:
-            cell = self.by_store_key[store_key] = Cell(store_key, None)
+            cell = self.by_store_key[store_key] = TableCell(store_key, None)
         self.delete(cell)
         if row is not None:
             cell.row, cell.value, cell.fresh = row, None, False
             self.changed_bytes += len(row)
 
 
-class PassingPartition(RowPartition):
-    """Rows of a join that goes through stored rows, some of them in each epoch.
+class BackfillingPartition(RawRowPartition):
+    """A partition of a join's state that processes existing entries in batches. Each epoch
+    backfills a limited number of entries.
 
     Args:
-        first: where ``reached`` begins if the store has no such note.
+        first: the initial ``backfill_position`` if the store has none.
 
     Fields:
-        reached: the key up to which rows are done; None: all are.
+        backfill_position: the key below which all rows are backfilled; None if the backfill is
+            complete.
     """
 
-    __slots__ = ("_settled", "reached")
+    __slots__ = ("_committed_position", "backfill_position")
 
     def __init__(self, codec: Any, number: int, store: Any, first: bytes | None) -> None:
         super().__init__(codec, number, store)
-        row = store.get(codec.name, BEGUN)
-        self.reached = first if row is None else None if row == _ALL else row.partition(b" ")[2]
-        self._settled = self.reached
+        row = store.get(codec.name, BACKFILL_KEY)
+        self.backfill_position = (
+            first if row is None else None if row == _BACKFILL_DONE else row.partition(b" ")[2]
+        )
+        self._committed_position = self.backfill_position
 
     @property
     def is_dirty(self) -> bool:
-        """Whether the epoch changed anything, or rows are still to be gone through."""
-        return self.reached is not None or super().is_dirty
+        """Whether the epoch changed anything, or the backfill is incomplete."""
+        return self.backfill_position is not None or super().is_dirty
 
-    def settle(self) -> None:
-        super().settle()
-        self._settled = self.reached
+    def on_commit(self) -> None:
+        super().on_commit()
+        self._committed_position = self.backfill_position
 
-    def drop(self) -> None:
-        super().drop()
-        self.reached = self._settled
+    def on_abort(self) -> None:
+        super().on_abort()
+        self.backfill_position = self._committed_position
 
-    def begin_again(self) -> None:
-        """Go through all rows once more."""
-        self.reached = self._settled = b""
+    def restart_backfill(self) -> None:
+        """Restart the backfill from the first key."""
+        self.backfill_position = self._committed_position = b""
 
-    def pass_by(self, rows: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        """Return as many rows as an epoch takes, and record the key that they reach."""
-        rows_max = env.limit("backfilled_rows", BEGUN_ROWS_MAX)
-        some = list(islice(rows, rows_max))
-        self.reach(some[-1][0] if len(some) == rows_max else None)
-        return some
+    def take_backfill_batch(self, rows: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+        """Return this epoch's batch of rows to backfill, and advance the position past them."""
+        rows_max = env.limit("backfilled_rows", BACKFILL_ROWS_MAX)
+        batch = list(islice(rows, rows_max))
+        self.advance_backfill(batch[-1][0] if len(batch) == rows_max else None)
+        return batch
 
-    def reach(self, last: bytes | None) -> None:
-        """Record that all rows up to a key are done; None: all rows are."""
-        self.reached = None if last is None else last + b"\x00"
-        self.put(BEGUN, _ALL if self.reached is None else FROM_THE_START + self.reached)
+    def advance_backfill(self, last: bytes | None) -> None:
+        """Record that all rows up to ``last`` are backfilled. None completes the backfill."""
+        self.backfill_position = None if last is None else last + b"\x00"
+        self.put(
+            BACKFILL_KEY,
+            _BACKFILL_DONE
+            if self.backfill_position is None
+            else BACKFILL_PREFIX + self.backfill_position,
+        )
 
 
-class JoinState(PassingPartition):
-    """One partition of what a join keeps."""
+class JoinStatePartition(BackfillingPartition):
+    """One partition of a table-table join's own state."""
 
     __slots__ = ("_terms",)
 
     def __init__(self, codec: Any, number: int, store: Any, terms: bytes) -> None:
         super().__init__(codec, number, store, b"")
         self._terms = terms
-        former = store.get(codec.name, _TERMS)
+        former = store.get(codec.name, _DEFINITION_KEY)
         if former not in {None, terms}:
             raise ConfigError(
                 f"Join {codec.name} was created with {former.decode()}, but now has "
@@ -446,48 +480,48 @@ class JoinState(PassingPartition):
                 "deploy the previous code again."
             )
 
-    def touched(
+    def find_affected_keys(
         self, changed: set[bytes], tables: Iterable[TablePartition]
     ) -> tuple[Iterable[bytes], Mapping[bytes, bytes | None]]:
-        """Return the keys for which the epoch may have results.
+        """Return the keys whose join result may have changed in this epoch.
 
         Returns:
-            The keys; and those of them whose last result does not follow from the stored rows, with
-            the digest of that result, or None if nothing was sent.
+            The keys, and a dict of the keys whose last result cannot be derived from the stored
+            rows. The dict holds the digest of that result, or None if none was sent.
         """
-        start = self.reached
+        start = self.backfill_position
         if start is None:
             return changed, {}
-        name, most = self.codec.name, env.limit("backfilled_rows", BEGUN_ROWS_MAX)
+        name, rows_max = self.codec.name, env.limit("backfilled_rows", BACKFILL_ROWS_MAX)
         stored = [
-            list(islice(part.store.scan_keys(part.codec.name, start or None), most))
+            list(islice(part.store.scan_keys(part.codec.name, start or None), rows_max))
             for part in tables
         ]
-        told = islice(self.store.scan_keys(name, _SENT + start, _SENT_STOP), most)
-        stored.append([each.removeprefix(_SENT) for each in told])
-        # Behind the last key of a scan that was cut there may be more.
-        last = min([keys[-1] for keys in stored if len(keys) == most], default=None)
+        digest_keys = islice(self.store.scan_keys(name, _SENT + start, _SENT_STOP), rows_max)
+        stored.append([each.removeprefix(_SENT) for each in digest_keys])
+        # A scan that reached the limit may have more keys after its last one.
+        last = min([keys[-1] for keys in stored if len(keys) == rows_max], default=None)
         found = changed.union(key for key in chain(*stored) if last is None or key <= last)
-        self.reach(last)
-        self.put(_TERMS, self._terms)
+        self.advance_backfill(last)
+        self.put(_DEFINITION_KEY, self._terms)
         unsure = [key for key in found if key >= start]
         digests = self.store.get_many(name, [_SENT + key for key in unsure])
         return found, dict(zip(unsure, digests, strict=True))
 
-    def give(
+    def add_result(
         self,
-        results: dict[bytes, Pair | None],
-        pair: Pair | None,
+        results: dict[bytes, JoinedPair | None],
+        pair: JoinedPair | None,
         key: bytes,
         rows: Iterable[bytes | None],
         unsure: Mapping[bytes, bytes | None],
     ) -> None:
-        """Add a result to those that are sent, unless the same one was sent last."""
-        digest = None if pair is None else _digest(pair)
+        """Add a join result to ``results``, unless the same result was already emitted."""
+        digest = None if pair is None else _digest_pair(pair)
         if key in unsure:
             former = unsure[key]
             if digest == (former and former.lstrip()):
                 return
             rows = (*rows, former)
-        self.put(_SENT + key, digest and noted(digest, *rows))
-        results[noted(key, *rows)] = pair
+        self.put(_SENT + key, digest and prefix_key_with_type_hint(digest, *rows))
+        results[prefix_key_with_type_hint(key, *rows)] = pair

@@ -1,8 +1,8 @@
-"""The results of sends: `Accepted` if a send is made for a record, else a `PendingSend`.
+"""The results of sends: `AcceptedSend` if a send is made for a record, else a `PendingSend`.
 
 Pending sends come from tasks, timers, commands and loaders. They wait for a commit or in the
-client's queue, both of which have bounds, and awaiting one need not yield to the event loop. So
-`Pace` slows them down. The sends of agents are bounded by their epoch.
+client's queue, both of which are limited, and awaiting one need not yield to the event loop. So
+`SendThrottle` slows them down. The sends of agents are bounded by their epoch.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ from faust.types import TP
 from faust.types.tuples import RecordMetadata
 
 from onceflow.errors import SerializationError
-from onceflow.kafka.errors import ProducerFull, classify
+from onceflow.kafka.errors import ProducerFull, classify_error
 from onceflow.limits import PENDING_SENDS_MAX
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.gate import EpochFate
+    from onceflow.engine.execution.gate import EpochAbortFlag
     from onceflow.kafka.idempotent_producer import PlainProducer
     from onceflow.kafka.producer import TransactionalProducer
 
 
-Sent = TypeVar("Sent")
-_SENDS_IN_TURN = 100
-"""Sends before the event loop gets a turn: some milliseconds."""
+SendResultT = TypeVar("SendResultT")
+_SENDS_PER_TURN = 100
+"""The number of sends before yielding to the event loop: a few ms of work."""
 
 _QUEUED_RECORDS_MAX = 400_000
-_ROOM_POLL_S = 0.01
-"""Polled, because nothing signals that the queue has room again."""
+_QUEUE_POLL_S = 0.01
+"""The interval at which a full queue is polled, since nothing signals free space."""
 
 
-class Accepted:
-    """The result of a send made for a record: it is in the record's epoch.
+class AcceptedSend:
+    """The result of a send that an agent makes for an input record.
 
     Awaiting it returns at once, because the commit itself waits for the record. The offset is -1:
     the real one is known only when the epoch is over.
@@ -67,25 +67,26 @@ class Accepted:
         yield
 
 
-class AcceptedByTopic(dict[str, Accepted]):
-    """The result of sends to a topic: one serves all whose partition the key chooses."""
+class AcceptedSendCache(dict[str, AcceptedSend]):
+    """One shared `AcceptedSend` per topic, for sends without an explicit partition."""
 
-    def __missing__(self, topic: str) -> Accepted:
-        made = self[topic] = Accepted(topic, None)
+    def __missing__(self, topic: str) -> AcceptedSend:
+        made = self[topic] = AcceptedSend(topic, None)
         return made
 
 
 @dataclass(slots=True, eq=False)
 class PendingSend:
-    """A send without a record (timer, task, web view), until it is committed.
+    """A send without an input record (from a timer, task or web view), until it is committed.
 
     Fields:
-        fate: of the record that caused it by a value on a channel in memory, if one did.
-        place: partition and offset of its last delivery; set by the transaction thread before the
-            commit that makes them final returns.
-        refused: why a broker refused it in the last attempt; set likewise.
-        refusals: how often that happened. Brokers refuse whole batches, so that another record may
-            have caused the first refusal; after the second one the send fails.
+        abort_flag: the abort flag of the causing record's epoch, if a value on an in-memory channel
+            caused the send.
+        position: partition and offset of its last delivery; set by the transaction thread before
+            the commit that makes them final returns.
+        rejection: why a broker rejected it in the last attempt; also set by that thread.
+        rejection_count: how often it was rejected. Brokers reject whole batches, so another record
+            may have caused the first rejection; after the second one the send fails.
     """
 
     topic: str
@@ -95,22 +96,22 @@ class PendingSend:
     timestamp_ms: int | None
     headers: Any
     future: asyncio.Future[RecordMetadata]
-    fate: EpochFate | None
-    place: tuple[int, int] = (-1, -1)
-    refused: SerializationError | None = None
-    refusals: int = 0
+    abort_flag: EpochAbortFlag | None
+    position: tuple[int, int] = (-1, -1)
+    rejection: SerializationError | None = None
+    rejection_count: int = 0
 
     def produce(self, transaction: TransactionalProducer) -> None:
-        """Add it to the transaction.
+        """Produce the record into the transaction.
 
         Raises:
             ProducerFull: the queue is full at this moment.
-            SerializationError: it is too large, or was refused twice; only its sender can correct
+            SerializationError: it is too large, or was rejected twice; only its sender can correct
                 it.
         """
-        if self.refused is not None and self.refusals > 1:
-            raise self.refused
-        self.refused = None
+        if self.rejection is not None and self.rejection_count > 1:
+            raise self.rejection
+        self.rejection = None
         transaction.produce(
             self.topic,
             self.value,
@@ -118,22 +119,22 @@ class PendingSend:
             self.partition,
             self.timestamp_ms,
             self.headers,
-            self._delivered,
+            self._on_delivery,
         )
 
-    def _delivered(self, error: Any, message: Any) -> None:
+    def _on_delivery(self, error: Any, message: Any) -> None:
         if error is None:
-            self.place = (message.partition(), message.offset())
+            self.position = (message.partition(), message.offset())
             return
-        refused = classify(error, f"send to {self.topic}")
-        if isinstance(refused, SerializationError):
-            self.refused = refused
-            self.refusals += 1
+        rejection = classify_error(error, f"send to {self.topic}")
+        if isinstance(rejection, SerializationError):
+            self.rejection = rejection
+            self.rejection_count += 1
 
     @property
     def is_repeated(self) -> bool:
-        """Whether the record that caused it is replayed, and causes it again."""
-        return self.fate is not None and self.fate.is_aborted
+        """Whether the record that caused this send is being reprocessed, and will send it again."""
+        return self.abort_flag is not None and self.abort_flag.is_aborted
 
     @property
     def _is_awaitable(self) -> bool:
@@ -147,13 +148,13 @@ class PendingSend:
     def resolve(self) -> None:
         """Complete its future with the committed partition and offset."""
         if self._is_awaitable:
-            partition, offset = self.place
+            partition, offset = self.position
             self.future.set_result(
                 RecordMetadata(self.topic, partition, TP(self.topic, partition), offset)
             )
 
 
-class Pace:
+class SendThrottle:
     """Slows down one app's sends outside of agents.
 
     ``outside`` is the producer of sends outside of transactions, once there is one.
@@ -164,33 +165,33 @@ class Pace:
         self._waiting = waiting
         self._in_turn = 0
 
-    async def keep(self, sent: asyncio.Future[RecordMetadata]) -> None:
+    async def throttle(self, sent: asyncio.Future[RecordMetadata]) -> None:
         """Yield to the event loop after some sends; wait while too many are pending.
 
-        A caller that is cancelled meanwhile gives up what it has ``sent``.
+        If the caller is cancelled meanwhile, ``sent`` is cancelled too.
         """
         self._in_turn += 1
-        if self._in_turn < _SENDS_IN_TURN:
+        if self._in_turn < _SENDS_PER_TURN:
             return
         self._in_turn = 0
         try:
             await asyncio.sleep(0)
-            while self._is_crowded():  # noqa: ASYNC110 - see _ROOM_POLL_S
-                await asyncio.sleep(_ROOM_POLL_S)
+            while self._has_too_many_pending():  # noqa: ASYNC110 - see _QUEUE_POLL_S
+                await asyncio.sleep(_QUEUE_POLL_S)
         except asyncio.CancelledError:
             sent.cancel()
             raise
 
-    def _is_crowded(self) -> bool:
+    def _has_too_many_pending(self) -> bool:
         if self.outside is not None and self.outside.queued >= _QUEUED_RECORDS_MAX:
             return True
         # Never wait inside a record: the commit that would end the wait waits for the record.
         return len(self._waiting) >= PENDING_SENDS_MAX // 2 and faust.current_event() is None
 
-    async def until_room(self, send: Callable[[], Sent]) -> Sent:
+    async def retry_while_full(self, send: Callable[[], SendResultT]) -> SendResultT:
         """Repeat ``send`` until the client's queue takes the record."""
         while True:
-            await asyncio.sleep(_ROOM_POLL_S)
+            await asyncio.sleep(_QUEUE_POLL_S)
             try:
                 return send()
             except ProducerFull:

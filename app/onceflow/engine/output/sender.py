@@ -1,23 +1,21 @@
-"""Sends: in the transaction of the record being processed, or pending until a later commit.
+"""Routes sends into the current record's transaction, or queues them for a later commit.
 
 A send made for a record goes to the transactional producer at once, and is committed or dropped
 with the record. A send without a record (timer, task, web view) is pending: it is produced in the
 open epoch, repeated after an abort, and its future resolves after the commit. If that future is
-cancelled, as by a web view that waits no longer, a send that is in no transaction is withdrawn.
-``delivery="at_least_once"`` uses a plain producer, outside of transactions.
+cancelled, for example by a web view that stops waiting, the send is withdrawn unless it is already
+in a transaction. ``delivery="at_least_once"`` uses a plain producer, outside of transactions.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from itertools import repeat
-from reprlib import repr as shown
 from typing import TYPE_CHECKING, Any, Final, cast
 from weakref import ref
 
@@ -25,38 +23,45 @@ from faust.types import TP, AppT, FutureMessage
 from faust.types.tuples import RecordMetadata
 
 from onceflow.engine.clients.components import components_of
-from onceflow.engine.execution.channel_event import CarriedEvent
+from onceflow.engine.execution.channel_event import ChannelEvent
 from onceflow.engine.execution.effect_admission import (
     SEND,
     admit_effect,
-    fail_attempt,
-    reject_untimely,
+    mark_attempt_uncommittable,
+    reject_outside_transaction,
 )
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
 from onceflow.engine.execution.event import (
-    AgentRef,
+    AgentContextMarker,
     RecordEvent,
     RecordRef,
+    check_effect_allowed,
     current_record,
-    present_ref,
-    refuse_ahead,
+    get_current_ref,
 )
-from onceflow.engine.execution.gate import EpochFate, Gate
+from onceflow.engine.execution.gate import EpochAbortFlag, Gate
 from onceflow.engine.execution.savepoints import Savepoint
 from onceflow.engine.execution.timestamp_propagation import (
-    HeaderTime,
+    EventTimeHeader,
     InheritedTime,
     TimeOrigin,
     TimestampRules,
-    without_time,
+    strip_time_header,
 )
-from onceflow.engine.output.pending_sends import Accepted, AcceptedByTopic, Pace, PendingSend
+from onceflow.engine.output.pending_sends import (
+    AcceptedSend,
+    AcceptedSendCache,
+    PendingSend,
+    SendThrottle,
+)
+from onceflow.engine.output.send_validation import (
+    check_key_and_value_encoded,
+)
 from onceflow.environment import env
 from onceflow.errors import (
     ApplicationEnded,
     ConfigError,
     Fenced,
-    OnceflowError,
     OutcomeUnknown,
     OutsideRecord,
     SerializationError,
@@ -67,67 +72,68 @@ from onceflow.kafka.errors import ProducerFull
 from onceflow.limits import PENDING_SENDS_MAX, TIMESTAMP_AHEAD_MAX_MS
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.topic_creation import Declarations
+    from onceflow.engine.clients.topic_creation import TopicCreator
     from onceflow.kafka.idempotent_producer import PlainProducer
     from onceflow.kafka.producer import TransactionalProducer
 
-_NAME: Final = re.compile(r"(?!\.{1,2}$)[A-Za-z0-9._-]{1,249}")
-"""The names that Kafka accepts for topics."""
-
 _TRANSACTION_ERRORS: Final = (ProducerFull, TransactionAborted, Fenced, OutcomeUnknown)
-"""Reasons to reject a send that lie with the transaction, and not with the record."""
+"""The send errors that are caused by the transaction rather than by the record."""
 
 
-class Sender(EndsWithEpoch):
-    """Takes every send of the application.
+class Sender(EpochListener):
+    """Routes every send of the application into a transaction, or to a plain producer.
 
     Fields:
-        existing: topics known to exist; others are created by `Declarations`.
-        compacted: topics that refuse records without a key.
-        behind_max_ms: how old a record may be, for the topics that have such a bound.
+        existing: topics known to exist; others are created by `TopicCreator`.
+        compacted: topics that reject records without a key.
+        behind_max_ms: how old a record may be, for the topics that have such a limit.
         timestamps: decides which times become Kafka timestamps.
         announce: Faust's signal ``on_produce_message``, if it has receivers; may add headers.
-        arrived: called when a send has to wait, so that a worker without partitions commits it.
-        missing: ends the worker if a send was not made and no caller would notice.
+        on_send_waiting: called when a send has to wait, so that a worker without partitions commits
+            it.
+        on_send_lost: ends the worker if a send was not made and no caller would notice.
         transaction: the producer whose transaction is open, or None between epochs.
         waiting: pending sends not produced in the present attempt, oldest first.
         in_epoch: pending sends produced in the present attempt. Invariant: after an abort they
             stand in front of ``waiting`` again, in order.
         sent: records sent in the present epoch, without pending sends.
-        refused: whether the transaction refused a pending send, so that it has to end.
-        ended: the error of all sends, once the application has ended and its process goes on.
+        is_pending_rejected: whether the transaction rejected a pending send, so that it has to end.
+        ended: the error of all sends, once the application has stopped while its process continues.
     """
 
     def __init__(
         self,
         gate: Gate,
         plain: Callable[[str], PlainProducer],
-        declarations: Declarations,
+        topic_creator: TopicCreator,
         read: Container[str] = (),
     ) -> None:
-        """``read`` are the topics that the application reads, once they are known."""
+        """Create the sender. ``read`` is filled with the app's input topics once they are known."""
         self.gate = gate
-        self.declarations = declarations
-        self.existing = declarations.existing
-        self.compacted = declarations.compacted
-        self.behind_max_ms = declarations.behind_max_ms
-        self.timestamps = TimestampRules(declarations, read)
-        self._caused, self._kept_ms = self.timestamps.caused, declarations.kept_ms
+        self.topic_creator = topic_creator
+        self.existing = topic_creator.existing
+        self.compacted = topic_creator.compacted
+        self.behind_max_ms = topic_creator.behind_max_ms
+        self.timestamps = TimestampRules(topic_creator, read)
+        self._inheriting_topics, self._safe_age_ms = (
+            self.timestamps.inheriting_topics,
+            topic_creator.safe_age_ms,
+        )
         self.transaction: TransactionalProducer | None = None
         self.waiting: deque[PendingSend] = deque()
-        self.pace = Pace(self.waiting)
+        self.pace = SendThrottle(self.waiting)
         self.in_epoch: list[PendingSend] = []
         self.sent = 0
         self.sent_bytes = 0
-        self.refused = False
+        self.is_pending_rejected = False
         self.ended: ApplicationEnded | None = None
         self.in_worker = False
         self.produced: dict[str, int] = {}
-        self.arrived: Callable[[], None] = _ignore
+        self.on_send_waiting: Callable[[], None] = _noop_send_waiting_callback
         self.announce: Callable[..., None] | None = None
-        self.missing: Callable[[BaseException], None] = _raised
+        self.on_send_lost: Callable[[BaseException], None] = _noop_send_lost_callback
         self._plain = plain
-        self._accepted = AcceptedByTopic()
+        self._accepted = AcceptedSendCache()
         self._delivery: ContextVar[str] = ContextVar("delivery")
 
     def send(
@@ -144,52 +150,59 @@ class Sender(EndsWithEpoch):
         """Send one encoded record.
 
         Raises:
-            SerializationError: the broker would refuse it; the record being processed is to blame.
+            SerializationError: the broker would reject it; this counts as a failure of the input
+                record.
             OutsideRecord: the record that it is sent for is finished already.
             StaleAttempt: its attempt was aborted; the send is dropped.
         """
         if topic not in self.existing:
-            self._look_for(topic)
+            self._ensure_topic_soon(topic)
         if key is None and topic in self.compacted:
-            raise self._without_key(topic)
+            raise self._missing_key_error(topic)
         timestamp_ms = None
-        if timestamp is not None or topic in self._caused:
-            timestamp_ms, headers = self._timed(topic, timestamp, headers)
+        if timestamp is not None or topic in self._inheriting_topics:
+            timestamp_ms, headers = self._resolve_timestamp(topic, timestamp, headers)
         if headers is not None or self.announce is not None:
             timestamp = None if timestamp_ms is None else timestamp_ms / 1000
-            headers = self._headers(topic, key, value, partition, timestamp, headers)
+            headers = self._build_headers(topic, key, value, partition, timestamp, headers)
         delivery = self._delivery.get(delivery)
         if delivery != "exactly_once":
-            return self._send_outside(topic, key, value, partition, timestamp_ms, headers, delivery)
-        reference = present_ref(None)
+            return self._send_without_transaction(
+                topic, key, value, partition, timestamp_ms, headers, delivery
+            )
+        reference = get_current_ref(None)
         event: Any = reference() if reference is not None else None
         if event.__class__ is not RecordEvent:
             if event is None and reference.__class__ is RecordRef:
-                raise _finished(topic)
-            refuse_ahead(event, f"sends to {topic}")
-            self._check_agent(reference, topic)
-            fate = event.fate if isinstance(event, CarriedEvent) else None
-            return self._send_later(topic, key, value, partition, timestamp_ms, headers, fate)
-        transaction = self._admit(event, topic, _savepoint_of)
+                raise _record_finished_error(topic)
+            check_effect_allowed(event, f"sends to {topic}")
+            self._check_agent_context(reference, topic)
+            abort_flag = event.abort_flag if isinstance(event, ChannelEvent) else None
+            return self._queue_pending_send(
+                topic, key, value, partition, timestamp_ms, headers, abort_flag
+            )
+        transaction = self._admit_send(event, topic, _take_savepoint)
         try:
             try:
                 transaction.produce(topic, value, key, partition, timestamp_ms, headers)
             except ProducerFull:
-                self._make_room(transaction)
+                self._wait_for_queue_space(transaction)
                 transaction.produce(topic, value, key, partition, timestamp_ms, headers)
         except _TRANSACTION_ERRORS as error:
-            fail_attempt(self.gate, error)
+            mark_attempt_uncommittable(self.gate, error)
             raise
         self.sent += 1
         self.sent_bytes += (len(value) if value else 0) + (len(key) if key else 0)
         self.produced[topic] = self.produced.get(topic, 0) + 1
-        return self._accepted[topic] if partition is None else Accepted(topic, partition)
+        return self._accepted[topic] if partition is None else AcceptedSend(topic, partition)
 
-    def _timed(self, topic: str, timestamp: float | None, headers: Any) -> tuple[int | None, Any]:
-        """Return the Kafka timestamp and the headers of a record with a time, or with a cause."""
+    def _resolve_timestamp(
+        self, topic: str, timestamp: float | None, headers: Any
+    ) -> tuple[int | None, Any]:
+        """Return the Kafka timestamp and headers for a record's explicit or inherited time."""
         if headers is not None and topic in self.timestamps.read:
             # A record that comes back to a topic has a new time there.
-            headers = without_time(topic, _header_list(topic, headers) or ())
+            headers = strip_time_header(topic, _normalize_headers(topic, headers) or ())
         at_s = timestamp
         if at_s is None:
             record = current_record()
@@ -198,21 +211,23 @@ class Sender(EndsWithEpoch):
                 return None, headers
         at_ms, now_ms = round(at_s * 1000), env.time() * 1000
         age_ms = now_ms - at_ms
-        if 0 <= age_ms < self._kept_ms.get(topic, now_ms):
+        if 0 <= age_ms < self._safe_age_ms.get(topic, now_ms):
             return at_ms, headers
-        origin = _origin(None if timestamp is None else timestamp.__class__)
+        origin = _classify_time_origin(None if timestamp is None else timestamp.__class__)
         if not self.timestamps.needs_header(topic, age_ms, origin):
             self._check_timestamp(topic, -age_ms)
             return at_ms, headers
-        self.timestamps.note_header(topic, origin)
-        listed = _header_list(topic, headers or ()) or ()
-        return None, [*listed, HeaderTime(at_ms).header(topic)]
+        self.timestamps.warn_timestamp_replaced(topic, origin)
+        listed = _normalize_headers(topic, headers or ()) or ()
+        return None, [*listed, EventTimeHeader(at_ms).to_header(topic)]
 
-    def _are_timestamps(self, topic: str, times_ms: Sequence[int], origin: TimeOrigin) -> bool:
-        """Return whether all times of a batch can be Kafka timestamps, and check them if so."""
+    def _can_use_as_timestamps(
+        self, topic: str, times_ms: Sequence[int], origin: TimeOrigin
+    ) -> bool:
+        """Return whether all times of a batch can be Kafka timestamps. If so, validate them."""
         first_ms, last_ms = min(times_ms), max(times_ms)
         if first_ms < 0:
-            if topic in self._caused:
+            if topic in self._inheriting_topics:
                 return False
             if last_ms < 0:
                 return True
@@ -224,7 +239,7 @@ class Sender(EndsWithEpoch):
             self._check_timestamp(topic, -age_ms)
         return True
 
-    def _headers(
+    def _build_headers(
         self,
         topic: str,
         key: bytes | None,
@@ -238,7 +253,7 @@ class Sender(EndsWithEpoch):
             self.announce(
                 key=key, value=value, partition=partition, timestamp=timestamp, headers=headers
             )
-        return _header_list(topic, headers)
+        return _normalize_headers(topic, headers)
 
     def send_batch(
         self,
@@ -249,65 +264,68 @@ class Sender(EndsWithEpoch):
         partition: int | None = None,
         time_class: type[float] = float,
     ) -> int:
-        """Send encoded records for the record being processed; return how many found room.
+        """Send encoded records on behalf of the current record. Return the number accepted.
 
         ``time_class`` is `InheritedTime` if the times are those of input records.
 
         Raises:
-            SerializationError, OutsideRecord, StaleAttempt, ConfigError: as `send`. Those before
-                one that is too large are in the epoch.
+            SerializationError, OutsideRecord, StaleAttempt, ConfigError: as for `send`. If a record
+                is too large, the records before it are already in the epoch.
         """
         if topic not in self.existing:
-            self._look_for(topic)
+            self._ensure_topic_soon(topic)
         if topic in self.compacted and None in keys:
-            raise self._without_key(topic)
+            raise self._missing_key_error(topic)
         record, given_ms = cast("RecordEvent", current_record()), timestamps_ms
-        if given_ms is None and topic in self._caused:
+        if given_ms is None and topic in self._inheriting_topics:
             timestamps_ms = [record.batch.run.event_times[record.index]] * len(values)
-        origin = _origin(None if given_ms is None else time_class)
-        if timestamps_ms and not self._are_timestamps(topic, timestamps_ms, origin):
+        origin = _classify_time_origin(None if given_ms is None else time_class)
+        if timestamps_ms and not self._can_use_as_timestamps(topic, timestamps_ms, origin):
             # Only single sends have headers.
             rows = zip(keys[:_SINGLE_SENDS_MAX], values, given_ms or repeat(-1), strict=False)
             for key, value, at_ms in rows:
                 at_s = time_class(at_ms / 1000) if at_ms >= 0 else None
                 self.send(topic, key, value, partition, at_s)
             return min(len(keys), _SINGLE_SENDS_MAX)
-        transaction = self._admit(record, topic, None)
+        transaction = self._admit_send(record, topic, None)
         # Counted first: even after an error the epoch may contain some of them.
         self.sent += len(values)
         try:
             done = transaction.produce_many(topic, partition, keys, values, timestamps_ms)
         except _TRANSACTION_ERRORS as error:
-            fail_attempt(self.gate, error)
+            mark_attempt_uncommittable(self.gate, error)
             raise
         if done < len(values):
-            self._make_room(transaction)
+            self._wait_for_queue_space(transaction)
         self.sent_bytes += sum(map(len, filter(None, values[:done])))
         self.sent_bytes += sum(map(len, filter(None, keys[:done])))
         self.produced[topic] = self.produced.get(topic, 0) + done
         return done
 
-    def _without_key(self, topic: str) -> SerializationError:
-        return self._not_taken(
+    def _missing_key_error(self, topic: str) -> SerializationError:
+        return self._topic_rejection_error(
             topic,
             f"A record for {topic} has no key, but the topic is compacted, so the broker would "
             "reject the record on every retry. Nothing was sent. Send it with a key, or "
             "set cleanup.policy=delete on the topic.",
         )
 
-    def _not_taken(self, topic: str, why: str) -> SerializationError:
-        """Return the error; the next send reads the topic's settings again, for corrections."""
+    def _topic_rejection_error(self, topic: str, why: str) -> SerializationError:
+        """Return the error for a record that the topic's settings would reject.
+
+        The next send reads those settings again, in case they have been fixed.
+        """
         self.existing.discard(topic)
         return SerializationError(why)
 
-    def _look_for(self, topic: str) -> None:
-        refused = self.declarations.refused.pop(topic, None)
-        if refused is not None:
-            raise refused
-        self.declarations.ensure_soon(topic)
+    def _ensure_topic_soon(self, topic: str) -> None:
+        error = self.topic_creator.creation_errors.pop(topic, None)
+        if error is not None:
+            raise error
+        self.topic_creator.ensure_in_background(topic)
 
     @contextmanager
-    def outside(self, delivery: str) -> Generator[None]:
+    def override_delivery(self, delivery: str) -> Generator[None]:
         """Use this delivery for the sends that Faust's own code makes inside the block."""
         token = self._delivery.set(delivery)
         try:
@@ -315,29 +333,29 @@ class Sender(EndsWithEpoch):
         finally:
             self._delivery.reset(token)
 
-    def _admit(
+    def _admit_send(
         self, record: RecordEvent, topic: str, savepoint_of: Callable[[Any], Savepoint] | None
     ) -> TransactionalProducer:
-        """Admit a send of a record, and return the transaction that takes it."""
+        """Check that a record may still send, and return the open transaction's producer."""
         transaction = self.transaction
         if transaction is None:
             admit_effect(self.gate, record, SEND, topic)
-            raise reject_untimely(self.gate, f"{SEND} {topic}")
+            raise reject_outside_transaction(self.gate, f"{SEND} {topic}")
         try:
             admit_effect(self.gate, record, SEND, topic, transaction, savepoint_of)
         except _TRANSACTION_ERRORS as error:  # a savepoint flushes the producer's buffer
-            fail_attempt(self.gate, error)
+            mark_attempt_uncommittable(self.gate, error)
             raise
         return transaction
 
-    def _check_agent(self, reference: ref[Any] | None, topic: str) -> None:
-        """Refuse sends of an agent, or of a task that it started, that belong to no known record.
+    def _check_agent_context(self, reference: ref[Any] | None, topic: str) -> None:
+        """Reject an agent's send that cannot be attributed to an input record.
 
         Before its first record an agent may send as a timer does.
         """
-        if reference.__class__ is not AgentRef:
+        if reference.__class__ is not AgentContextMarker:
             return
-        agent = cast("AgentRef", reference)
+        agent = cast("AgentContextMarker", reference)
         is_own = asyncio.current_task() is agent.task
         if is_own and agent.reader is None:
             return
@@ -350,40 +368,40 @@ class Sender(EndsWithEpoch):
         )
         if not is_own and not (agent.reader is not None and agent.reader.done()):
             # Perhaps nothing awaits that task, and the send would be missing silently.
-            self.missing(ConfigError(str(error)))
+            self.on_send_lost(ConfigError(str(error)))
         raise error
 
     def _check_timestamp(self, topic: str, ahead_ms: float) -> None:
-        """Refuse a timestamp that the broker would refuse, and warn of one that it drops early."""
+        """Raise for a timestamp that the broker would reject; warn if it is near retention."""
         if ahead_ms > TIMESTAMP_AHEAD_MAX_MS:
-            bound_ms = self.declarations.timestamp_ahead_ms(topic)
-            if ahead_ms > bound_ms:
-                raise self._not_taken(
+            limit_ms = self.topic_creator.timestamp_ahead_ms(topic)
+            if ahead_ms > limit_ms:
+                raise self._topic_rejection_error(
                     topic,
                     f"The timestamp of a record for {topic} is {ahead_ms / 1000:.0f} s in the "
-                    f"future. The broker allows about {bound_ms / 1000:.0f} s (the topic's "
+                    f"future. The broker allows about {limit_ms / 1000:.0f} s (the topic's "
                     "message.timestamp.after.max.ms) and would reject the record on every retry. "
                     "Nothing was sent. Fix the timestamp or omit it.",
                 )
         elif self.behind_max_ms and -ahead_ms > self.behind_max_ms.get(topic, float("inf")):
-            raise self._not_taken(
+            raise self._topic_rejection_error(
                 topic,
                 f"The timestamp of a record for {topic} is {-ahead_ms / 1000:.0f} s in the past, "
                 "more than the topic's message.timestamp.before.max.ms allows, so the broker "
                 "would reject the record on every retry. Nothing was sent. Increase that "
                 "limit, or send the record with the current time.",
             )
-        self.timestamps.note_timestamp(topic, -ahead_ms)
+        self.timestamps.warn_if_near_retention(topic, -ahead_ms)
 
-    def _make_room(self, transaction: TransactionalProducer) -> None:
-        """Block until the bounded queue of the producer has room: no send may be refused."""
-        for _ in range(_ROOM_POLLS):
+    def _wait_for_queue_space(self, transaction: TransactionalProducer) -> None:
+        """Block for up to 5 s until the producer's queue has space, so that no send is dropped."""
+        for _ in range(_QUEUE_POLLS_MAX):
             transaction.poll()
-            if transaction.queued < _ROOM_RECORDS:
+            if transaction.queued < _QUEUED_RECORDS_MAX:
                 return
-            env.sleep(_ROOM_POLL_S)
+            env.sleep(_QUEUE_POLL_S)
 
-    def _send_outside(
+    def _send_without_transaction(
         self,
         topic: str,
         key: bytes | None,
@@ -402,9 +420,9 @@ class Sender(EndsWithEpoch):
             raise self.ended
         self.pace.outside = plain = self._plain(topic)
         delivery_report = plain.send(topic, value, key, partition, timestamp_ms, headers)
-        return asyncio.ensure_future(_metadata_of(delivery_report))
+        return asyncio.ensure_future(_await_metadata(delivery_report))
 
-    def _send_later(
+    def _queue_pending_send(
         self,
         topic: str,
         key: bytes | None,
@@ -412,14 +430,14 @@ class Sender(EndsWithEpoch):
         partition: int | None,
         timestamp_ms: int | None,
         headers: Any,
-        fate: EpochFate | None,
+        abort_flag: EpochAbortFlag | None,
     ) -> Awaitable[RecordMetadata]:
-        if fate is not None and fate.is_aborted:
-            return Accepted(topic, partition)
+        if abort_flag is not None and abort_flag.is_aborted:
+            return AcceptedSend(topic, partition)
         if self.ended is not None:
             raise self.ended
         if not self.in_worker:
-            return self._send_outside(
+            return self._send_without_transaction(
                 topic, key, value, partition, timestamp_ms, headers, "at_least_once"
             )
         if len(self.waiting) >= PENDING_SENDS_MAX:
@@ -429,23 +447,23 @@ class Sender(EndsWithEpoch):
                 "timers, tasks and web views, and check /health/ready to see why the worker is not "
                 "committing."
             )
-        check_bytes(topic, key, value)
+        check_key_and_value_encoded(topic, key, value)
         if timestamp_ms is None:
             # The time of this call, however late or often the record is produced.
             timestamp_ms = int(env.time() * 1000)
         future: asyncio.Future[RecordMetadata] = asyncio.get_running_loop().create_future()
-        entry = PendingSend(topic, key, value, partition, timestamp_ms, headers, future, fate)
-        future.add_done_callback(partial(self._withdraw, entry))
+        entry = PendingSend(topic, key, value, partition, timestamp_ms, headers, future, abort_flag)
+        future.add_done_callback(partial(self._withdraw_if_cancelled, entry))
         self.waiting.append(entry)
         self.produce_pending()
         if self.waiting:
-            self.arrived()
+            self.on_send_waiting()
         else:
             self.gate.progress.set()
         return future
 
-    def _withdraw(self, entry: PendingSend, future: asyncio.Future[Any]) -> None:
-        """Forget a send whose caller has given it up, unless a transaction has it."""
+    def _withdraw_if_cancelled(self, entry: PendingSend, future: asyncio.Future[Any]) -> None:
+        """Remove a cancelled send from the queue, unless it is already in a transaction."""
         if future.cancelled():
             with suppress(ValueError):
                 self.waiting.remove(entry)
@@ -461,30 +479,30 @@ class Sender(EndsWithEpoch):
             pending.timestamp,
             pending.headers,
         )
-        self.call_back(sent, message)
+        self.link_message_future(sent, message)
         return sent
 
-    def call_back(self, sent: Any, message: FutureMessage) -> None:
+    def link_message_future(self, sent: Any, message: FutureMessage) -> None:
         """Complete Faust's message future when ``sent`` is done, and call the user's callback."""
 
         def complete(done: Any) -> None:
             if isinstance(done, asyncio.Future) and (done.cancelled() or done.exception()):
-                _fail(message, done)
+                _fail_message_future(message, done)
                 return
             if not message.done():
                 message.set_result(done.result())
             if message.message.callback:
                 message.message.callback(message)
 
-        if isinstance(sent, (Accepted, asyncio.Future)):
+        if isinstance(sent, (AcceptedSend, asyncio.Future)):
             sent.add_done_callback(complete)
         else:
             asyncio.ensure_future(sent).add_done_callback(complete)
 
-    def begin(self, transaction: TransactionalProducer) -> None:
-        """Send into the transaction just begun, pending sends first."""
+    def attach_transaction(self, transaction: TransactionalProducer) -> None:
+        """Direct sends into a new transaction, starting with the pending sends."""
         self.transaction = transaction
-        self.refused = False
+        self.is_pending_rejected = False
         self.produce_pending()
 
     def produce_pending(self) -> None:
@@ -500,8 +518,8 @@ class Sender(EndsWithEpoch):
                 return
             except (TransactionAborted, Fenced, OutcomeUnknown):
                 # Not the sender's fault: the entry waits for the next attempt. The end of the epoch
-                # shows why the transaction refuses sends.
-                self.refused = True
+                # shows why the transaction rejects sends.
+                self.is_pending_rejected = True
                 return
             except SerializationError as error:
                 self.waiting.popleft()
@@ -526,11 +544,11 @@ class Sender(EndsWithEpoch):
     ) -> bool:
         """Add a record that the engine sends on behalf of an input record, such as a dead letter.
 
-        ``at`` is its partition, by default that of its key, and its time, by default the present.
-        Blocks for up to five seconds until the producer's queue has room.
+        ``at`` is its partition and timestamp, which default to the key's partition and the current
+        time. Blocks for up to five seconds until the producer's queue has space.
 
         Returns:
-            Whether the transaction took the record. If not, the attempt will be aborted.
+            Whether the transaction accepted the record. If not, the attempt will be aborted.
 
         Raises:
             SerializationError: the record is too large.
@@ -540,26 +558,26 @@ class Sender(EndsWithEpoch):
             try:
                 transaction.produce(topic, value, key, *at, headers, on_delivery)
             except ProducerFull:
-                self._make_room(transaction)
+                self._wait_for_queue_space(transaction)
                 transaction.produce(topic, value, key, *at, headers, on_delivery)
         except (StaleAttempt, *_TRANSACTION_ERRORS) as error:
-            fail_attempt(self.gate, error)
+            mark_attempt_uncommittable(self.gate, error)
             return False
         return True
 
-    def is_entry_refused(self, *, is_alone: bool) -> bool:
-        """Return whether a broker refused a pending send of the present attempt.
+    def check_pending_rejected(self, *, is_alone: bool) -> bool:
+        """Return whether a broker rejected a pending send of the current attempt.
 
-        It is tried once more, then its future fails. If it ``is_alone`` (nothing else was refused)
-        and a replayed record would send it again for ever, the worker ends.
+        The send is retried once, then its future fails. If it ``is_alone`` (nothing else was
+        rejected) and a reprocessed record would repeat it forever, the worker stops.
         """
-        refused = [entry for entry in self.in_epoch if entry.refused is not None]
-        for entry in refused if is_alone else ():
-            if entry.fate is not None and entry.refused is not None:
-                self.missing(entry.refused)
-        return bool(refused)
+        rejected = [entry for entry in self.in_epoch if entry.rejection is not None]
+        for entry in rejected if is_alone else ():
+            if entry.abort_flag is not None and entry.rejection is not None:
+                self.on_send_lost(entry.rejection)
+        return bool(rejected)
 
-    def note_effect(self, topic: str, size_bytes: int) -> None:
+    def count_engine_send(self, topic: str, size_bytes: int) -> None:
         """Count a record that the engine itself put into the epoch (a dead letter)."""
         self.sent += 1
         self.sent_bytes += size_bytes
@@ -567,33 +585,33 @@ class Sender(EndsWithEpoch):
 
     @property
     def has_effects(self) -> bool:
-        return bool(self.sent or self.in_epoch or self.refused)
+        return bool(self.sent or self.in_epoch or self.is_pending_rejected)
 
-    def close(self) -> None:
-        """Send nothing more in this epoch; pending sends wait for the next one."""
+    def detach_transaction(self) -> None:
+        """Stop sending into this epoch's transaction. Pending sends wait for the next one."""
         self.transaction = None
 
-    def committed(self, ended: EpochEnded | None = None) -> None:
+    def on_commit(self, ended: EpochEnded | None = None) -> None:
         """Resolve the futures of the epoch's pending sends."""
         del ended
         self.sent = 0
         self.sent_bytes = 0
-        self.gate.fate = EpochFate()
+        self.gate.abort_flag = EpochAbortFlag()
         entries, self.in_epoch = self.in_epoch, []
         for entry in entries:
             entry.resolve()
 
-    def aborted(self, ended: EpochEnded | None = None) -> None:
+    def on_abort(self, ended: EpochEnded | None = None) -> None:
         """Queue the pending sends of the aborted attempt again, in order; drop all other sends.
 
-        Pending sends for values on channels in memory are dropped too if a replay repeats them.
+        Pending sends for values on channels in memory are dropped too if reprocessing repeats them.
         """
         del ended
         self.sent = 0
         self.sent_bytes = 0
         self.transaction = None
-        self.gate.fate.is_aborted = True
-        self.gate.fate = EpochFate()
+        self.gate.abort_flag.is_aborted = True
+        self.gate.abort_flag = EpochAbortFlag()
         entries = [*self.in_epoch, *self.waiting]
         self.in_epoch = []
         self.waiting.clear()
@@ -602,11 +620,11 @@ class Sender(EndsWithEpoch):
         )
         for entry in entries:
             if entry.is_repeated:
-                entry.place = (-1, -1)
+                entry.position = (-1, -1)
                 entry.resolve()
 
-    def unknown(self) -> None:
-        """Fail the futures of pending sends whose commit has an outcome that stays unknown."""
+    def fail_in_doubt_sends(self) -> None:
+        """Fail the futures of pending sends whose commit outcome cannot be determined."""
         entries, self.in_epoch = self.in_epoch, []
         self.sent = 0
         self.sent_bytes = 0
@@ -620,30 +638,30 @@ class Sender(EndsWithEpoch):
                 )
             )
 
-    def end(self, error: ApplicationEnded) -> None:
-        """Refuse all sends from here on, and those that wait for a commit."""
+    def shut_down(self, error: ApplicationEnded) -> None:
+        """Fail all sends that wait for a commit, and reject all further sends."""
         self.ended = error
         if self.transaction is None:  # perhaps their commit is under way
-            self.unknown()
+            self.fail_in_doubt_sends()
         entries = [*self.in_epoch, *self.waiting]
-        self.close()
+        self.detach_transaction()
         self.in_epoch.clear()
         self.waiting.clear()
         for entry in entries:
             entry.fail(error)
 
-    def take_produced(self) -> Iterable[tuple[str, int]]:
+    def take_produced_counts(self) -> Iterable[tuple[str, int]]:
         """Return and reset how many records were produced per topic (for metrics)."""
         produced, self.produced = self.produced, {}
         return produced.items()
 
 
-def _savepoint_of(transaction: TransactionalProducer) -> Savepoint:
+def _take_savepoint(transaction: TransactionalProducer) -> Savepoint:
     return Savepoint(transaction.savepoint())
 
 
-def _origin(time_class: type[float] | None) -> TimeOrigin:
-    """Return the origin of a ``timestamp=`` by its class; None stands for the time of the cause."""
+def _classify_time_origin(time_class: type[float] | None) -> TimeOrigin:
+    """Return the origin of a ``timestamp=`` from its class; None means none was passed."""
     if time_class is None:
         return TimeOrigin.EVENT
     if time_class is not InheritedTime:
@@ -656,11 +674,15 @@ def _origin(time_class: type[float] | None) -> TimeOrigin:
     return TimeOrigin.KAFKA if is_kafkas else TimeOrigin.EVENT
 
 
-def takes_batches(sender: Sender) -> bool:
-    """Return whether `Sender.send_batch` may be used: for a record of this app, without headers."""
+def can_send_batch(sender: Sender) -> bool:
+    """Return whether `Sender.send_batch` may be used. It requires a current record of this app's
+    attempt, and no ``on_produce_message`` receivers, which may add headers.
+    """
     record = current_record()
     return (
-        record is not None and record.batch.stamp is sender.gate.stamp and sender.announce is None
+        record is not None
+        and record.batch.attempt_id is sender.gate.attempt_id
+        and sender.announce is None
     )
 
 
@@ -669,7 +691,7 @@ def sender_of(app: AppT) -> Sender:
     return components_of(app)[Sender]
 
 
-def _finished(topic: str) -> OutsideRecord:
+def _record_finished_error(topic: str) -> OutsideRecord:
     return OutsideRecord(
         f"A send to {topic} happened after its input record had finished processing, for example "
         "in a task that the agent did not await. Nothing was sent, because the record may already "
@@ -677,8 +699,8 @@ def _finished(topic: str) -> OutsideRecord:
     )
 
 
-def _fail(message: FutureMessage, sent: asyncio.Future[Any]) -> None:
-    """Fail or cancel Faust's message future as ``sent`` was."""
+def _fail_message_future(message: FutureMessage, sent: asyncio.Future[Any]) -> None:
+    """Copy the error or cancellation of ``sent`` to Faust's message future."""
     if message.done():
         return
     error = None if sent.cancelled() else sent.exception()
@@ -688,26 +710,28 @@ def _fail(message: FutureMessage, sent: asyncio.Future[Any]) -> None:
         message.set_exception(error)
 
 
-def _raised(error: BaseException) -> None:
-    """Do nothing: the caller gets the error raised, and no worker runs in this process."""
+def _noop_send_lost_callback(error: BaseException) -> None:
+    """Do nothing: no worker runs in this process, and the error is raised to the caller."""
     del error
 
 
-def _ignore() -> None:
+def _noop_send_waiting_callback() -> None:
     """Do nothing: no worker runs in this process."""
 
 
 _SINGLE_SENDS_MAX = 1_000
-"""Records of a batch that are sent one by one before the event loop gets a turn."""
+"""The most records of a batch that are sent singly before yielding to the event loop."""
 
-_ROOM_POLL_S = 0.01
-_ROOM_POLLS = 500
-"""At most 5 s: after that the broker is unreachable, and the epoch's own bounds apply."""
-_ROOM_RECORDS = 400_000
+_QUEUE_POLL_S = 0.01
+_QUEUE_POLLS_MAX = 500
+"""The most polls of a full producer queue, 5 s in total. After that the broker is presumably
+unreachable, and the epoch's own timeouts apply.
+"""
+_QUEUED_RECORDS_MAX = 400_000
 
 
-def _header_list(topic: str, headers: Any) -> list[tuple[str, bytes | None]] | None:
-    """Return headers as Kafka takes them. Faust's are a mapping or pairs, with text or bytes."""
+def _normalize_headers(topic: str, headers: Any) -> list[tuple[str, bytes | None]] | None:
+    """Convert a dict or pairs of str or bytes headers to Kafka's list of (name, bytes)."""
     pairs = headers.items() if isinstance(headers, Mapping) else headers
     listed: list[tuple[str, bytes | None]] = []
     for name, value in pairs:
@@ -730,42 +754,7 @@ def _header_list(topic: str, headers: Any) -> list[tuple[str, bytes | None]] | N
     return listed or None
 
 
-def not_encoded(topic: str, key: Any, value: Any, error: Exception) -> OnceflowError:
-    """Return the error for a key or value that the topic's codecs cannot encode."""
-    if isinstance(error, OnceflowError):
-        return error
-    refused = SerializationError(
-        f"A record for {topic} cannot be encoded (key {type(key).__name__}, value "
-        f"{type(value).__name__}): {error!r}. Nothing was sent. Declare the topic with a "
-        "serializer or type that supports these values, or convert them."
-    )
-    refused.is_lasting = True
-    return refused
-
-
-def check_name(topic: str) -> None:
-    """Raise SerializationError if no topic can have this name, which may come from a record."""
-    if _NAME.fullmatch(topic) is None:
-        refused = SerializationError(
-            f"{shown(topic)} is not a valid topic name, so nothing was sent. A topic name has up "
-            "to 249 ASCII letters, digits, dots, underscores and hyphens."
-        )
-        refused.is_lasting = True
-        raise refused
-
-
-def check_bytes(topic: str, key: Any, value: Any) -> None:
-    """Raise SerializationError if a key or value is neither bytes nor text, such as a number."""
-    for part, given in (("key", key), ("value", value)):
-        if given is not None and not isinstance(given, (bytes, bytearray, str)):
-            raise SerializationError(
-                f"The {part} of a record for {topic} is of type {type(given).__name__}, and the "
-                "topic has no serializer for that type. Nothing was sent. Declare the topic "
-                f'with {part}_serializer="json", or convert the {part} to a string.'
-            )
-
-
-async def _metadata_of(delivery: Awaitable[Any]) -> RecordMetadata:
+async def _await_metadata(delivery: Awaitable[Any]) -> RecordMetadata:
     delivered = await delivery
     place = TP(delivered.topic, delivered.number)
     return RecordMetadata(place.topic, place.partition, place, delivered.offset)

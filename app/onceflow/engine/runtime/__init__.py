@@ -1,1 +1,1 @@
-"""Makes, starts and stops the parts of a worker, and collects the data of the status page."""
+"""Creates, starts and stops a worker's components, and collects the data of the status page."""

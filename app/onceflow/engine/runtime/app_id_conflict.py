@@ -1,11 +1,13 @@
-"""Notices another program with the same id that writes into the same changelogs.
+"""Detects another program with the same app id that writes to the same changelogs.
 
 The group divides each topic among the workers that read it. If two programs read different topics,
-both get partition 3, say, and with it partition 3 of the tables that both have. Each adds to what
-it has itself, and the last one wins. So a worker compares the owners of a task, whatever they read.
-A program that comes later leaves before it has written anything. If both start at once, both leave
-after half a minute. Each has then written rows without the other's, and the application has to
-begin anew with ``onceflow reset``.
+both get partition 3, say, and with it partition 3 of their common tables. Each updates its own
+copy, and the last write wins. So a worker compares the owners of a task, whichever topics they
+read.
+
+A program that starts later exits before it has written anything. If both start together, both exit
+after half a minute. Each has then written entries without the other's, and the application must be
+reset with ``onceflow reset``.
 """
 
 from __future__ import annotations
@@ -14,67 +16,69 @@ import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.engine.clients.context import Context
+from onceflow.engine.clients.context import WorkerContext
 from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_SUFFIX, ROWS_SUFFIX
-from onceflow.engine.tables.global_table import changelogs_of
+from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.environment import env
 from onceflow.errors import TopologyError
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
-from onceflow.kafka.offsets import Stability
+from onceflow.kafka.offsets import OffsetStability
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.clients.offset_backup import Positions
-    from onceflow.engine.commit.membership import Membership
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.commit.membership import GroupMembership
     from onceflow.engine.tables.state_registry import StateRegistry
 
-_AGAIN_S = 1.0
+_RECHECK_S = 1.0
 
-_OWN = (REPARTITION_SUFFIX, PAIRS_SUFFIX, ROWS_SUFFIX, LEADER_SUFFIX)
+_INTERNAL_SUFFIXES = (REPARTITION_SUFFIX, PAIRS_SUFFIX, ROWS_SUFFIX, LEADER_SUFFIX)
 
 _MARGIN_S = 5.0
-"""A killed worker is in the group until its session ends, and some time longer."""
+"""The extra time that a killed worker may stay in the group after its session expires."""
 
-_SESSIONS = 3
-"""A worker that has had partitions gives way later than one that comes, after so many sessions."""
+_SESSIONS_TO_WAIT = 3
+"""How many session timeouts a running worker tolerates an app id conflict. The delay lets the newly
+started program exit first.
+"""
 
 
 @dataclass(eq=False)
-class OtherPrograms:
-    """Compares the owners of this worker's tasks."""
+class AppIdConflictDetector:
+    """Detects whether another program also owns this worker's tasks."""
 
-    context: Context
+    context: WorkerContext
     state_registry: StateRegistry
-    clients: Clients
-    positions: Positions
-    membership: Membership
+    clients: KafkaClients
+    offset_backup: OffsetBackup
+    membership: GroupMembership
 
     def __post_init__(self) -> None:
         self._since_s: float | None = None
-        """Since when another program is seen without interruption."""
+        """The monotonic time at which the current conflict was first seen."""
         self._has_worked = False
 
     @property
     def _session_s(self) -> float:
         return self.context.settings.session_timeout_ms / 1000
 
-    async def let_go(self) -> None:
-        """Return when no other program has the tasks that this worker takes over."""
-        patience_s = None if self._has_worked else self._session_s + _MARGIN_S
-        while await self.look(patience_s):  # noqa: ASYNC110 - only Kafka knows its end
-            await asyncio.sleep(_AGAIN_S)
+    async def wait_until_no_conflict(self) -> None:
+        """Wait until no other program owns the tasks that this worker takes over."""
+        timeout_s = None if self._has_worked else self._session_s + _MARGIN_S
+        while await self.check_conflict(timeout_s):  # noqa: ASYNC110 - only Kafka knows its end
+            await asyncio.sleep(_RECHECK_S)
         self._has_worked = True
 
-    async def look(self, patience_s: float | None = None) -> bool:
-        """Return whether another program has a task of this worker."""
-        topics = await self._topics_of_others()
+    async def check_conflict(self, timeout_s: float | None = None) -> bool:
+        """Return whether another program shares a task; raise if that lasts too long."""
+        topics = await self._find_conflicting_topics()
         if not topics:
             self._since_s = None
             return False
         now_s = env.monotonic()
         self._since_s = self._since_s or now_s
-        bound_s = self._session_s * _SESSIONS if patience_s is None else patience_s
-        if now_s - self._since_s < bound_s:
+        limit_s = self._session_s * _SESSIONS_TO_WAIT if timeout_s is None else timeout_s
+        if now_s - self._since_s < limit_s:
             return True
         app_id, names = self.context.app.conf.id, ", ".join(topics)
         raise TopologyError(
@@ -86,49 +90,59 @@ class OtherPrograms:
             "app/docs/deploying-changes.md."
         )
 
-    async def _topics_of_others(self) -> list[str]:
-        """Return the topics of other programs whose partitions belong to tasks of this worker."""
+    async def _find_conflicting_topics(self) -> list[str]:
+        """Return other programs' topics whose partitions map to this worker's tasks."""
         context, counts = self.context, self.context.partition_counts
-        tables = changelogs_of(self.state_registry)
+        tables = list_non_global_changelogs(self.state_registry)
         read = {topic for topic in counts if not topic.endswith(LEADER_SUFFIX)}
         tasks = {TaskId(counts[each.topic], each.number) for each in self.membership.assigned}
         if not tables or not tasks:
             return []
         group = await self.clients.features.describe_group(context.app.conf.id)
         members = () if group is None else group.members
-        # Workers of this very program may read more topics already, but these as well.
+        # Workers of this program may already read more topics, but they also read ours.
         foreign = {
             each
             for member in members
             if not any(each.topic in read for each in member.partitions)
             for each in member.partitions
-            if each.topic not in counts and not each.topic.endswith(_OWN)
+            if each.topic not in counts and not each.topic.endswith(_INTERNAL_SUFFIXES)
         }
-        found = await self.clients.admin.topics({each.topic for each in foreign}) if foreign else {}
+        found = (
+            await self.clients.admin.describe_topics({each.topic for each in foreign})
+            if foreign
+            else {}
+        )
         shared = {
             each
             for each in foreign
             if each.topic in found
             and TaskId(found[each.topic].partition_count, each.number) in tasks
         }
-        return sorted({each.topic for each in await self._written(shared, tables)})
+        return sorted(
+            {each.topic for each in await self._find_partitions_of_other_writers(shared, tables)}
+        )
 
-    async def _written(self, partitions: set[Partition], tables: frozenset[str]) -> set[Partition]:
-        """Return those whose last owners keep some of these tables.
+    async def _find_partitions_of_other_writers(
+        self, partitions: set[Partition], tables: frozenset[str]
+    ) -> set[Partition]:
+        """Return the partitions whose last owner is another worker that writes any of ``tables``.
 
-        A rebalance takes all partitions from both programs, so that owners have just released them.
-        A program that has never had its partitions is not among them: it is the one that leaves.
+        Owners that have released a partition count too, because a rebalance revokes all partitions
+        from both programs. A program that never owned its partitions does not count: it must exit.
         """
         if not partitions:
             return set()
-        markers = await self.clients.read_offsets(partitions, Stability.LATEST)
-        workers = (await self.positions.directory()).workers
+        markers = await self.clients.read_offsets(partitions, OffsetStability.LATEST)
+        workers = (await self.offset_backup.read_worker_directory()).workers
         writing: set[Partition] = set()
         for partition, at in markers.items():
             owner = None if at.marker is None else at.marker.incarnation
             if owner is None or owner == self.context.incarnation:
                 continue
-            kept = workers[owner].tables if owner in workers else None
-            if kept is None or not tables.isdisjoint(kept):  # a worker of an earlier version
+            owner_tables = workers[owner].tables if owner in workers else None
+            if owner_tables is None or not tables.isdisjoint(
+                owner_tables
+            ):  # a worker of an earlier version
                 writing.add(partition)
         return writing

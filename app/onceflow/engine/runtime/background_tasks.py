@@ -1,7 +1,7 @@
 """Decides when the application's tasks, timers and crontabs run.
 
-Two versions of an application have separate consumer groups, so each elects a leader. Only that of
-the active version counts. A replay runs no background work at all.
+Two versions of an application have separate consumer groups, so each elects a leader. Only the
+active version's leader counts. A replay runs no background work at all.
 """
 
 from __future__ import annotations
@@ -14,21 +14,23 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final
 
-from onceflow.decisions.upgrade.cutover import Stage
+from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.clients.faust_internals import app_tasks
-from onceflow.patching import Wrappers
+from onceflow.patching import FunctionPatcher
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
+    from onceflow.engine.clients.context import WorkerContext
 
 _FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.")
-"""The modules whose services a worker consists of."""
+"""The module prefixes of the framework services that make up a worker."""
 
 _until_active: ContextVar[Callable[[], Awaitable[None]] | None] = ContextVar("active", default=None)
-"""Set in tasks, timers and crontabs that also run while their version is not active."""
+"""The function that `wait_until_active` calls. It is set in the tasks, timers and crontabs that
+keep running while their application version is not active.
+"""
 
 
-async def hold_request() -> None:
+async def wait_until_active() -> None:
     """In a task, timer or crontab, wait until this version is active.
 
     Otherwise its request to an agent would be discarded, and it would wait for the reply forever.
@@ -38,16 +40,16 @@ async def hold_request() -> None:
 
 
 class BackgroundTasks:
-    """The functions with ``@app.task``, ``@app.timer`` and ``@app.crontab``, and services' tasks.
+    """Controls ``@app.task``, ``@app.timer``, ``@app.crontab`` and service tasks.
 
     Attributes:
-        skipped: the names of those that `disabled` has kept from running.
+        skipped: the names of the tasks that `disabled` prevented from running.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: WorkerContext) -> None:
         self.skipped: list[str] = []
         self._app = context.app
-        self._succession = context.succession
+        self._upgrade = context.upgrade
         self._role_changed = asyncio.Event()
 
     @property
@@ -56,23 +58,27 @@ class BackgroundTasks:
 
     @property
     def _is_active(self) -> bool:
-        # A draining version is not the leader: it learns of the cutover after the other one may.
-        return self._succession.role.stage is Stage.SPEAKS
+        # A draining version is not the leader: the other version may learn of the cutover first.
+        return self._upgrade.role.stage is UpgradeStage.ACTIVE
 
-    def restrict_leader(self) -> None:
-        """Let ``on_leader=True`` apply only while this version is active; call it at the start."""
+    def restrict_leader_to_active_version(self) -> None:
+        """Make ``on_leader=True`` apply only while this version is active. Call at startup."""
         self._app.is_leader = lambda: self._is_active and type(self._app).is_leader(self._app)
         self._tasks[:] = [
-            partial(self._run_while_active, task) if _is_on_leader(task) else self._holding(task)
+            partial(self._run_while_active, task)
+            if _is_leader_only_task(task)
+            else self._wrap_with_active_wait(task)
             for task in self._tasks
         ]
 
-    def _holding(self, task: Callable[[], Awaitable[Any]]) -> Callable[[], Awaitable[Any]]:
-        """Return a task in which `hold_request` waits."""
+    def _wrap_with_active_wait(
+        self, task: Callable[[], Awaitable[Any]]
+    ) -> Callable[[], Awaitable[Any]]:
+        """Wrap a task so that `wait_until_active` takes effect inside it."""
 
         @wraps(task)
         async def run() -> Any:
-            _until_active.set(partial(self._until, lambda: self._is_active))
+            _until_active.set(partial(self._wait_for_role, lambda: self._is_active))
             return await task()
 
         return run
@@ -81,7 +87,7 @@ class BackgroundTasks:
         """Start or cancel the leader's tasks, as the role of the application requires."""
         self._role_changed.set()
 
-    async def _until(self, condition: Callable[[], bool]) -> None:
+    async def _wait_for_role(self, condition: Callable[[], bool]) -> None:
         while not condition():
             self._role_changed.clear()
             await self._role_changed.wait()
@@ -89,9 +95,9 @@ class BackgroundTasks:
     async def _run_while_active(self, task: Callable[[], Awaitable[Any]]) -> None:
         """Run a task once this version is active; start it again if a cutover interrupts it."""
         while True:
-            await self._until(lambda: self._is_active)
+            await self._wait_for_role(lambda: self._is_active)
             running = asyncio.ensure_future(task())
-            cutover = asyncio.ensure_future(self._until(lambda: not self._is_active))
+            cutover = asyncio.ensure_future(self._wait_for_role(lambda: not self._is_active))
             try:
                 await asyncio.wait({running, cutover}, return_when=asyncio.FIRST_COMPLETED)
             finally:
@@ -105,17 +111,17 @@ class BackgroundTasks:
 
     @contextmanager
     def disabled(self) -> Generator[None]:
-        """Start no background work of the application. Its services start, without their tasks."""
+        """Suppress the app's background work; its services start without their tasks."""
         self.skipped += [task.__name__ for task in self._tasks]
         self._tasks.clear()
-        wrappers = Wrappers({"mode.services:Service._get_tasks": self._without_own_tasks})
+        wrappers = FunctionPatcher({"mode.services:Service._get_tasks": self._filter_app_tasks})
         wrappers.install()
         try:
             yield
         finally:
             wrappers.remove()
 
-    def _without_own_tasks(self, get_tasks: Any) -> Any:
+    def _filter_app_tasks(self, get_tasks: Any) -> Any:
         def remaining(service: object) -> Iterator[Any]:
             for task in get_tasks(service):
                 if task.fun.__module__.startswith(_FRAMEWORKS):
@@ -126,8 +132,8 @@ class BackgroundTasks:
         return remaining
 
 
-def _is_on_leader(task: object) -> bool:
-    """Return whether a task has ``on_leader=True``, which Faust keeps only in its closure."""
+def _is_leader_only_task(task: object) -> bool:
+    """Return whether a task has ``on_leader=True``, by inspecting Faust's closure."""
     return inspect.isfunction(task) and bool(
         inspect.getclosurevars(task).nonlocals.get("on_leader")
     )

@@ -1,4 +1,4 @@
-"""Keeps downstream tables behind their upstream tables while a bounded run closes all windows.
+"""Keeps downstream tables behind upstream ones while a bounded run closes all windows.
 
 A window's result is emitted a grace period after its event time. If both tables advanced to the
 same time, the result would be late for a downstream window that has closed meanwhile. So a
@@ -14,31 +14,35 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from onceflow.decisions.event_time.watermarks import Feeds
+from onceflow.decisions.event_time.watermarks import FeedingTopics
 from onceflow.engine.tables.aggregate import WindowedAggregate
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.event_time.task_watermarks import TaskClocks
-    from onceflow.engine.topology.dataflow_graph import Graph
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 _BEFORE_END_MS = 100
-"""Faust's windows end this long before the next one starts, and results have that timestamp."""
+"""The gap between the end of a Faust window and the start of the next window. A window's result has
+the end as its timestamp.
+"""
 
 
 class ChainedTables:
     """The tables of this worker whose results reach other tables through topics."""
 
-    def __init__(self, context: Context, clocks: TaskClocks, graph: Graph) -> None:
+    def __init__(
+        self, context: WorkerContext, watermarks: TaskWatermarks, graph: DataflowGraph
+    ) -> None:
         self._context = context
-        self._clocks = clocks
+        self._watermarks = watermarks
         tables = {
-            (table.name, clocks.feeds(table, task)): table
-            for task in clocks.timed()
-            for table, _ in clocks.parts(task)
+            (table.name, watermarks.feeding_topics(table, task)): table
+            for task in watermarks.tasks_with_watermarks()
+            for table, _ in watermarks.event_time_tables(task)
         }
-        reached = {key: graph.downstream(table) for key, table in tables.items()}
-        reached_from: dict[Feeds, set[str]] = {}
+        reached = {key: graph.find_downstream_topics(table) for key, table in tables.items()}
+        reached_from: dict[FeedingTopics, set[str]] = {}
         for (_, feeds), topics in reached.items():
             reached_from.setdefault(feeds, set()).update(topics)
         self._receivers = {
@@ -51,31 +55,36 @@ class ChainedTables:
         }
 
     @property
-    def exist(self) -> bool:
+    def has_chains(self) -> bool:
         """Whether any table has to wait for another."""
         return any(self._receivers.values())
 
-    def first_dues(self) -> Iterator[tuple[Any, Feeds, int]]:
-        """Yield the table, its input topics and the first due time, per non-empty partition."""
-        clocks = self._clocks
-        bound_ms = clocks.wall_ms() + self._context.settings.clock_ahead_ms
-        for task in clocks.timed():
-            for table, part in clocks.parts(task):
-                if table.closes_windows() and (dues := part.dues(bound_ms)) is not None:
-                    yield table, clocks.feeds(table, task), dues.first_ms
+    def iter_first_due_times(self) -> Iterator[tuple[Any, FeedingTopics, int]]:
+        """Yield the time at which the next window closes in each table partition. Each item holds
+        the table, its input topics and that time.
+        """
+        watermarks = self._watermarks
+        limit_ms = watermarks.wall_ms() + self._context.settings.clock_ahead_ms
+        for task in watermarks.tasks_with_watermarks():
+            for table, part in watermarks.event_time_tables(task):
+                if (
+                    table.closes_windows()
+                    and (due_range := part.due_time_range(limit_ms)) is not None
+                ):
+                    yield table, watermarks.feeding_topics(table, task), due_range.first_ms
 
-    def limits_ms(self) -> dict[Feeds, int]:
+    def compute_watermark_limits_ms(self) -> dict[FeedingTopics, int]:
         """Return how far downstream tables may advance once all emitted results are processed."""
-        limits_ms: dict[Feeds, int] = {}
-        for table, feeds, first_ms in self.first_dues():
-            limit_ms = max(0, first_ms - _delay_ms(table) - _BEFORE_END_MS - 1)
+        limits_ms: dict[FeedingTopics, int] = {}
+        for table, feeds, first_ms in self.iter_first_due_times():
+            limit_ms = max(0, first_ms - _emit_delay_ms(table) - _BEFORE_END_MS - 1)
             for each in self._receivers.get((table.name, feeds), ()):
                 limits_ms[each] = min(limit_ms, limits_ms.get(each, limit_ms))
         return limits_ms
 
 
-def _delay_ms(table: Any) -> int:
+def _emit_delay_ms(table: Any) -> int:
     """Return how long after its event time a result is emitted."""
     if isinstance(table, WindowedAggregate):
         return table.spec.grace_ms or 0
-    return table.called_later_ms
+    return table.callback_delay_ms

@@ -1,4 +1,4 @@
-"""Performs ``table.lookup()``: a question whose key and values are those of the application."""
+"""Implements ``table.lookup()``: an interactive query with the app's key and value types."""
 
 from __future__ import annotations
 
@@ -7,56 +7,59 @@ from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Any
 
-from onceflow.decisions.query_routing import Read
-from onceflow.engine.event_time.windowed_table import WindowedCodec, seconds_of
+from onceflow.decisions.query_routing import ReadConsistency
+from onceflow.engine.event_time.windowed_table import WindowedCodec, to_unix_seconds
 from onceflow.engine.execution.external_call_guard import unguarded
-from onceflow.engine.serde.key_identity import Variety, pack_key
-from onceflow.engine.stores.query_lookup import Found, FoundRow, Wanted
+from onceflow.engine.serde.key_identity import KeyEncodingCount, pack_key
+from onceflow.engine.stores.query_lookup import Found, FoundRow, LookupRequest
 from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.stores.table_codec import PlainCodec
+from onceflow.engine.stores.table_codec import PlainTableCodec
 from onceflow.engine.stores.window_type import RowFormat, WindowType
 from onceflow.engine.tables.row_layouts import (
     SET_LAYOUTS,
-    AggregateShape,
-    shape_of,
-    show_encoded,
+    AggregateRowDecoder,
+    create_row_decoder,
+    with_hex_values,
 )
 from onceflow.errors import Unanswered
-from onceflow.http.query_api import Position, Question
-from onceflow.limits import STATE_ANSWER_S, STATE_ROWS_MAX
+from onceflow.http.query_api import InputPosition, StateQuery
+from onceflow.limits import STATE_RESPONSE_MARGIN_S, STATE_ROWS_MAX
 from onceflow.state.restore import KeyLayout
 
 
-async def look_up(
-    answer: Callable[[Question], Awaitable[dict[str, Any]]], source: Any, wanted: Wanted
+async def look_up_key(
+    execute: Callable[[StateQuery], Awaitable[dict[str, Any]]], source: Any, request: LookupRequest
 ) -> Found:
-    window_ms, after, window_type = _ms(wanted.window), wanted.after, _window_type(source)
-    question = Question(
+    window_ms, after, window_type = _to_ms(request.window), request.after, _window_type(source)
+    query = StateQuery(
         table=source.name,
-        key=_encoded_key(source, wanted.key).hex(),
-        read=Read(wanted.read),
-        at_ms=_ms(wanted.at),
+        key=_encode_key(source, request.key).hex(),
+        read=ReadConsistency(request.read),
+        at_ms=_to_ms(request.at),
         from_ms=None if window_ms is None else window_ms - window_type.lookback_ms,
         to_ms=window_ms,
-        after=tuple(map(Position.parse, after.split(","))) if after else (),
-        wait_s=wanted.wait_s,
+        after=tuple(map(InputPosition.parse, after.split(","))) if after else (),
+        wait_s=request.wait_s,
         limit=STATE_ROWS_MAX,
         is_encoded=True,
     )
     try:
-        async with asyncio.timeout(wanted.wait_s + STATE_ANSWER_S):
+        async with asyncio.timeout(request.wait_s + STATE_RESPONSE_MARGIN_S):
             with unguarded():  # The query may go to another worker.
-                document = await answer(question)
+                document = await execute(query)
                 if not document.get("rows") and document.get("partition") is None:
-                    document = await _of_equal_key(answer, source, wanted.key, question) or document
+                    document = (
+                        await _query_other_key_encodings(execute, source, request.key, query)
+                        or document
+                    )
     except TimeoutError:
         raise Unanswered(503, "Kafka or the worker that owns the key did not respond.") from None
     rows, as_of = document.get("rows"), document["as_of"]
     if rows is None:
         rows, as_of = [document] if document["partition"] is not None else [], [as_of]
-    decode = _decoder(source)
+    decode = _get_value_decoder(source)
     found = [
-        FoundRow(decode(row["value"]), _window_s(row.get("window")), row["partition"])
+        FoundRow(decode(row["value"]), _window_to_seconds(row.get("window")), row["partition"])
         for row in rows
     ]
     return Found(
@@ -65,16 +68,19 @@ async def look_up(
     )
 
 
-async def _of_equal_key(
-    answer: Callable[[Question], Awaitable[dict[str, Any]]], source: Any, key: Any, asked: Question
+async def _query_other_key_encodings(
+    execute: Callable[[StateQuery], Awaitable[dict[str, Any]]],
+    source: Any,
+    key: Any,
+    query: StateQuery,
 ) -> dict[str, Any] | None:
-    """Ask for the rows of a key in its other spellings; None if it has none."""
-    if isinstance(shape_of(source), AggregateShape):
+    """Query for other encodings of an equal key; return None if there can be none."""
+    if isinstance(create_row_decoder(source), AggregateRowDecoder):
         return None
-    if PlainCodec(source).variety(key) is not Variety.MANY:
+    if PlainTableCodec(source).variety(key) is not KeyEncodingCount.MANY:
         return None
     try:
-        return await answer(asked._replace(equal_to=pack_key(key).hex()))
+        return await execute(query._replace(equal_to=pack_key(key).hex()))
     except Unanswered as error:
         if error.status != HTTPStatus.BAD_REQUEST:
             raise
@@ -86,32 +92,32 @@ def _window_type(source: object) -> WindowType:
     return source.kind.window_type if isinstance(source, StoredTable) else WindowType()
 
 
-def _ms(moment: Any) -> int | None:
-    return None if moment is None else round(seconds_of(moment) * 1000)
+def _to_ms(timestamp: Any) -> int | None:
+    return None if timestamp is None else round(to_unix_seconds(timestamp) * 1000)
 
 
-def _window_s(window: dict[str, int] | None) -> tuple[float, float] | None:
+def _window_to_seconds(window: dict[str, int] | None) -> tuple[float, float] | None:
     return None if window is None else (window["start_ms"] / 1000, window["end_ms"] / 1000)
 
 
-def _encoded_key(source: Any, key: Any) -> bytes:
-    if isinstance(shape_of(source), AggregateShape):
+def _encode_key(source: Any, key: Any) -> bytes:
+    if isinstance(create_row_decoder(source), AggregateRowDecoder):
         return key if isinstance(key, bytes) else str(key).encode()
-    codec = PlainCodec(source)
+    codec = PlainTableCodec(source)
     if source.layout is KeyLayout.PLAIN:
         return codec.store_key(key)
     of_key = codec if source.layout in SET_LAYOUTS else WindowedCodec(codec)
-    return of_key.inner_key(key)
+    return of_key.encode_inner_key(key)
 
 
-def _decoder(source: Any) -> Callable[[Any], Any]:
-    """Return what makes the application's values of those in an answer."""
-    shape = shape_of(source)
-    if show_encoded(shape) is shape:
+def _get_value_decoder(source: Any) -> Callable[[Any], Any]:
+    """Return a function that decodes the values of a response into the application's types."""
+    shape = create_row_decoder(source)
+    if with_hex_values(shape) is shape:
         return lambda shown: shown
-    codec = PlainCodec(source)
+    codec = PlainTableCodec(source)
     if _window_type(source).row_format is RowFormat.BLOCK:
-        decode = source.codec().decode_value
+        decode = source.create_codec().decode_value
     else:
-        decode = codec.member_of if shape.has_members else codec.decode_value
+        decode = codec.decode_member if shape.has_members else codec.decode_value
     return lambda shown: None if shown is None else decode(bytes.fromhex(shown))

@@ -1,8 +1,8 @@
-"""Chooses the partition for which a worker commits the notes of strong reads (`kafka.offsets`).
+"""Chooses the partition for which a worker commits the probes of strong reads (`kafka.offsets`).
 
 Earlier versions take every offset of the group for an input position, except those of Kafka's
-internal topics: ``lag`` counts it, and ``rescale`` may add partitions to its topic. So notes go to
-``__consumer_offsets`` wherever the ACLs allow it. Otherwise they go to the positions topic, the
+internal topics: ``lag`` counts it, and ``rescale`` may add partitions to its topic. So probes go to
+``__consumer_offsets`` wherever the ACLs allow it. Otherwise they go to the offset backup topic, the
 only one that needs no additional ACL.
 """
 
@@ -13,28 +13,33 @@ from typing import TYPE_CHECKING
 
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import INTERNAL_WITNESS, Witness
+from onceflow.kafka.offsets import INTERNAL_WITNESS, ProbeOffsetPartition
 from onceflow.limits import OFFSETS_S_MAX
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.clients.offset_backup import Positions
-    from onceflow.engine.commit.membership import Membership
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.commit.membership import GroupMembership
 
 
-class Witnesses:
-    """The witnesses of one worker."""
+class ProbePartitionSelector:
+    """Chooses the partition for which a strong read commits a probe offset.
 
-    def __init__(self, clients: Clients, positions: Positions, membership: Membership) -> None:
+    Reading the probe back shows that the fetched offsets are current.
+    """
+
+    def __init__(
+        self, clients: KafkaClients, offset_backup: OffsetBackup, membership: GroupMembership
+    ) -> None:
         self._clients = clients
-        self._positions = positions
+        self._offset_backup = offset_backup
         self._membership = membership
         self._is_internal_allowed: bool | None = None
-        """None until the first strong read has asked the brokers."""
+        """Whether the ACLs allow ``__consumer_offsets``; None until the first strong read."""
 
-    async def choose(self) -> Witness:
-        """Return the witness for the next proven read."""
-        witness = self._in_positions()
+    async def choose_probe_partition(self) -> ProbeOffsetPartition:
+        """Return the partition for the probe offset of the next strong read."""
+        witness = self._get_backup_probe_partition()
         if witness is None:
             raise Unreachable(
                 "This worker is currently not a member of the consumer group, so it cannot serve "
@@ -43,23 +48,29 @@ class Witnesses:
         if self._is_internal_allowed is None:
             self._is_internal_allowed = await self._is_readable(INTERNAL_WITNESS.partition.topic)
         if self._is_internal_allowed:
-            return INTERNAL_WITNESS._replace(commit_note=witness.commit_note)
+            return INTERNAL_WITNESS._replace(commit_probe=witness.commit_probe)
         return witness
 
-    async def repair(self) -> None:
-        """Replace a note of c43723ae, on which earlier versions exit, to keep rollback possible."""
-        clients, witness = self._clients, self._in_positions()
+    async def repair_legacy_probe(self) -> None:
+        """Replace the probe offset that release c43723ae committed. Earlier releases exit when they
+        read that offset, which would prevent a rollback.
+        """
+        clients, witness = self._clients, self._get_backup_probe_partition()
         if witness is not None and self._membership.assigned:  # Only a member may commit.
-            await clients.offsets.replace_invalid_note(clients.config.group, witness, OFFSETS_S_MAX)
+            await clients.offsets.replace_invalid_probe(
+                clients.config.group, witness, OFFSETS_S_MAX
+            )
 
-    def _in_positions(self) -> Witness | None:
-        poll, positions = self._membership.inflow.poll, self._positions
-        if poll is None or not positions.is_kept:
+    def _get_backup_probe_partition(self) -> ProbeOffsetPartition | None:
+        poll, backup = self._membership.intake.poll, self._offset_backup
+        if poll is None or not backup.is_enabled:
             return None
-        return Witness(Partition(positions.topic, 0), positions.end, poll.commit_beside)
+        return ProbeOffsetPartition(
+            Partition(backup.topic, 0), backup.end_offset, poll.commit_probe
+        )
 
     async def _is_readable(self, topic: str) -> bool:
         with suppress(ConfigError):  # The ACLs do not even allow describing it.
-            found = await self._clients.admin.topics([topic])
+            found = await self._clients.admin.describe_topics([topic])
             return topic in found and found[topic].is_readable
         return False

@@ -1,12 +1,12 @@
-"""Keeps the names of an application's repartition topics, whatever flags it is started with.
+"""Keeps the names of repartition topics stable, whatever flags a worker starts with.
 
-The topics of `Stream.group_by` are named when agents start, by the role that Kafka has. Those of
-`App.group_by` are named at import, and joins and their changelogs are named after them. They have
-one of two forms: the *long* form, which repeats the application id, if the application was first
-started with ``after=`` or ``--into``, and otherwise the *short* form.
+The topics of `Stream.group_by` are named when agents start, according to the role stored in Kafka.
+Those of `App.group_by` are named at import, and joins and their changelogs are named after them.
+They have one of two forms: the *long* form, which repeats the application id, if the application
+was first started with ``after=`` or ``--into``, and otherwise the *short* form.
 
-The topics that exist decide. If the import has chosen the other form, the command line starts its
-process again with `FORM_VARIABLE`. An application that is started in another way refuses to run.
+The existing topics determine the form. If the import chose the other form, the CLI restarts its
+process with `FORM_VARIABLE` set. An application that is started in any other way raises an error.
 """
 
 from __future__ import annotations
@@ -17,51 +17,55 @@ from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
-from onceflow.engine.runtime.topology_description import stream_topics
+from onceflow.engine.runtime.topology_description import get_group_by_topics
 from onceflow.errors import ConfigError, Unreachable
-from onceflow.kafka.admin import Admin
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.blocking_requests import describe_topics
-from onceflow.kafka.errors import require_listener
+from onceflow.kafka.errors import check_local_broker_listens
 from onceflow.limits import ADMIN_ATTEMPT_S
-from onceflow.name_suffix import is_elsewhere
+from onceflow.name_suffix import has_name_suffix
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.runtime.wiring import Parts
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.runtime.wiring import Components
 
 FORM_VARIABLE: Final = "ONCEFLOW_GROUP_BY_NAMES"
-"""Has the value "long" or "short", and overrides the form that the settings imply."""
+"""The environment variable ("long" or "short") that overrides the form of the names."""
 
 
-def _is_long(context: Context) -> bool:
+def _uses_long_names(context: WorkerContext) -> bool:
     if form := os.environ.get(FORM_VARIABLE):
         return form == "long"
-    return is_elsewhere() or bool(context.settings.after)
+    return has_name_suffix() or bool(context.settings.after)
 
 
-def group_by_prefixes(context: Context) -> tuple[str, str]:
-    """Return the prefix of the topics of `App.group_by`, and that of the other form."""
+def get_group_by_topic_prefixes(context: WorkerContext) -> tuple[str, str]:
+    """Return the two possible name prefixes of `App.group_by` topics. The prefix in use comes
+    first.
+    """
     short = str(context.app.conf.id)
-    return (f"{short}-{short}", short) if _is_long(context) else (short, f"{short}-{short}")
+    return (f"{short}-{short}", short) if _uses_long_names(context) else (short, f"{short}-{short}")
 
 
-def _needed_form(context: Context, existing: Collection[str]) -> str:
-    """Return the form of the existing topics if the import has chosen the other one; else ""."""
+def _find_required_name_form(context: WorkerContext, existing: Collection[str]) -> str:
+    """Return "long" or "short" if the existing repartition topics use that other naming scheme.
+    Return "" if the current scheme fits.
+    """
     names = context.other_names
     others = {*names.values()} - context.repartition_topics
     if any(each in existing for each in names) or not others.intersection(existing):
         return ""
-    return "short" if _is_long(context) else "long"
+    return "short" if _uses_long_names(context) else "long"
 
 
-async def check_names(context: Context, clients: Clients) -> None:
-    """Raise a ConfigError if a worker would create repartition topics next to the existing ones."""
+async def check_repartition_names(context: WorkerContext, clients: KafkaClients) -> None:
+    """Raise a ConfigError if the repartition topics already exist under the other names."""
     names, existing = context.other_names, dict[str, object]()
     if names:
         with suppress(ConfigError):  # ACLs that hide the other names prove that they are not used.
-            existing |= await clients.admin.topics([*names, *names.values()])
-    if form := _needed_form(context, existing):
+            existing |= await clients.admin.describe_topics([*names, *names.values()])
+    if form := _find_required_name_form(context, existing):
         flag, topics = "with" if form == "long" else "without", ", ".join(sorted(existing))
         raise ConfigError(
             f"{context.app.conf.id} has the repartition topics {topics}, which "
@@ -71,32 +75,36 @@ async def check_names(context: Context, clients: Clients) -> None:
         )
 
 
-def adopt_names(parts: Parts, command: Sequence[str] = ()) -> None:
-    """Make a process of the command line use the repartition topics that Kafka has. Blocks.
+def adopt_repartition_names(components: Components, command: Sequence[str] = ()) -> None:
+    """Make a CLI process use the repartition topics that exist in Kafka. Blocks.
 
     If the application has to be imported again, the process is replaced by ``command``, or by its
     own command line. If Kafka does not answer, the names stay as they are: a command reports that
-    itself, and a worker calls `check_names`.
+    itself, and a worker calls `check_repartition_names`.
     """
-    own, names = f"{parts.app.conf.id}-", parts.context.other_names
-    agents = () if parts.context.has_twin else parts.app.agents.values()
-    of_streams = [own + name for agent in agents for name in stream_topics(parts, agent)]
+    own, names = f"{components.app.conf.id}-", components.context.other_names
+    agents = () if components.context.has_other_version else components.app.agents.values()
+    of_streams = [own + name for agent in agents for name in get_group_by_topics(components, agent)]
     wanted, existing = sorted({*names, *names.values(), *of_streams}), set[str]()
-    if not wanted or is_elsewhere():
+    if not wanted or has_name_suffix():
         return
-    config = parts.clients.config
-    with suppress(ConfigError, Unreachable), closing(Admin(config)) as admin:
-        require_listener(config.bootstrap_servers)
-        existing |= admin.client.ask(
+    config = components.clients.config
+    with suppress(ConfigError, Unreachable), closing(KafkaAdmin(config)) as admin:
+        check_local_broker_listens(config.bootstrap_servers)
+        existing |= admin.client.run_request(
             "describe topics", lambda c, s: describe_topics(c, wanted, s), ADMIN_ATTEMPT_S
         ).keys()
-    parts.context.has_predecessor = bool(existing.intersection(of_streams))
-    if (form := _needed_form(parts.context, existing)) and FORM_VARIABLE not in os.environ:
+    components.context.has_predecessor = bool(existing.intersection(of_streams))
+    if (
+        form := _find_required_name_form(components.context, existing)
+    ) and FORM_VARIABLE not in os.environ:
         sys.stdout.flush()
         environ = {**os.environ, FORM_VARIABLE: form}
         os.execve(sys.executable, [*(command or sys.orig_argv)], environ)  # noqa: S606 - our own
 
 
-def may_lack_flag(context: Context) -> bool:
-    """Return whether `adopt_names` is worth a connection that nothing else needs."""
+def may_need_other_repartition_names(context: WorkerContext) -> bool:
+    """Return whether the repartition topics may exist under other names. Only then is it worth
+    connecting to Kafka to check.
+    """
     return context.app.conf.version > 1 and not context.settings.predecessor

@@ -12,34 +12,36 @@ from typing import Any
 
 from faust.types import AppT
 
-from onceflow.columns.arrow import load_if_imported
-from onceflow.decisions.rescale import Stage
+from onceflow.columns.arrow import preload_arrow_if_imported
+from onceflow.decisions.rescale import RescaleStage
 from onceflow.engine.clients.components import components_of
-from onceflow.engine.clients.concurrency import concurrently
-from onceflow.engine.clients.topic_creation import DEAD_LETTERS
+from onceflow.engine.clients.concurrency import run_concurrently
+from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
 from onceflow.engine.event_time.punctuation import Punctuator
-from onceflow.engine.execution.external_call_guard import CallGuard
-from onceflow.engine.execution.input_partition import HeldBy
-from onceflow.engine.failures.failure_handler import options_of
+from onceflow.engine.execution.external_call_guard import ExternalCallGuard
+from onceflow.engine.execution.input_partition import HoldReason
+from onceflow.engine.failures.failure_handler import resolve_failure_options
 from onceflow.engine.runtime.background_tasks import BackgroundTasks
 from onceflow.engine.runtime.bounded_run import BoundedRun
-from onceflow.engine.runtime.query_lookup import look_up
-from onceflow.engine.runtime.query_service import Queries
-from onceflow.engine.runtime.repartition_names import check_names
-from onceflow.engine.runtime.stall_detection import StandstillWatch
+from onceflow.engine.runtime.query_lookup import look_up_key
+from onceflow.engine.runtime.query_service import QueryService
+from onceflow.engine.runtime.repartition_names import check_repartition_names
+from onceflow.engine.runtime.stall_detection import WorkerStallMonitor
 from onceflow.engine.runtime.status_collector import StatusCollector
-from onceflow.engine.runtime.topology_description import standing_still, warn_of_left
-from onceflow.engine.runtime.upgrade_watcher import SuccessionWatch
-from onceflow.engine.runtime.wiring import Parts
+from onceflow.engine.runtime.topology_description import (
+    find_blocked_input_topics,
+    warn_of_orphaned_records,
+)
+from onceflow.engine.runtime.wiring import Components
 from onceflow.engine.stores.query_lookup import LookupClient
-from onceflow.engine.stores.topic_materialization import let_wait
-from onceflow.engine.topology.agent_inspection import topic_names
+from onceflow.engine.stores.topic_materialization import declare_table_waits
+from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, ConfigError, DataAtRisk
-from onceflow.http.access_control import Protection
-from onceflow.http.query_api import Workers
-from onceflow.http.query_handoff import Answering
-from onceflow.http.server import AddressOrigin, HttpAddress, HttpServer, Served
+from onceflow.http.access_control import HttpSecurity
+from onceflow.http.query_api import QueryClient
+from onceflow.http.query_handoff import QueryEndpoint
+from onceflow.http.server import AddressOrigin, HttpAddress, HttpDataSources, HttpServer
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import MetadataCache
 from onceflow.kafka.configuration import librdkafka_version
@@ -51,37 +53,44 @@ from onceflow.limits import (
     YOUNG_OBJECTS_MAX,
 )
 from onceflow.observe import catalogue
-from onceflow.observe.health import Heartbeat, TaskState, WorkerState
+from onceflow.observe.health import HeartbeatSource, TaskState, WorkerState
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger, announce, bind_process
+from onceflow.observe.logs import EventLogger, bind_process_log_keys, print_to_console
 from onceflow.settings import Settings
 
 log = EventLogger(__name__)
 
 _IDLE_S = 4.0
-"""How often a worker looks after itself where nothing comes: before `standstill.LOOK_S_MAX`, or
-some of the time for which work has waited would not count."""
+"""The housekeeping interval of an idle worker. It must be shorter than the stall detector's longest
+check interval. Otherwise the detector would undercount waiting time.
+"""
 
-_MEASURED_S = 1.0
-"""For so long what was measured serves all who read it."""
+_METRICS_FRESH_S = 1.0
+"""How long measurements are reused for metrics and status requests."""
 
-_UNREAD_S = 60.0
-"""How often it is measured unread. Should the event loop get stuck, that is what can be shown."""
+_METRICS_REFRESH_S = 60.0
+"""How often to measure without requests, so that recent values exist if the event loop hangs."""
 
 
-def punctuator_of(app: AppT) -> Punctuator | None:
-    """Return what a reader has to ask before each record; None if the app has no need of it."""
-    punctuator = runtime_of(app).punctuator
+def get_punctuator(app: AppT) -> Punctuator | None:
+    """Return the component that fires due windows and timers between records. Return None if the
+    app needs no such component.
+    """
+    punctuator = get_runtime(app).punctuator
     return punctuator if punctuator.is_needed else None
 
 
-def runtime_of(app: AppT) -> Runtime:
+def get_runtime(app: AppT) -> Runtime:
     """Return the runtime of an app whose broker is ``onceflow://``."""
     return components_of(app)[Runtime]
 
 
-class Runtime(Parts):
-    """Starts, measures and stops the engine of one app in this process."""
+class Runtime(Components):
+    """Starts, measures and stops the engine of one app in this process.
+
+    It extends `Components` because it uses nearly all of them, and so that commands and tests reach
+    each one directly as an attribute of `get_runtime(app)`. It overrides no method.
+    """
 
     def __init__(
         self,
@@ -91,39 +100,71 @@ class Runtime(Parts):
         replication_factor: Callable[[int | None], int],
     ) -> None:
         super().__init__(app, bootstrap_servers, settings, replication_factor)
-        self.tune_process: Callable[[], None] = _tune
-        self.ending = BoundedRun(self)
-        self.queries = Queries(self)
+        self.tune_process: Callable[[], None] = _tune_gc
+        self.bounded_run = BoundedRun(
+            context=self.context,
+            state_registry=self.state_registry,
+            graph=self.graph,
+            clients=self.clients,
+            gate=self.gate,
+            inbox=self.inbox,
+            stores=self.stores,
+            tasks=self.tasks,
+            outbox_sinks=self.outbox_sinks,
+            produced=self.produced,
+        )
+        self.queries = QueryService(
+            context=self.context,
+            state_registry=self.state_registry,
+            clients=self.clients,
+            offset_backup=self.offset_backup,
+            inbox=self.inbox,
+            replicas=self.replicas,
+            tasks=self.tasks,
+            membership=self.membership,
+            get_epochs=self.get_epochs,
+        )
         self.status = StatusCollector(self, self.queries)
-        self.standstill = StandstillWatch(self)
-        self.call_guard = CallGuard(self.context, self.gate.loop)
+        self.stall_detector = WorkerStallMonitor(
+            context=self.context,
+            clients=self.clients,
+            gate=self.gate,
+            inbox=self.inbox,
+            sender=self.sender,
+            stores=self.stores,
+            intake=self.intake,
+            failures=self.failures,
+            membership=self.membership,
+            get_epochs=self.get_epochs,
+        )
+        self.call_guard = ExternalCallGuard(self.context, self.gate.loop)
         self.background = BackgroundTasks(self.context)
-        self.succession_watch = SuccessionWatch(self)
-        self.claim_checks.append(self.succession_watch.claiming)
-        self.lookup_client = LookupClient(self.gate.loop, partial(look_up, self.queries.answer))
+        self.lookup_client = LookupClient(
+            self.gate.loop, partial(look_up_key, self.queries.execute)
+        )
         self.components.register(self, self.lookup_client)
-        self._trimmed_s = self._looked_s = 0.0
+        self._trimmed_s = self._housekeeping_s = 0.0
         self._measured_s = float("-inf")
         self._seen: tuple[int, frozenset[Partition]] | None = None
-        self._has_looked_behind = False
+        self._has_checked_orphans = False
         self._http: HttpServer | None = None
 
     async def start_worker(self) -> None:
         """Start clients, sinks and threads, and create the driver of the commit protocol."""
-        self.context.show(WorkerState.STARTING)
+        self.context.report_state(WorkerState.STARTING)
         self.gate.loop.bind()
-        self.app.exit_stack.callback(self._end_calls)
+        self.app.exit_stack.callback(self._fail_pending_calls)
         # The application may have been imported long ago, in the process that forked this one.
         self._trimmed_s = env.monotonic()
-        for source in Heartbeat:
-            self.context.health.beat(source)
-        for table in self.state_registry.tables():
-            table.check_declared()
-        name = self.stores.lasting_name.take(self.context.settings.worker_id)
+        for source in HeartbeatSource:
+            self.context.health.record_heartbeat(source)
+        for table in self.state_registry.list_tables():
+            table.validate_declaration()
+        name = self.stores.static_member_id.acquire(self.context.settings.worker_id)
         self.context.settings = self.context.settings.model_copy(update={"worker_id": name})
-        self.name_lines()
-        self.status.identify()
-        self._serve()
+        self.bind_log_context()
+        self.status.publish_identity()
+        self._start_http_server()
         self.context.metrics.update(
             catalogue.BUILD_INFO,
             1,
@@ -133,38 +174,31 @@ class Runtime(Parts):
             python_version(),
             librdkafka_version(),
         )
-        policy = self.failures.policy
-        policy.default = options_of(self.context.settings)
-        for name, agent in self.app.agents.items():
-            policy.options[name] = options_of(
-                self.context.settings, agent.policy, agent.retries_max, agent.retry_backoff_ms
-            )
-            if self.context.has_event_time and _regroups(agent):
-                self.context.regrouping.add(name)
-            if agent.after:
-                let_wait(agent, self.state_registry.sources(), self.inflow.waits)
-            if agent.ahead is not None:
-                agent.call_ahead(self.inflow.calls)
-        self.branches.end_transactions(self.stores.lives.dead())
+        self._configure_agents()
+        self.branches.start_early_fencing(self.stores.liveness_files.find_dead_workers())
         self.membership.connect()
-        topics = {*self.declarations.plans, self.positions.topic, self.context.dead_letter_topic}
+        topics = {
+            *self.topic_creator.plans,
+            self.offset_backup.topic,
+            self.context.dead_letter_topic,
+        }
         await self.clients.start(
             topics.union(self._leader_topics, self.context.other_names.values())
         )
-        await check_names(self.context, self.clients)
-        await self._look_at_growth()
-        await self.succession_watch.begin()
-        self._apply_roles()
-        await self.inflow.schemas.start()
-        await self.ledger.start(self.clients)
+        await check_repartition_names(self.context, self.clients)
+        await self._load_rescale_state()
+        await self.upgrade_watcher.load_initial_role()
+        self._subscribe_to_role_changes()
+        await self.intake.schemas.start()
+        await self.coordinator_reports.start(self.clients)
         await self.participants.start()
         await self.outbox_sinks.open()
         traced = () if self.tracing.traces is None else (self.tracing.traces,)
-        self.make_epochs(self.status, self.queries, *traced)
+        self.create_epoch_driver(self.status, self.queries, *traced)
         self.status.start()
         self.sender.in_worker = True
-        self.sender.arrived = self.inbox.awake.set
-        self.sender.missing = self.context.fail
+        self.sender.on_send_waiting = self.inbox.awake.set
+        self.sender.on_send_lost = self.context.fail
         self.tune_process()
         log.info(
             LogEvent.WORKER_STARTED,
@@ -176,81 +210,100 @@ class Runtime(Parts):
         )
         page = "" if self._http is None else f" Status page: {self._http.url}"
         where = self.clients.config.bootstrap_servers
-        announce(
+        print_to_console(
             f"{self.app.conf.id} is running against Kafka at {where}.{page}  Press Ctrl-C to stop."
         )
 
-    def _apply_roles(self) -> None:
-        """Adapt external calls, background tasks and the status to this role and all later ones."""
-        self.background.restrict_leader()
-        self.app.exit_stack.callback(self.call_guard.close)
-        for part in (self.inflow.calls, self.call_guard, self.background, self.status):
-            part.apply_role()
-            self.context.succession.on_adopted.append(part.apply_role)
+    def _configure_agents(self) -> None:
+        """Register each agent's failure policy, repartitioning, table waits and async calls."""
+        policy = self.failures.policy
+        policy.default = resolve_failure_options(self.context.settings)
+        for name, agent in self.app.agents.items():
+            policy.options[name] = resolve_failure_options(
+                self.context.settings, agent.policy, agent.retries_max, agent.retry_backoff_ms
+            )
+            if self.context.has_event_time and _may_repartition(agent):
+                self.context.pending_repartitions.add(name)
+            if agent.after:
+                declare_table_waits(
+                    agent, self.state_registry.list_state_sources(), self.intake.waits
+                )
+            if agent.ahead is not None:
+                agent.register_async_calls(self.intake.calls)
 
-    def _end_calls(self) -> None:
-        """Fail the sends and calls that still wait when the application's tasks have stopped."""
+    def _subscribe_to_role_changes(self) -> None:
+        """Apply the upgrade role to external calls, background tasks and the status page. Apply it
+        again whenever the role changes.
+        """
+        self.background.restrict_leader_to_active_version()
+        self.app.exit_stack.callback(self.call_guard.close)
+        for part in (self.intake.calls, self.call_guard, self.background, self.status):
+            part.apply_role()
+            self.context.upgrade.on_adopted.append(part.apply_role)
+
+    def _fail_pending_calls(self) -> None:
+        """Fail the sends and calls still pending after the application has stopped."""
         error = self.context.ended or ApplicationEnded(
             f"The application {self.app.conf.id} has stopped in this process. It no longer sends "
             "records or serves queries. Call it only while it is running."
         )
-        self.sender.end(error)
+        self.sender.shut_down(error)
         self.gate.loop.close(str(error))
 
-    async def _look_at_growth(self) -> None:
-        """Find out whether the application is getting more partitions."""
-        growth = self.context.growth = await self.positions.growth()
-        if growth is None:
+    async def _load_rescale_state(self) -> None:
+        """Read the rescale state; raise if a rescale in progress blocks this worker."""
+        rescale = self.context.rescale = await self.offset_backup.read_rescale_state()
+        if rescale is None:
             return
-        if growth.stage in (Stage.MOVING, Stage.RETURNING):
+        if rescale.stage in (RescaleStage.MOVING, RescaleStage.RETURNING):
             raise DataAtRisk(
                 f"A rescale of {self.app.conf.id} is redistributing its state. No records were "
                 "processed. Wait for 'onceflow rescale' to finish. If it was interrupted, run it "
                 "again with the same arguments. See app/docs/rescaling.md."
             )
-        if self.context.is_settling and self.ending.is_cut_short:
+        if self.context.is_rescale_moving_state and self.bounded_run.is_unfinished:
             raise ConfigError(
-                f"A rescale is not finished: the new partitions of {', '.join(growth.topics)} are "
+                f"A rescale is not finished: the new partitions of {', '.join(rescale.topics)} are "
                 "not read yet, so a bounded run would close windows without their records. No "
                 "records were processed. Run 'onceflow rescale' again with --execute to finish the "
                 "rescale first. See app/docs/rescaling.md."
             )
-        self.clients.admin.counts = growth.counts
-        if self.context.is_settling:
+        self.clients.admin.counts = rescale.active_counts
+        if self.context.is_rescale_moving_state:
             log.warning(
                 LogEvent.PARTITIONS_SETTLING,
-                topics={name: [at.before, at.count] for name, at in growth.topics.items()},
+                topics={name: [at.before, at.count] for name, at in rescale.topics.items()},
                 meaning="a rescale is not finished: the new partitions are not read yet, and the "
                 "watermark does not advance",
                 action="run 'onceflow rescale' again with --execute once it reports that the new "
                 "partitions have settled",
             )
 
-    def name_lines(self) -> None:
+    def bind_log_context(self) -> None:
         """Add the names of this app and worker to all later log lines."""
-        bind_process(
+        bind_process_log_keys(
             app=self.app.conf.id,
             worker_id=self.context.settings.worker_id or "-",
             incarnation=self.context.incarnation,
         )
 
-    def stopping(self) -> None:
+    def mark_stopping(self) -> None:
         """Mark the worker as stopping; further calls do nothing."""
         if not self.context.is_stopping:
             self.context.is_stopping = True
-            self.context.show(WorkerState.STOPPING)
-            self.inflow.calls.cancel(self.membership.assigned)
+            self.context.report_state(WorkerState.STOPPING)
+            self.intake.calls.cancel(self.membership.assigned)
             log.info(LogEvent.WORKER_STOPPING, partitions=len(self.membership.assigned))
 
-    def _serve(self) -> None:
-        """Start the HTTP server for the status page, metrics and probes, unless it is disabled."""
+    def _start_http_server(self) -> None:
+        """Start the HTTP server for the status page, metrics and probes, if enabled."""
         address = self.context.settings.http_address
         if address is None:
             return
         explicit = self.context.settings.is_explicit("http")
         origin = AddressOrigin.EXPLICIT if explicit else AddressOrigin.DEFAULT
         settings = self.context.settings
-        protection = Protection.of(
+        protection = HttpSecurity.from_settings(
             token=settings.http_token,
             token_file=settings.http_token_file,
             tls_cert=settings.http_tls_cert,
@@ -258,7 +311,7 @@ class Runtime(Parts):
             exposure=settings.http_exposure,
             state_token_file=settings.http_state_token_file,
         )
-        if protection.shows_token(settings.http_advertised or ""):
+        if protection.exposes_query_token(settings.http_advertised or ""):
             log.warning(
                 LogEvent.ROWS_IN_CLEAR,
                 url=settings.http_advertised,
@@ -267,19 +320,19 @@ class Runtime(Parts):
             )
         self._http = HttpServer(
             HttpAddress(address.host, address.port, origin),
-            Served(
+            HttpDataSources(
                 self.context.metrics,
                 self.context.health,
-                self.context.board,
-                Answering(loop := asyncio.get_running_loop(), self.queries.take),
-                lambda: asyncio.run_coroutine_threadsafe(self._measure_read(), loop),
+                self.context.status_board,
+                QueryEndpoint(loop := asyncio.get_running_loop(), self.queries.handle_http_query),
+                lambda: asyncio.run_coroutine_threadsafe(self._measure_on_request(), loop),
             ),
             protection,
         )
         self._http.start()
-        self.context.http_url = settings.http_advertised or self._http.url_for_others
+        self.context.http_url = settings.http_advertised or self._http.advertised_url
         if protection.rows_token:
-            self.queries.workers = Workers(protection.rows_token, settings.http_tls_ca)
+            self.queries.workers = QueryClient(protection.rows_token, settings.http_tls_ca)
 
     @property
     def _leader_topics(self) -> list[str]:
@@ -289,180 +342,186 @@ class Runtime(Parts):
 
     async def declare_topics(self) -> None:
         """Create the missing topics that are known before the subscription, concurrently."""
-        declarations = self.declarations
+        topic_creator = self.topic_creator
         changelogs = {
-            source.changelog_topic_name: source for source in self.state_registry.sources()
+            source.changelog_topic_name: source
+            for source in self.state_registry.list_state_sources()
         }
-        for name in sorted(changelogs.keys() & declarations.existing):
-            # If one does not fit, the worker stops before it has created anything.
+        for name in sorted(changelogs.keys() & topic_creator.existing):
+            # Check existing changelogs first, so that a mismatch fails before any creation.
             await changelogs[name].changelog_topic.maybe_declare()
 
         async def declare_changelogs() -> None:
-            await concurrently(*[s.changelog_topic.maybe_declare() for s in changelogs.values()])
-            await self.stores.identify()
+            await run_concurrently(
+                *[s.changelog_topic.maybe_declare() for s in changelogs.values()]
+            )
+            await self.stores.fetch_identity()
 
-        declarations.plans[self.context.dead_letter_topic] = DEAD_LETTERS
+        topic_creator.plans[self.context.dead_letter_topic] = DEAD_LETTER_PLAN
         if self.app.conf.topic_allow_declare:
-            await concurrently(
-                *map(declarations.declare_own, self._leader_topics),
+            await run_concurrently(
+                *map(topic_creator.declare_internal_topic, self._leader_topics),
                 declare_changelogs(),
-                declarations.declare_named(),
-                self.positions.declare(),
+                topic_creator.create_declared_topics(),
+                self.offset_backup.declare_topic(),
             )
         else:
             await declare_changelogs()
 
     async def describe_topics(self, names: list[str]) -> list[str]:
-        """Create missing topics; pin the ids of subscribed topics, outboxes and changelogs.
+        """Create missing topics, and record the ids of input, outbox and changelog topics.
 
         Returns:
-            the topics that can be read: without those of agents that stand still.
+            the topics to read, excluding the inputs of agents that need an invalid topic.
 
         Raises:
-            NameRefused: a topic cannot exist, and not only agents need it, or the run is bounded.
+            NameRefused: a topic name is invalid, and a table or join needs it or the run is
+                bounded.
         """
-        declarations = self.declarations
-        await declarations.declare_named()
-        if declarations.impossible:
-            if self.ending.is_cut_short:  # the run would end without them
-                raise next(iter(declarations.impossible.values()))
-            unread = standing_still(self, declarations.impossible)
+        topic_creator = self.topic_creator
+        await topic_creator.create_declared_topics()
+        if topic_creator.invalid_names:
+            if self.bounded_run.is_unfinished:  # the run would end without them
+                raise next(iter(topic_creator.invalid_names.values()))
+            unread = find_blocked_input_topics(self, topic_creator.invalid_names)
             names = [name for name in names if name not in unread]
-        await declarations.require(names)
-        if self.failures.policy.writes_letters or self.outbox_sinks.writes_letters:
-            await declarations.require_dead_letters(self.context.dead_letter_topic)
+        await topic_creator.require_topics(names)
+        if self.failures.policy.writes_dead_letters or self.outbox_sinks.writes_dead_letters:
+            await topic_creator.require_dead_letter_topic(self.context.dead_letter_topic)
         for name in names:
-            self.context.partition_counts[name] = self.declarations.partition_counts[name]
+            self.context.partition_counts[name] = self.topic_creator.partition_counts[name]
             self.context.metrics.update(catalogue.RECORD_FAILURES, 0, name)
             self.context.metrics.update(catalogue.DEAD_LETTERS, 0, name)
-        self.inflow.waits.check_counts(self.context.partition_counts)
-        outboxes = await self.outbox_sinks.declare()
-        await self.positions.declare()
-        await self.topic_watch.begin(names, outboxes)
-        await self.positions.subscribed(names)
-        self.clients.admin.bound_s = ADMIN_S_MAX
+        self.intake.waits.check_copartitioning(self.context.partition_counts)
+        outboxes = await self.outbox_sinks.create_topics()
+        await self.offset_backup.declare_topic()
+        await self.topic_watcher.pin_topic_ids(names, outboxes)
+        await self.offset_backup.load_topic_ids(names)
+        self.clients.admin.timeout_s = ADMIN_S_MAX
         self.clients.admin.cache = MetadataCache()  # Takeovers must see the topics as they are.
         # A worker that cannot write must not join the group.
-        await self.clients.producers_ready()
+        await self.clients.wait_for_producers()
         self.outbox_sinks.start()
         return names
 
-    def watch(self) -> None:
-        """Watch the threads, and do what is due; called about once a second."""
-        poll, now_s = self.inflow.poll, env.monotonic()
+    def run_housekeeping(self) -> None:
+        """Check the threads and run periodic work; called about once a second."""
+        poll, now_s = self.intake.poll, env.monotonic()
         if poll is not None and poll.heartbeat_age_s < POLL_ALIVE_S:
-            self.context.health.beat(Heartbeat.POLL)
-        self.clients.serve()
-        self.context.health.disconnected(self.membership.outage)
-        self.topic_watch.measure(now_s)  # also while idle: it notices paused agents
+            self.context.health.record_heartbeat(HeartbeatSource.POLL)
+        self.clients.poll_producers()
+        self.context.health.set_outage_reason(self.membership.outage)
+        self.topic_watcher.schedule_check_if_due(now_s)  # also while idle: it notices paused agents
         seen = self.inbox.machine.commit_epoch, self.membership.assigned
-        if self.epochs.is_idle() and seen == self._seen and now_s - self._looked_s < _IDLE_S:
+        if self.epochs.is_idle() and seen == self._seen and now_s - self._housekeeping_s < _IDLE_S:
             return
-        self._seen, self._looked_s = seen, now_s
-        self._tidy_up()
+        self._seen, self._housekeeping_s = seen, now_s
+        self._trim_repartition_topics()
         self.tasks.heartbeat()
-        self.standstill.check(now_s)
-        self.status.sample()
-        self._measure_after(_UNREAD_S)
+        self.stall_detector.check(now_s)
+        self.status.sample_lag()
+        self._measure_if_stale(_METRICS_REFRESH_S)
 
-    async def _measure_read(self) -> None:
-        """Measure for somebody who reads."""
+    async def _measure_on_request(self) -> None:
+        """Refresh the measurements for a metrics or status request."""
         if self.inbox.is_running:
-            self._measure_after(_MEASURED_S)
+            self._measure_if_stale(_METRICS_FRESH_S)
 
-    def _measure_after(self, age_s: float) -> None:
+    def _measure_if_stale(self, age_s: float) -> None:
         if env.monotonic() - self._measured_s > age_s:
             self.measure()
 
     def measure(self) -> None:
         """Update gauges and the status page."""
         self._measured_s = env.monotonic()
-        update, poll = self.context.metrics.update, self.inflow.poll
+        update, poll = self.context.metrics.update, self.intake.poll
         if poll is not None:
             update(catalogue.POLL_INTERVAL, poll.heartbeat_age_s)
             update(catalogue.RECORDS_IN_FLIGHT, poll.flight.records)
             update(catalogue.IN_FLIGHT_BYTES, poll.flight.size_bytes)
-        self.epochs.two_phase.measure()
-        tasks = self.context.health.tasks_by_state()
+        self.epochs.two_phase.update_metrics()
+        tasks = self.context.health.count_tasks_by_state()
         for state in TaskState:
             update(catalogue.TASKS, tasks[state], catalogue.ACTIVE_ROLE, state)
-        self.tasks.measure()
-        for clock in self.tasks.clocks.shown():
-            if clock.clock_s is not None:
-                update(catalogue.EVENT_CLOCK, clock.clock_s, *clock.partition)
-        held = self.inflow.held(HeldBy.TABLES)
-        for topic in self.inflow.waits.waits:
-            records = sum([at.waiting for at in held if at.partition.topic == topic])
+        self.tasks.update_metrics()
+        for watermark in self.tasks.watermarks.iter_watermark_statuses():
+            if watermark.watermark_s is not None:
+                update(catalogue.EVENT_CLOCK, watermark.watermark_s, *watermark.partition)
+        held = self.intake.get_held_partitions(HoldReason.TABLES)
+        for topic in self.intake.waits.waits:
+            records = sum([at.queued_records for at in held if at.partition.topic == topic])
             update(catalogue.RECORDS_WAITING, records, topic)
-        self.inflow.calls.measure()
+        self.intake.calls.update_metrics()
         self.status.measure()
 
-    def _tidy_up(self) -> None:
+    def _trim_repartition_topics(self) -> None:
         """Delete processed records of repartition topics, whose retention is unlimited.
 
-        When this first runs, all streams have begun to read. So unread records have no reader.
+        The first call also warns of orphaned records, since all streams have started by then.
         """
         now_s = env.monotonic()
         if now_s - self._trimmed_s < TRIM_INTERVAL_S:
             return
         self._trimmed_s = now_s
-        if not self._has_looked_behind:
-            self._has_looked_behind = True
-            asyncio.ensure_future(warn_of_left(self)).add_done_callback(_tidied_up)
+        if not self._has_checked_orphans:
+            self._has_checked_orphans = True
+            asyncio.ensure_future(
+                warn_of_orphaned_records(self.context, self.clients)
+            ).add_done_callback(_log_cleanup_failure)
         done = {
             partition: offset
             for partition, offset in self.inbox.machine.committed_offsets.items()
             if partition.topic in self.context.repartition_topics and offset > 0
         }
         if done:
-            task = asyncio.ensure_future(self.moments.delete_read(done))
-            task.add_done_callback(_tidied_up)
+            task = asyncio.ensure_future(self.replay_checkpointer.delete_processed_records(done))
+            task.add_done_callback(_log_cleanup_failure)
 
     async def stop(self) -> None:
-        """Stop all parts, threads and clients; the next owner repeats uncommitted records."""
-        await self.succession_watch.stop()
+        """Stop all components and clients; the next owner reprocesses uncommitted records."""
+        await self.upgrade_watcher.stop()
         await self.status.stop()
         await self.queries.stop()
         if self.inbox.is_running:
-            await self.inbox.end()
-        await self.inflow.calls.stop()
+            await self.inbox.cancel_jobs()
+        await self.intake.calls.stop()
         self.context.schemas.close()
         await self.replicas.stop()
         await self.outbox_sinks.stop()
         await self.tasks.close_all()
         await self.participants.stop()
-        if self.ledger.records is not None:
-            await self.ledger.records.stop(COORDINATOR_STOP_S)
+        if self.coordinator_reports.reporter is not None:
+            await self.coordinator_reports.reporter.stop(COORDINATOR_STOP_S)
         await self.clients.stop()
         if self.context.ended is not None:
-            self.stores.lives.release()
+            self.stores.liveness_files.release()
         elif self.inbox.stopped.is_set():
-            self.stores.lives.end()
-        self.stores.lasting_name.release()
-        self.context.metrics.statistics.forget("consumer")
+            self.stores.liveness_files.unregister()
+        self.stores.static_member_id.release()
+        self.context.metrics.statistics.remove_client("consumer")
         if (
             self._http is not None and self.context.ended is None
-        ):  # else it says why, with the process
+        ):  # else it keeps reporting the error
             self._http.stop()
         if self.inbox.is_running:
             log.info(LogEvent.WORKER_STOPPED)
 
 
-def _tidied_up(task: asyncio.Task[Any]) -> None:
-    """Log a failure; it only costs disk space, or a warning."""
+def _log_cleanup_failure(task: asyncio.Task[Any]) -> None:
+    """Log a failed cleanup, which only wastes disk space or omits a warning."""
     if not task.cancelled() and task.exception() is not None:
         log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(task.exception()))
 
 
-def _regroups(agent: Any) -> bool:
-    """Return whether an agent reads a topic, and may send its records on to a topic of others."""
-    is_read = bool(topic_names(agent.channel)) and not agent.isolated_partitions
-    return is_read and agent.mentioned.may_feed_others
+def _may_repartition(agent: Any) -> bool:
+    """Return whether an agent reads a topic and may forward records to other agents."""
+    is_read = bool(get_topic_names(agent.channel)) and not agent.isolated_partitions
+    return is_read and agent.referenced_objects.may_feed_others
 
 
-def _tune() -> None:
-    """Make full garbage collections rare, and exclude the objects made at import time."""
-    load_if_imported()
+def _tune_gc() -> None:
+    """Make full garbage collections rare, and freeze the objects created at import."""
+    preload_arrow_if_imported()
     gc.collect(1)  # older objects were collected while their number grew
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS_MAX, 50, 50)

@@ -1,36 +1,46 @@
-"""Detects that a worker makes no progress although it has work, and ends it if that lasts.
+"""Detects a worker that has work but makes no progress, and exits if the stall persists.
 
-Work is partitions with input, takeovers, sends without a record, and joining the group.
-`decisions.stall_detection` decides.
+Work means partitions with input, takeovers, sends from outside an agent, and joining the group. The
+rules are in `decisions.stall_detection`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from onceflow.decisions.error_policy import WITHOUT_END
+from onceflow.decisions.error_policy import UNLIMITED_RETRIES
 from onceflow.decisions.stall_detection import (
     TRIES_MAX,
-    Stands,
-    Standstill,
-    Waiting,
-    WaitsFor,
-    patience_s,
+    StallDetector,
+    StalledItem,
+    WaitCause,
+    WaitState,
+    compute_stall_timeout_s,
 )
-from onceflow.engine.execution.input_partition import HeldBy, Input
+from onceflow.engine.execution.input_partition import HoldReason, InputPartition
 from onceflow.errors import OnceflowError, StandsStill, Unreachable
 from onceflow.ids import Offset, Partition
-from onceflow.kafka.backpressure import Flow
-from onceflow.kafka.offsets import Pending
+from onceflow.kafka.backpressure import BackpressureState
+from onceflow.kafka.offsets import OffsetsPending
 from onceflow.observe import catalogue
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.safe_text import text_of
+from onceflow.safe_text import format_error
 
 if TYPE_CHECKING:
-    from onceflow.engine.runtime.wiring import Parts
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.commit.epoch_driver import EpochDriver
+    from onceflow.engine.commit.membership import GroupMembership
+    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.execution.gate import Gate
+    from onceflow.engine.failures.failure_handler import FailureHandler
+    from onceflow.engine.intake.record_intake import RecordIntake
+    from onceflow.engine.output.sender import Sender
+    from onceflow.engine.stores.store_manager import StoreManager
 
 log = EventLogger(__name__)
 
@@ -38,149 +48,161 @@ _GROUP = "the worker has been waiting for a partition assignment from the consum
 _SENDS = "records sent from outside an agent have been waiting to be committed"
 
 
-class StandstillWatch:
-    """Watches the progress of one worker."""
+@dataclass(eq=False, kw_only=True)
+class WorkerStallMonitor:
+    """Reports a stalled worker, and makes it exit if a restart may help."""
 
-    def __init__(self, runtime: Parts) -> None:
-        self._runtime = runtime
-        self._standstill: Standstill[Partition | str] = Standstill()
-        self._is_told = False
-        self._leaving: asyncio.Task[None] | None = None
+    context: WorkerContext
+    clients: KafkaClients
+    gate: Gate
+    inbox: EpochInbox
+    sender: Sender
+    stores: StoreManager
+    intake: RecordIntake
+    failures: FailureHandler
+    membership: GroupMembership
+    get_epochs: Callable[[], EpochDriver]
+
+    def __post_init__(self) -> None:
+        self._detector: StallDetector[Partition | str] = StallDetector()
+        self._is_logged = False
+        self._exit_task: asyncio.Task[None] | None = None
 
     def check(self, now_s: float) -> None:
-        """Update health and metric, and end a hopeless worker; called about once a second."""
-        runtime = self._runtime
-        settings = runtime.context.settings
-        bound_s = patience_s(settings.record_bound_s, settings.retries_max)
-        stands = self._standstill.look(now_s, self._waiting(), bound_s)
-        why = "" if stands is None else self._why(stands)
-        runtime.context.health.stands(why or runtime.inflow.schemas.why)
-        runtime.context.metrics.update(
-            catalogue.STANDSTILL, 0.0 if stands is None else stands.stood_s
+        """Report a stall, and exit if it has lasted too long; called about once a second."""
+        settings = self.context.settings
+        timeout_s = compute_stall_timeout_s(settings.record_bound_s, settings.retries_max)
+        stall = self._detector.check_for_stall(now_s, self._collect_waiting_work(), timeout_s)
+        why = "" if stall is None else self._describe_stall(stall)
+        self.context.health.set_stall_reason(why or self.intake.schemas.wait_reason)
+        self.context.metrics.update(
+            catalogue.STALL_SECONDS, 0.0 if stall is None else stall.stalled_s
         )
-        if stands is not None and not self._is_told:
+        if stall is not None and not self._is_logged:
             log.error(
                 LogEvent.STANDS_STILL,
                 error=why,
                 meaning="the worker is stalled and reports that it is not ready; no data is lost. "
                 "It exits if the stall continues and a restart could help",
             )
-        self._is_told = stands is not None
-        if stands is not None and stands.is_hopeless and self._leaving is None:
-            self._leaving = asyncio.ensure_future(self._leave(why))
+        self._is_logged = stall is not None
+        if stall is not None and stall.should_exit and self._exit_task is None:
+            self._exit_task = asyncio.ensure_future(self._exit_if_brokers_respond(why))
 
-    def _waiting(self) -> dict[Partition | str, Waiting]:
+    def _collect_waiting_work(self) -> dict[Partition | str, WaitState]:
         """Return all waiting work with its progress and the reason for waiting."""
-        runtime = self._runtime
-        inflow = runtime.inflow
-        if inflow.poll is None or runtime.context.is_stopping:
+        intake = self.intake
+        if intake.poll is None or self.context.is_stopping:
             return {}
-        if failure := runtime.context.health.authentication_failure():
-            runtime.context.trouble.note(Unreachable(failure))
-        error = self._runtime.context.trouble.last()
+        if failure := self.context.health.authentication_failure():
+            self.context.transient_errors.record(Unreachable(failure))
+        error = self.context.transient_errors.get_recent_error()
         reason = (
-            WaitsFor.PATIENCE if isinstance(error, (Unreachable, Pending)) else WaitsFor.UNKNOWN
+            WaitCause.EXTERNAL
+            if isinstance(error, (Unreachable, OffsetsPending))
+            else WaitCause.UNKNOWN
         )
-        waiting: dict[Partition | str, Waiting] = {}
-        if not runtime.membership.is_member:
-            waiting[_GROUP] = Waiting(None, reason)
+        waiting: dict[Partition | str, WaitState] = {}
+        if not self.membership.is_member:
+            waiting[_GROUP] = WaitState(None, reason)
         # A restore that advances counts as progress of all waiting work.
-        restored = runtime.stores.restored
-        if runtime.sender.in_epoch or runtime.sender.waiting:
-            waiting[_SENDS] = Waiting((runtime.inbox.commits, restored), reason)
-        committed = runtime.inbox.machine.committed_offsets
-        self._look_at_lines(committed)
-        for partition in runtime.membership.assigned:
+        restored = self.stores.restored
+        if self.sender.in_epoch or self.sender.waiting:
+            waiting[_SENDS] = WaitState((self.inbox.commits, restored), reason)
+        committed = self.inbox.machine.committed_offsets
+        self._credit_indirect_progress(committed)
+        for partition in self.membership.assigned:
             at = committed.get(partition)
             if at is None:
-                waiting[partition] = Waiting((None, restored), reason)
-            elif inflow.inputs[partition].held_by is HeldBy.PAUSED:
+                waiting[partition] = WaitState((None, restored), reason)
+            elif intake.inputs[partition].held_by is HoldReason.PAUSED:
                 continue
-            elif self._has_input(known := inflow.inputs[partition], at):
-                place = at, restored, known.moved
-                waiting[partition] = Waiting(place, self._reason_of(known, at, reason))
+            elif self._has_pending_input(known := intake.inputs[partition], at):
+                progress = at, restored, known.moved
+                waiting[partition] = WaitState(progress, self._classify_wait(known, at, reason))
         return waiting
 
-    def _look_at_lines(self, committed: Mapping[Partition, Offset]) -> None:
-        """Record which partitions wait for others; progress of the others counts for them as well.
+    def _credit_indirect_progress(self, committed: Mapping[Partition, Offset]) -> None:
+        """Count a waiting partition as advancing if the partitions that it waits for advance.
 
         An agent reads batches in the order of arrival, and back-pressure stops all fetching.
         """
-        inflow = self._runtime.inflow
-        if inflow.poll is not None and inflow.poll.flow is not Flow.OPEN:
+        intake = self.intake
+        if intake.poll is not None and intake.poll.flow is not BackpressureState.OPEN:
             moved = sum(committed.values())
             for partition, at in committed.items():
-                if inflow.inputs[partition].reached <= at:
-                    inflow.inputs[partition].moved = moved
-        for held in inflow.held(HeldBy.TABLES):
-            awaited = inflow.waits.awaited(held.partition)
+                if intake.inputs[partition].reached <= at:
+                    intake.inputs[partition].moved = moved
+        for held in intake.get_held_partitions(HoldReason.TABLES):
+            awaited = intake.waits.get_awaited_partitions(held.partition)
             held.moved = sum(committed.get(each, 0) for each in awaited)
-        for cursor in self._runtime.gate.cursors:
+        for cursor in self.gate.cursors:
             moved = sum(committed.get(each, 0) for each in cursor.done)
             for partition, done in cursor.done.items():
-                known, at = inflow.inputs[partition], committed.get(partition, 0)
+                known, at = intake.inputs[partition], committed.get(partition, 0)
                 is_next = done <= at < known.reached
-                is_tried_later = known.is_refused or known.retry is not None
-                if is_next and not is_tried_later and cursor.position(partition) == done:
+                is_tried_later = known.is_held_by_sink or known.retry is not None
+                if is_next and not is_tried_later and cursor.get_position(partition) == done:
                     known.moved = moved
                 # The beginning of a wait is no progress.
                 known.moved = moved if known.moved is None else known.moved
 
-    def _has_input(self, known: Input, committed: int) -> bool:
+    def _has_pending_input(self, known: InputPartition, committed: int) -> bool:
         is_behind = (known.lag or (0, 0.0))[0] > 0 or known.reached > committed
         return (
             is_behind
-            and self._runtime.context.succession.may_go_on(known.partition, committed)
-            and bool(self._runtime.inflow.cursors(known.partition))
+            and self.context.upgrade.can_process(known.partition, committed)
+            and bool(self.intake.get_cursors(known.partition))
         )
 
-    def _reason_of(self, known: Input, at: int, reason: WaitsFor) -> WaitsFor:
-        policy = self._runtime.failures.policy
-        is_tried_often = self._runtime.context.settings.retries_max > TRIES_MAX or any(
-            policy.options_of(agent).retries_max >= WITHOUT_END for _, agent in known.failed
+    def _classify_wait(self, known: InputPartition, at: int, reason: WaitCause) -> WaitCause:
+        policy = self.failures.policy
+        is_tried_often = self.context.settings.retries_max > TRIES_MAX or any(
+            policy.get_options(agent).retries_max >= UNLIMITED_RETRIES for _, agent in known.failed
         )
-        if known.is_refused or (is_tried_often and known.retry is not None):
-            return WaitsFor.PATIENCE
-        if known.held_by is HeldBy.CALLS:
-            return WaitsFor.AGENT
-        for cursor in self._runtime.inflow.cursors(known.partition):
+        if known.is_held_by_sink or (is_tried_often and known.retry is not None):
+            return WaitCause.EXTERNAL
+        if known.held_by is HoldReason.CALLS:
+            return WaitCause.AGENT
+        for cursor in self.intake.get_cursors(known.partition):
             if any(h.partition == known.partition and h.offset <= at for h in cursor.collected):
-                return WaitsFor.AGENT
+                return WaitCause.AGENT
         return reason
 
-    def _why(self, stands: Stands[Partition | str]) -> str:
-        what = stands.what
+    def _describe_stall(self, stall: StalledItem[Partition | str]) -> str:
+        what = stall.item
         if isinstance(what, Partition):
-            at = self._runtime.inbox.machine.committed_offsets.get(what)
+            at = self.inbox.machine.committed_offsets.get(what)
             place = (
                 "has been waiting for its takeover"
                 if at is None
                 else f"has unprocessed input and has been at offset {at}"
             )
             what = f"{what.topic}[{what.number}] {place}"
-        error = self._runtime.context.trouble.last()
-        said = error if isinstance(error, OnceflowError) else error and text_of(error).reason
-        cause = "no error was reported" if error is None else f"last error: {said}"
-        held = self._runtime.epochs.holding.partitions
-        if isinstance(stands.what, Partition) and stands.what in held:
+        error = self.context.transient_errors.get_recent_error()
+        message = (
+            error if isinstance(error, OnceflowError) else error and format_error(error).reason
+        )
+        cause = "no error was reported" if error is None else f"last error: {message}"
+        held = self.get_epochs().paused.partitions
+        if isinstance(stall.item, Partition) and stall.item in held:
             cause = "a sink is not accepting its rows"
-        return f"{what} for {stands.stood_s:.0f} s; {cause}"
+        return f"{what} for {stall.stalled_s:.0f} s; {cause}"
 
-    async def _leave(self, why: str) -> None:
-        """End the worker, unless the brokers do not answer: a new worker would not help then."""
-        runtime = self._runtime
+    async def _exit_if_brokers_respond(self, why: str) -> None:
+        """Fail the worker, unless the brokers are down and a restart would not help."""
         try:
-            await runtime.clients.admin.end_offsets(
-                runtime.membership.assigned or runtime.context.subscribed
+            await self.clients.admin.fetch_end_offsets(
+                self.membership.assigned or self.context.subscribed_partitions
             )
         except Unreachable as error:
-            runtime.context.trouble.note(error)
-            self._standstill.excuse()
-            self._leaving = None
+            self.context.transient_errors.record(error)
+            self._detector.reset_exit_countdown()
+            self._exit_task = None
             return
         except OnceflowError as error:
             why = f"{why}; fetching the end offsets of the input failed: {error}"
-        runtime.context.fail(
+        self.context.fail(
             StandsStill(
                 f"{why}. The brokers are reachable, so a restart may help, and this worker is "
                 "exiting. No data is lost. Restart the worker (a supervisor does so "

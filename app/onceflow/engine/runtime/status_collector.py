@@ -1,7 +1,7 @@
 """Collects the data of the status page when it is read; see ``observe.status_snapshot``.
 
-At intervals Kafka is asked which workers the application has. Nothing waits for the answer or is
-decided by it.
+The consumer group is described periodically to list the workers. The response never blocks or
+decides anything.
 """
 
 from __future__ import annotations
@@ -16,62 +16,69 @@ from itertools import chain
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
-from onceflow.coordinator.connection_options import DEFAULT_CLUSTER, client_options
-from onceflow.decisions.upgrade.cutover import Stage
-from onceflow.engine.clients.broker_features import REFUSAL_S
+from onceflow.coordinator.connection_options import DEFAULT_CLUSTER, options_from_settings
+from onceflow.decisions.upgrade.cutover import UpgradeStage
+from onceflow.engine.clients.broker_features import DENIED_BACKOFF_S
 from onceflow.engine.clients.context import wall_ms
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
-from onceflow.engine.execution.input_partition import HeldBy, Input
-from onceflow.engine.execution.read_progress import waiting
-from onceflow.engine.runtime.topology_description import TopicRole, Topology, topology_of
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
+from onceflow.engine.execution.input_partition import HoldReason, InputPartition
+from onceflow.engine.execution.read_progress import compute_lag
+from onceflow.engine.runtime.topology_description import TopicRole, Topology, describe_topology
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
-from onceflow.kafka.admin import Group, Member, describe_group
+from onceflow.kafka.admin import ConsumerGroupInfo, GroupMember, describe_group
 from onceflow.kafka.configuration import librdkafka_version
-from onceflow.limits import GROUP_LOOK_S, GROUP_LOOK_TRY_S, PAGE_NODES_MAX, PAGE_PARTITIONS_MAX
+from onceflow.limits import (
+    CLUSTER_POLL_INTERVAL_S,
+    CLUSTER_POLL_TIMEOUT_S,
+    PAGE_NODES_MAX,
+    PAGE_PARTITIONS_MAX,
+)
 from onceflow.observe import catalogue
-from onceflow.observe.health import ROLE_NAMES, TaskState, task_name
+from onceflow.observe.health import ROLE_NAMES, TaskState, format_task_name
 from onceflow.observe.status_snapshot import (
-    CrewRow,
-    Diagram,
-    Edge,
-    GroupRow,
-    Identity,
+    ConsumerGroupRow,
+    CoordinatorClusterRow,
+    DiagramEdge,
+    DiagramNode,
     InDoubtRow,
-    Node,
     NodeKind,
     PartitionRow,
     PartitionState,
+    TopologyDiagram,
     WorkerFacts,
+    WorkerIdentity,
     WorkerRow,
-    first_of,
-    shortened,
+    redact_and_truncate,
+    truncate_rows,
 )
 
 if TYPE_CHECKING:
-    from onceflow.coordinator.client import GroupSeen
+    from onceflow.coordinator.client import ClusterView
     from onceflow.coordinator.connection_options import ClientOptions
-    from onceflow.engine.runtime.query_service import Queries
-    from onceflow.engine.runtime.wiring import Parts
+    from onceflow.engine.runtime.query_service import QueryService
+    from onceflow.engine.runtime.wiring import Components
 
-_EVERY_S = 10.0
-"""Interval of these requests: workers seldom come and go, and each of them sends them."""
+_GROUP_POLL_S = 10.0
+"""How often a worker fetches the consumer group's description. The interval is long because every
+worker polls and the group rarely changes.
+"""
 
-_SOON_S = 1.0
-"""The interval while Kafka knows no worker: this one is about to join."""
+_EMPTY_GROUP_POLL_S = 1.0
+"""The shorter interval used while the group is empty and this worker is about to join."""
 
 _STABLE = "stable"
 
 _ROLES = {
-    Stage.SPEAKS: "active",
-    Stage.FINISHES: "draining",
-    Stage.FOLLOWS: "in shadow mode",
-    Stage.READY: "about to become active",
-    Stage.RESTS: "inactive",
+    UpgradeStage.ACTIVE: "active",
+    UpgradeStage.DRAINING: "draining",
+    UpgradeStage.SHADOW: "in shadow mode",
+    UpgradeStage.READY: "about to become active",
+    UpgradeStage.INACTIVE: "inactive",
 }
 
-_OF_TASKS = {
+_PARTITION_STATES = {
     TaskState.RUNNING: (PartitionState.RUNNING, ""),
     TaskState.RESTORING: (
         PartitionState.RESTORING,
@@ -84,16 +91,16 @@ _OF_TASKS = {
 }
 
 
-def crew_of(
-    group: Group,
+def summarize_consumer_group(
+    group: ConsumerGroupInfo,
     subscribed: Collection[Partition],
     own: Collection[Partition],
     worker_id: str | None,
     urls: Mapping[str, str] = MappingProxyType({}),
-) -> CrewRow:
+) -> ConsumerGroupRow:
     """Describe a consumer group for the status page."""
 
-    def row_of(member: Member) -> WorkerRow:
+    def build_worker_row(member: GroupMember) -> WorkerRow:
         is_named = worker_id is not None and member.instance_id == worker_id
         return WorkerRow(
             worker_id=member.instance_id or "",
@@ -104,34 +111,37 @@ def crew_of(
             url=urls.get(member.instance_id or "", ""),
         )
 
-    rows = sorted(map(row_of, group.members), key=lambda row: (row.worker_id, row.host))
+    rows = sorted(map(build_worker_row, group.members), key=lambda row: (row.worker_id, row.host))
     left = set[Partition]()
     if group.state == _STABLE:  # else some partitions are moving from one worker to another
         left = {*subscribed}.difference(*(member.partitions for member in group.members))
-    return CrewRow(
+    return ConsumerGroupRow(
         state=group.state,
-        workers=first_of(rows),
-        without_worker=first_of(f"{topic}[{number}]" for topic, number in sorted(left)),
+        workers=truncate_rows(rows),
+        without_worker=truncate_rows(f"{topic}[{number}]" for topic, number in sorted(left)),
     )
 
 
-class StatusCollector(EndsWithEpoch):
-    """Collects the status of one worker; changes nothing in the other parts."""
+class StatusCollector(EpochListener):
+    """Collects one worker's status without modifying the other components.
 
-    def __init__(self, runtime: Parts, queries: Queries) -> None:
+    It takes `Components` as a whole, because the status page reports on most of them.
+    """
+
+    def __init__(self, runtime: Components, queries: QueryService) -> None:
         self._runtime = runtime
         self._queries = queries
-        self.crew: CrewRow | None = None
-        self.group: GroupSeen | None = None
+        self.consumer_group: ConsumerGroupRow | None = None
+        self.coordinator_view: ClusterView | None = None
         self._watching: list[asyncio.Task[None]] = []
         self._committing: tuple[int, float] | None = None
         self._role_labels: dict[str, str] = {}
 
-    def identify(self) -> None:
-        """Publish the worker's identity early: people need it most if the worker cannot start."""
+    def publish_identity(self) -> None:
+        """Publish the worker's identity early, so it is visible even if startup fails."""
         runtime = self._runtime
-        runtime.context.board.identify(
-            Identity(
+        runtime.context.status_board.set_identity(
+            WorkerIdentity(
                 app=runtime.app.conf.id,
                 worker_id=runtime.context.settings.worker_id or "",
                 incarnation=runtime.context.incarnation,
@@ -145,25 +155,25 @@ class StatusCollector(EndsWithEpoch):
         )
 
     def apply_role(self) -> None:
-        """Show the role of this version in the health checks, on the page and as a metric."""
-        runtime, role = self._runtime, self._runtime.context.succession.role
+        """Publish this version's role in the health checks, status page and metrics."""
+        runtime, role = self._runtime, self._runtime.context.upgrade.role
         runtime.context.health.role(role)
-        first_version = (runtime.app.conf.id, *runtime.context.succession.ancestors)[-1]
+        first_version = (runtime.app.conf.id, *runtime.context.upgrade.ancestors)[-1]
         labels = {"role": ROLE_NAMES[role.stage], "lineage": first_version, "other": role.other}
         runtime.context.metrics.update(catalogue.UPGRADE_ROLE, 1, *labels.values())
         if self._role_labels and self._role_labels != labels:
-            runtime.context.metrics.forget(**self._role_labels)
+            runtime.context.metrics.remove_gauges(**self._role_labels)
         self._role_labels = labels
 
     def start(self) -> None:
-        """Watch the other workers and the group, if the status page is served."""
+        """Start polling the consumer group and the coordinator, if the status page is served."""
         runtime = self._runtime
         if runtime.context.settings.http_address is None:
             return
         self._watching.append(asyncio.create_task(self._watch_workers()))
-        options = client_options(runtime.context.settings, GROUP_LOOK_TRY_S)
+        options = options_from_settings(runtime.context.settings, CLUSTER_POLL_TIMEOUT_S)
         if options is not None:
-            self._watching.append(asyncio.create_task(self._watch_group(options)))
+            self._watching.append(asyncio.create_task(self._watch_coordinator(options)))
 
     async def stop(self) -> None:
         for task in self._watching:
@@ -174,75 +184,87 @@ class StatusCollector(EndsWithEpoch):
         runtime = self._runtime
         while True:
             try:
-                group = await describe_group(runtime.clients.admin, runtime.app.conf.id, _EVERY_S)
-                await self._queries.look()
+                group = await describe_group(
+                    runtime.clients.admin, runtime.app.conf.id, _GROUP_POLL_S
+                )
+                await self._queries.refresh_directory()
             except OnceflowError as error:
-                self.crew = CrewRow(why=shortened(str(error)))
+                self.consumer_group = ConsumerGroupRow(why=redact_and_truncate(str(error)))
                 if isinstance(error, ConfigError):  # The brokers lack or deny the request.
-                    await asyncio.sleep(REFUSAL_S)
+                    await asyncio.sleep(DENIED_BACKOFF_S)
             else:
-                subscribed = runtime.context.subscribed
+                subscribed = runtime.context.subscribed_partitions
                 subscribed = {each for each in subscribed if not each.topic.endswith(LEADER_SUFFIX)}
                 urls = {at.name: at.url for at in self._queries.directory.workers.values()}
                 own = runtime.membership.assigned
-                self.crew = crew_of(
+                self.consumer_group = summarize_consumer_group(
                     group, subscribed, own, runtime.context.settings.worker_id, urls
                 )
-            await asyncio.sleep(_EVERY_S if self.crew.workers.count else _SOON_S)
+            await asyncio.sleep(
+                _GROUP_POLL_S if self.consumer_group.workers.count else _EMPTY_GROUP_POLL_S
+            )
 
-    async def _watch_group(self, options: ClientOptions) -> None:
-        from onceflow.coordinator.client import look  # noqa: PLC0415 - few name a group
+    async def _watch_coordinator(self, options: ClientOptions) -> None:
+        from onceflow.coordinator.client import fetch_cluster_view  # noqa: PLC0415 - rarely configured
 
-        scope = self._runtime.ledger.scope
+        scope = self._runtime.coordinator_reports.scope
         while True:
-            self.group = await look(options, "" if scope is None else scope.scope)
-            await asyncio.sleep(GROUP_LOOK_S)
+            self.coordinator_view = await fetch_cluster_view(
+                options, "" if scope is None else scope.scope
+            )
+            await asyncio.sleep(CLUSTER_POLL_INTERVAL_S)
 
-    def committed(self, ended: EpochEnded) -> None:
-        """Count what the epoch has sent, and note when its tasks were committed."""
+    def on_commit(self, ended: EpochEnded) -> None:
+        """Count the epoch's output records, and record the commit time of its tasks."""
         runtime = self._runtime
-        self.aborted(ended)
+        self.on_abort(ended)
         runtime.context.health.committed()
-        runtime.context.trouble.has_committed = True
+        runtime.context.transient_errors.has_committed = True
         for task in runtime.tasks.open:
-            runtime.context.metrics.update(catalogue.LAST_COMMIT, wall_ms() / 1000, task_name(task))
+            runtime.context.metrics.update(
+                catalogue.LAST_COMMIT, wall_ms() / 1000, format_task_name(task)
+            )
 
-    def aborted(self, ended: EpochEnded) -> None:
-        """Count what the epoch has sent."""
+    def on_abort(self, ended: EpochEnded) -> None:
+        """Count the epoch's output records."""
         del ended
-        for topic, records in self._runtime.sender.take_produced():
+        for topic, records in self._runtime.sender.take_produced_counts():
             self._runtime.context.metrics.update(catalogue.RECORDS_PRODUCED, records, topic)
             self._runtime.produced.add(topic)
 
-    def sample(self) -> None:
-        """Add the number of records that wait to the trend."""
-        lags = [lag for _, lag in self._lags()]
+    def sample_lag(self) -> None:
+        """Add the current total lag to the trend on the status page."""
+        lags = [lag for _, lag in self._iter_partition_lags()]
         known = [each[0] for each in lags if each is not None]
-        self._runtime.context.board.sample(sum(known), len(lags) - len(known))
+        self._runtime.context.status_board.sample_lag(sum(known), len(lags) - len(known))
 
     def measure(self) -> None:
         runtime = self._runtime
-        rows = sorted(self._partitions(), key=_worst_first)
-        runtime.context.board.draw(diagram_of(runtime))
-        runtime.context.board.publish(
+        rows = sorted(self._build_partition_rows(), key=_partition_sort_key)
+        runtime.context.status_board.set_topology(build_topology_diagram(runtime))
+        runtime.context.status_board.publish(
             WorkerFacts(
-                partitions=first_of(rows, PAGE_PARTITIONS_MAX),
+                partitions=truncate_rows(rows, PAGE_PARTITIONS_MAX),
                 held_partitions=sum(
                     row.state in {PartitionState.HELD, PartitionState.RETRYING} for row in rows
                 ),
                 offset_lag=sum(row.offset_lag or 0 for row in rows),
                 time_lag_s=max((row.time_lag_s or 0.0 for row in rows), default=0.0),
-                commit_for_s=round(self._commit_for_s(), 3),
-                commit_interval_s=round(runtime.epochs.pace.interval_s, 3),
+                commit_for_s=round(self._measure_commit_duration(), 3),
+                commit_interval_s=round(runtime.epochs.pacer.interval_s, 3),
                 unmeasured_partitions=sum(row.offset_lag is None for row in rows),
-                in_doubt=first_of([*self._own_in_doubt(), *self._recorded_in_doubt()]),
-                group=self._group(),
-                crew=self.crew,
+                in_doubt=truncate_rows(
+                    [*self._iter_local_in_doubt(), *self._iter_reported_in_doubt()]
+                ),
+                group=self._build_coordinator_row(),
+                crew=self.consumer_group,
             )
         )
 
-    def _commit_for_s(self) -> float:
-        """Return how long the present epoch has been committing, all its records being done."""
+    def _measure_commit_duration(self) -> float:
+        """Return how many seconds the current commit has taken. The time counts from when the
+        records in flight were finished.
+        """
         gate, now_s = self._runtime.gate, env.monotonic()
         if not gate.closed or not gate.is_drained():
             self._committing = None
@@ -252,34 +274,39 @@ class StatusCollector(EndsWithEpoch):
             self._committing = number, now_s
         return now_s - self._committing[1]
 
-    def _lags(self) -> Iterator[tuple[Input, tuple[int, float] | None]]:
-        """Yield the partitions that are shown, each with the records that wait and their age."""
+    def _iter_partition_lags(self) -> Iterator[tuple[InputPartition, tuple[int, float] | None]]:
+        """Yield each displayed partition with its lag in records and seconds, if known."""
         runtime = self._runtime
-        committed, inputs = runtime.inbox.machine.committed_offsets, runtime.inflow.inputs
+        committed, inputs = runtime.inbox.machine.committed_offsets, runtime.intake.inputs
         for partition in runtime.membership.assigned:
-            # Else it is just subscribed, or the leader topic.
+            # Skip the leader topic, and topics that were only just subscribed.
             if partition.topic in runtime.context.partition_counts and not partition.topic.endswith(
                 LEADER_SUFFIX
             ):
-                known = inputs.get(partition) or Input(partition)
-                yield known, waiting(known, committed.get(partition))
+                known = inputs.get(partition) or InputPartition(partition)
+                yield known, compute_lag(known, committed.get(partition))
 
-    def _partitions(self) -> Iterator[PartitionRow]:
+    def _build_partition_rows(self) -> Iterator[PartitionRow]:
         runtime = self._runtime
         committed = runtime.inbox.machine.committed_offsets
-        states = runtime.context.health.task_states()
-        clocks = {shown.partition: shown for shown in runtime.tasks.clocks.shown()}
-        for known, waits in self._lags():
+        states = runtime.context.health.get_task_states()
+        watermarks = {
+            status.partition: status
+            for status in runtime.tasks.watermarks.iter_watermark_statuses()
+        }
+        for known, waits in self._iter_partition_lags():
             partition = known.partition
             task = TaskId(runtime.context.partition_counts[partition.topic], partition.number)
-            state, why = self._state(known, states.get(task, TaskState.TAKING_OVER))
+            state, why = self._describe_partition_state(
+                known, states.get(task, TaskState.TAKING_OVER)
+            )
             at, end = committed.get(partition), known.end_offset
             lag, behind_s = waits or (None, None)
-            clock = clocks.get(partition)
+            watermark = watermarks.get(partition)
             yield PartitionRow(
                 topic=partition.topic,
                 partition=partition.number,
-                task=task_name(task),
+                task=format_task_name(task),
                 state=state,
                 why=why,
                 committed_offset=at,
@@ -287,18 +314,22 @@ class StatusCollector(EndsWithEpoch):
                 offset_lag=lag,
                 time_lag_s=None if behind_s is None else round(behind_s, 3),
                 event_time_unix_s=(
-                    self._event_time_s(partition, task) if clock is None else clock.clock_s
+                    self._latest_event_time_s(partition, task)
+                    if watermark is None
+                    else watermark.watermark_s
                 ),
-                event_time_waits_for="" if clock is None else clock.waits_for,
+                event_time_waits_for="" if watermark is None else watermark.waits_for,
             )
 
-    def _state(self, at: Input, of_task: TaskState) -> tuple[PartitionState, str]:
+    def _describe_partition_state(
+        self, at: InputPartition, of_task: TaskState
+    ) -> tuple[PartitionState, str]:
         """Return the state of a partition, and why it waits."""
-        if at.is_refused:
+        if at.is_held_by_sink:
             return PartitionState.HELD, "a sink is not accepting its rows"
         if at.retry is not None:
-            return PartitionState.RETRYING, _why_it_is_tried_again(at)
-        if at.held_by is HeldBy.SUSPECTS:
+            return PartitionState.RETRYING, _describe_retry(at)
+        if at.held_by is HoldReason.SUSPECTS:
             return (
                 PartitionState.RETRYING,
                 "a record failed; records are being retried one at a time",
@@ -309,87 +340,87 @@ class StatusCollector(EndsWithEpoch):
                 "waiting for the other partitions of its task to be assigned",
             )
         why = ""
-        if at.held_by is HeldBy.TABLES:
-            awaited = self._runtime.inflow.waits.awaited(at.partition)
+        if at.held_by is HoldReason.TABLES:
+            awaited = self._runtime.intake.waits.get_awaited_partitions(at.partition)
             names = ", ".join([f"{each.topic}[{each.number}]" for each in awaited])
             why = f"waiting for a table materialized from {names}"
-        elif at.held_by is HeldBy.PAUSED:
-            names = ", ".join(sorted(self._runtime.inflow.paused))
+        elif at.held_by is HoldReason.PAUSED:
+            names = ", ".join(sorted(self._runtime.intake.paused))
             return PartitionState.HELD, f"paused by 'onceflow agent pause': {names}"
-        elif at.held_by is HeldBy.SCHEMAS:
+        elif at.held_by is HoldReason.SCHEMAS:
             why = "its next record is waiting for its schema from the Schema Registry"
-        elif at.held_by is HeldBy.CALLS:
+        elif at.held_by is HoldReason.CALLS:
             why = "its next record is waiting for an async I/O call (ahead=)"
-        elif at.held_by is HeldBy.OTHER_VERSION:
-            role = self._runtime.context.succession.role
+        elif at.held_by is HoldReason.OTHER_VERSION:
+            role = self._runtime.context.upgrade.role
             why = (
                 f"blue/green upgrade with {role.other}: this version is {_ROLES[role.stage]} "
                 f"(role '{role.stage}')"
             )
-        return (PartitionState.RUNNING, why) if why else _OF_TASKS[of_task]
+        return (PartitionState.RUNNING, why) if why else _PARTITION_STATES[of_task]
 
-    def _event_time_s(self, partition: Partition, task: TaskId) -> float | None:
+    def _latest_event_time_s(self, partition: Partition, task: TaskId) -> float | None:
         """Return the latest event time in the task's windows, or else in the partition."""
         seen_s: list[float] = []
-        for source in self._runtime.state_registry.sources():
+        for source in self._runtime.state_registry.list_state_sources():
             part = source.parts.get(task.number)
             if source.partition_count == task.partition_count and part is not None:
                 seen_s.append(part.event_time_s or 0.0)
         latest_s = max(seen_s, default=0.0)
         if latest_s > 0:
             return latest_s
-        return self._runtime.inflow.progress.last_timestamp_s(partition)
+        return self._runtime.intake.progress.get_last_event_time_s(partition)
 
-    def _own_in_doubt(self) -> Iterator[InDoubtRow]:
+    def _iter_local_in_doubt(self) -> Iterator[InDoubtRow]:
         runtime, now_s = self._runtime, env.monotonic()
         for number, begun_s in sorted(runtime.epochs.two_phase.in_doubt.items()):
-            shown_id = f"{number}@{runtime.context.incarnation}"
+            txn_id = f"{number}@{runtime.context.incarnation}"
             yield InDoubtRow(
-                id=shown_id,
+                id=txn_id,
                 worker=runtime.context.settings.worker_id or runtime.context.incarnation,
                 is_own=True,
                 state="not ended",
                 age_s=round(now_s - begun_s, 3),
                 participants=runtime.participants.names,
-                command=f"onceflow txn show {shown_id} {self._reach()}".strip(),
+                command=f"onceflow txn show {txn_id} {self._format_coordinator_flags()}".strip(),
             )
 
-    def _recorded_in_doubt(self) -> Iterator[InDoubtRow]:
-        """Yield the register's transactions in doubt of other workers."""
-        if self.group is None or self._runtime.ledger.scope is None:
+    def _iter_reported_in_doubt(self) -> Iterator[InDoubtRow]:
+        """Yield the in-doubt transactions of other workers from the transaction log."""
+        if self.coordinator_view is None or self._runtime.coordinator_reports.scope is None:
             return
-        from onceflow.coordinator.client import recorded_row  # noqa: PLC0415 - see above
+        from onceflow.coordinator.client import build_in_doubt_row  # noqa: PLC0415 - see above
 
-        for row in self.group.in_doubt:
+        for row in self.coordinator_view.in_doubt:
             if row.transaction.incarnation != self._runtime.context.incarnation:
-                yield recorded_row(row, wall_ms(), self._reach())
+                yield build_in_doubt_row(row, wall_ms(), self._format_coordinator_flags())
 
-    def _reach(self) -> str:
+    def _format_coordinator_flags(self) -> str:
         """Return the command-line options that connect to the coordinator."""
         settings = self._runtime.context.settings
         if settings.coordinator is None:
             return ""
-        reach = f"--endpoints {settings.coordinator}"
+        flags = f"--endpoints {settings.coordinator}"
         if settings.coordinator_cluster != DEFAULT_CLUSTER:
-            reach += f" --cluster {settings.coordinator_cluster}"
-        return reach
+            flags += f" --cluster {settings.coordinator_cluster}"
+        return flags
 
-    def _group(self) -> GroupRow | None:
-        records, seen = self._runtime.ledger.records, self.group
-        if records is None or seen is None:
+    def _build_coordinator_row(self) -> CoordinatorClusterRow | None:
+        reporter, view = self._runtime.coordinator_reports.reporter, self.coordinator_view
+        if reporter is None or view is None:
             return None
-        return GroupRow(
+        return CoordinatorClusterRow(
             cluster=self._runtime.context.settings.coordinator_cluster,
-            is_connected=records.is_connected,
-            waiting=records.waiting,
-            lost=records.dropped + records.refused,
-            term=seen.term,
-            members=seen.members,
+            is_connected=reporter.is_connected,
+            waiting=reporter.waiting,
+            lost=reporter.dropped + reporter.rejected,
+            term=view.term,
+            members=view.members,
         )
 
 
-def _why_it_is_tried_again(at: Input) -> str:
-    """Return why a partition rests between two attempts."""
+def _describe_retry(at: InputPartition) -> str:
+    """Explain why a partition is backing off between two attempts."""
     if not at.failed or at.fails_since_ms is None:
         return "a record failed and will be retried after a backoff"
     (_, agent), tried = min(at.failed.items())
@@ -400,18 +431,18 @@ def _why_it_is_tried_again(at: Input) -> str:
     )
 
 
-def _worst_first(row: PartitionRow) -> tuple[bool, int, str, int]:
+def _partition_sort_key(row: PartitionRow) -> tuple[bool, int, str, int]:
     """Sort key: partitions that are not running first, then by lag, the longest first."""
     return row.state is PartitionState.RUNNING, -(row.offset_lag or 0), row.topic, row.partition
 
 
-def diagram_of(runtime: Parts) -> Diagram:
-    """Return the topics, agents, tables and sinks of an app, and the flow of records between them.
+def build_topology_diagram(runtime: Components) -> TopologyDiagram:
+    """Build the status page's diagram of an app's topics, agents, tables and sinks.
 
     Internal topics are left out, except repartition topics that an agent reads now.
     """
-    found = topology_of(runtime)
-    topology, joined = found.folded(), found.joined
+    found = describe_topology(runtime)
+    topology, joined = found.with_joins_collapsed(), found.joined
     own = {f"topic:{topic.name}": topic.roles[0] for topic in topology.topics if topic.is_own}
     ways = {(e.start, e.end) for e in topology.edges if e.start not in own and e.end not in own}
     read = {
@@ -425,26 +456,29 @@ def diagram_of(runtime: Parts) -> Diagram:
     read_now = {way for way in read_now if way[0] != way[1]}
     # A topic that an agent both writes and reads gets only the edge for reading.
     ways -= {(agent, topic) for topic, agent in read_now - ways}
-    # Sorted by agent, so that a cut diagram shows connected nodes.
+    # Sorted by agent, so that a truncated diagram shows connected nodes.
     edges = sorted(ways | read_now, key=lambda way: (min(way), way))
-    details = _details(topology, runtime.declarations.partition_counts)
+    details = _build_node_details(topology, runtime.topic_creator.partition_counts)
     parts = (each for each in details if not each.startswith("topic:"))
     nodes = list(dict.fromkeys(chain(*edges, parts)))
-    shown = dict.fromkeys(nodes[:PAGE_NODES_MAX])
+    visible = dict.fromkeys(nodes[:PAGE_NODES_MAX])
     labels = {f"sink:{sink.name}": sink.label for sink in topology.sinks}
-    return Diagram(
+    return TopologyDiagram(
         len(nodes),
-        tuple(_node(each, details.get(each, ""), labels.get(each, "")) for each in shown),
-        tuple(Edge(*way) for way in edges if shown.keys() >= {*way}),
+        tuple(
+            _build_diagram_node(each, details.get(each, ""), labels.get(each, ""))
+            for each in visible
+        ),
+        tuple(DiagramEdge(*way) for way in edges if visible.keys() >= {*way}),
     )
 
 
-def _node(node_id: str, detail: str, label: str) -> Node:
+def _build_diagram_node(node_id: str, detail: str, label: str) -> DiagramNode:
     kind, _, name = node_id.partition(":")
-    return Node(node_id, NodeKind(kind), name, detail, label)
+    return DiagramNode(node_id, NodeKind(kind), name, detail, label)
 
 
-def _details(topology: Topology, partition_counts: dict[str, int]) -> dict[str, str]:
+def _build_node_details(topology: Topology, partition_counts: dict[str, int]) -> dict[str, str]:
     """Return the text below the name of each node, by node id."""
     details = {
         f"agent:{each.name}": f"{each.concurrency} actors" if each.concurrency > 1 else ""

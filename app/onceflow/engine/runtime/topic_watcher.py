@@ -1,9 +1,9 @@
-"""Notices when people change the topics of an application while its workers run.
+"""Detects changes that operators make to an application's topics while its workers run.
 
-Somebody deletes a topic and makes it again, adds partitions, or lets Kafka delete or compact what
-is still needed. Kafka's client then goes on at its old offset, in a topic that has other records.
-So a worker looks at all of its topics: regularly, before it takes partitions over, and before it
-ends. One request asks for the topics, and a second one for the settings of its own ones.
+Someone may delete and recreate a topic, add partitions, or let Kafka delete or compact records that
+are still needed. Kafka's client would then continue at its old offset in a topic with different
+records. So a worker checks all of its topics: periodically, before a takeover, and before it exits.
+One request describes the topics, and a second one fetches the configs of the internal ones.
 """
 
 from __future__ import annotations
@@ -11,138 +11,135 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.topic_identity import KnownTopic
-from onceflow.engine.clients.concurrency import concurrently
-from onceflow.engine.clients.context import Context
-from onceflow.engine.delivery.outbox_sinks import check_config
-from onceflow.engine.stores.store_manager import check_changelogs
-from onceflow.engine.stores.topic_id_check import Pins
-from onceflow.engine.tables.global_table import changelogs_of
+from onceflow.engine.clients.concurrency import run_concurrently
+from onceflow.engine.clients.context import WorkerContext
+from onceflow.engine.delivery.outbox_sinks import check_outbox_topic_config
+from onceflow.engine.stores.store_manager import validate_changelog_configs
+from onceflow.engine.stores.topic_id_check import TopicIdGuard
+from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, TopologyError, Unreachable
 from onceflow.ids import NO_TOPIC_ID, Partition, is_same_topic
-from onceflow.kafka.features import ACCEPT_NO_TOPIC_IDS, NO_TOPIC_IDS, Feature
-from onceflow.limits import ADMIN_AGAIN_S, TOPICS_LAST_LOOK_S, TOPICS_LOOK_S
+from onceflow.kafka.features import ACCEPT_NO_TOPIC_IDS, NO_TOPIC_IDS, BrokerFeature
+from onceflow.limits import ADMIN_RETRY_S, TOPICS_CHECK_INTERVAL_S, TOPICS_FINAL_CHECK_S
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.clients.key_quoting import KeyForms
-    from onceflow.engine.clients.offset_backup import Positions
-    from onceflow.engine.runtime.app_id_conflict import OtherPrograms
-    from onceflow.engine.runtime.query_proof_partition import Witnesses
-    from onceflow.engine.stores.store_manager import Stores
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.key_quoting import KeyQuotingResolver
+    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
+    from onceflow.engine.runtime.query_proof_partition import ProbePartitionSelector
+    from onceflow.engine.stores.store_manager import StoreManager
     from onceflow.engine.tables.state_registry import StateRegistry
     from onceflow.kafka.admin import TopicDescription
 
 _Configs = Mapping[str, Mapping[str, str]]
 
-_ASKED_MAX = 30
-"""How often brokers are asked for topics that they do not know: one that has just started may not
-have heard of them."""
+_LOOKUP_ATTEMPTS = 30
+"""How often to look up topics that the brokers do not report: a broker that has just started may
+not know them yet.
+"""
 
 
-class TopicWatch:
-    """Looks at the topics that a worker reads, and at those of the application itself."""
+@dataclass(eq=False, kw_only=True)
+class TopicWatcher:
+    """Checks a worker's input topics and the application's internal topics for changes."""
 
-    def __init__(  # noqa: PLR0913 - one argument per collaborator
-        self,
-        *,
-        context: Context,
-        state_registry: StateRegistry,
-        clients: Clients,
-        positions: Positions,
-        stores: Stores,
-        other_programs: OtherPrograms,
-        witnesses: Witnesses,
-        key_forms: KeyForms,
-        pause: Callable[[frozenset[str]], None],
-        on_changelog_configs: Callable[[_Configs], None],
-    ) -> None:
-        self._context = context
-        self._state_registry = state_registry
-        self._clients = clients
-        self._positions = positions
-        self._stores = stores
-        self._other_programs = other_programs
-        self._witnesses = witnesses
-        self._key_forms = key_forms
-        self._pause = pause
-        self.on_changelog_configs = on_changelog_configs
-        """Called at each look, with the settings of the changelogs."""
-        self._pins: Pins | None = None
+    context: WorkerContext
+    state_registry: StateRegistry
+    clients: KafkaClients
+    offset_backup: OffsetBackup
+    stores: StoreManager
+    conflict_detector: AppIdConflictDetector
+    witnesses: ProbePartitionSelector
+    key_quoting: KeyQuotingResolver
+    pause: Callable[[frozenset[str]], None]
+    on_changelog_configs: Callable[[_Configs], None]
+    """Called with the configs of the changelogs at each check."""
+
+    def __post_init__(self) -> None:
+        self._pins: TopicIdGuard | None = None
         self._read: set[str] = set()
         self._outboxes: frozenset[str] = frozenset()
-        self._positions_id = ""
+        self._backup_topic_id = ""
         self._configs: _Configs = {}
-        self._looked_s = 0.0
-        self._looking: asyncio.Task[None] | None = None
+        self._checked_s = 0.0
+        self._running_check: asyncio.Task[None] | None = None
 
-    async def begin(self, read: Iterable[str], outboxes: Iterable[str]) -> None:
-        """Pin the topics that are read, outboxes and changelogs."""
+    async def pin_topic_ids(self, read: Iterable[str], outboxes: Iterable[str]) -> None:
+        """Record the identities of the input, outbox and changelog topics."""
         self._read.update(read)
         self._outboxes = frozenset(outboxes)
         if self._pins is None:
-            self._pins = Pins(self._stores.directory, self._context.app.conf.id)
-        await self.look(await self._clients.admin.cluster_id())
+            self._pins = TopicIdGuard(self.stores.directory, self.context.app.conf.id)
+        await self.check_all(await self.clients.admin.fetch_cluster_id())
 
     @property
     def _changelogs(self) -> set[str]:
-        return {str(source.changelog_topic_name) for source in self._state_registry.sources()}
+        return {
+            str(source.changelog_topic_name) for source in self.state_registry.list_state_sources()
+        }
 
-    async def look(self, cluster_id: str = "") -> None:
-        """Compare all topics with what they were, and the cluster if its id is given."""
+    async def check_all(self, cluster_id: str = "") -> None:
+        """Check that no topic has been recreated or changed since its id was recorded. If
+        ``cluster_id`` is given, also check that the cluster is the same.
+        """
         if self._pins is None:
             return
-        await concurrently(
+        await run_concurrently(
             self._check_topics(self._pins, cluster_id),
-            self._check_settings(),
-            self._read_notes(),
-            self._witnesses.repair(),
+            self._check_topic_configs(),
+            self._refresh_metadata(),
+            self.witnesses.repair_legacy_probe(),
         )
 
-    async def _check_topics(self, pins: Pins, cluster_id: str) -> None:
-        growth = self._context.growth
+    async def _check_topics(self, pins: TopicIdGuard, cluster_id: str) -> None:
+        rescale = self.context.rescale
         pinned = {*self._read, *self._outboxes, *self._changelogs}
-        own = {self._positions.topic} if self._positions.is_kept else set[str]()
-        found = await self._found(pinned | own)
-        self._require_ids(found)
+        own = {self.offset_backup.topic} if self.offset_backup.is_enabled else set[str]()
+        found = await self._describe_required_topics(pinned | own)
+        self._require_topic_ids(found)
         topics = {name: found[name] for name in pinned}
-        pins.check(cluster_id, topics, None if growth is None else growth.settled)
-        self._positions.topics = {
+        pins.check(cluster_id, topics, None if rescale is None else rescale.completed_topics)
+        self.offset_backup.topics = {
             name: KnownTopic(found[name].topic_id, found[name].partition_count)
-            for name in self._read | changelogs_of(self._state_registry)
+            for name in self._read | list_non_global_changelogs(self.state_registry)
         }
         for name in own:
-            self._check_positions(found[name])
+            self._check_offset_backup_id(found[name])
 
-    async def _read_notes(self) -> None:
-        """Find out which agents somebody has paused, and how typed keys are written."""
-        positions, notes = self._positions, Partition(self._positions.topic, 0)
-        if positions.is_kept:
-            if (await self._clients.admin.end_offsets([notes]))[notes] > positions.end:
-                await positions.read_ended_notes()
-            self._pause(positions.paused)
-            self._key_forms.look(positions.seen)
+    async def _refresh_metadata(self) -> None:
+        """Reload the paused agents and the format of typed keys from the offset backup topic."""
+        backup, partition = self.offset_backup, Partition(self.offset_backup.topic, 0)
+        if backup.is_enabled:
+            if (await self.clients.admin.fetch_end_offsets([partition]))[
+                partition
+            ] > backup.end_offset:
+                await backup.read_stable_metadata()
+            self.pause(backup.paused_agents)
+            self.key_quoting.load_format_from_metadata(backup.cached_records)
 
-    async def _found(self, names: set[str]) -> dict[str, TopicDescription]:
-        """Describe topics that have to exist."""
-        found = await self._clients.admin.topics(names)
-        for _ in range(_ASKED_MAX):
+    async def _describe_required_topics(self, names: set[str]) -> dict[str, TopicDescription]:
+        """Describe topics that must exist; raise `DataAtRisk` if one was deleted."""
+        found = await self.clients.admin.describe_topics(names)
+        for _ in range(_LOOKUP_ATTEMPTS):
             if found.keys() >= names:
                 return found
-            await asyncio.sleep(ADMIN_AGAIN_S)
-            found = await self._clients.admin.topics(names)
+            await asyncio.sleep(ADMIN_RETRY_S)
+            found = await self.clients.admin.describe_topics(names)
         missing = ", ".join(sorted(names - found.keys()))
         raise DataAtRisk(
-            f"The topic {missing} was deleted, but {self._context.app.conf.id} reads it or stores "
+            f"The topic {missing} was deleted, but {self.context.app.conf.id} reads it or stores "
             "state in it. Its records are no longer in Kafka, and this worker is stopping. Restore "
             "the topic with its records, or create it and reset the application with 'onceflow "
             "reset MODULE:APP --execute'. See app/docs/troubleshooting.md."
         )
 
-    def _require_ids(self, topics: Mapping[str, TopicDescription]) -> None:
-        """Refuse brokers without topic ids, unless the user accepts the risk.
+    def _require_topic_ids(self, topics: Mapping[str, TopicDescription]) -> None:
+        """Raise if the brokers have no topic ids, unless the user accepts the risk.
 
         Nothing else identifies a topic: retention may delete any record that could serve as a
         fingerprint, and the group's offsets expire, or are committed again by a running worker.
@@ -150,15 +147,15 @@ class TopicWatch:
         unidentified = [name for name, topic in topics.items() if topic.topic_id == NO_TOPIC_ID]
         if not unidentified:
             return
-        if self._context.settings.topic_ids == "required":
+        if self.context.settings.topic_ids == "required":
             raise ConfigError(
                 f"This worker is stopping, because {NO_TOPIC_IDS}: "
-                f"{Feature.TOPIC_IDS.consequence}. No data was lost. {ACCEPT_NO_TOPIC_IDS}"
+                f"{BrokerFeature.TOPIC_IDS.consequence}. No data was lost. {ACCEPT_NO_TOPIC_IDS}"
             )
-        self._clients.features.report_missing(Feature.TOPIC_IDS, unidentified, NO_TOPIC_IDS)
+        self.clients.features.report_missing(BrokerFeature.TOPIC_IDS, unidentified, NO_TOPIC_IDS)
 
-    def _check_positions(self, topic: TopicDescription) -> None:
-        known, self._positions_id = self._positions_id or topic.topic_id, topic.topic_id
+    def _check_offset_backup_id(self, topic: TopicDescription) -> None:
+        known, self._backup_topic_id = self._backup_topic_id or topic.topic_id, topic.topic_id
         if not is_same_topic(known, topic.topic_id):
             raise OnceflowError(
                 f"The topic {topic.name} was deleted and recreated while this worker was running. "
@@ -166,20 +163,20 @@ class TopicWatch:
                 "offsets after a week without workers. Restart the worker to rewrite the backup."
             )
 
-    async def _check_settings(self) -> None:
-        """Check the topics that the application keeps for itself, if their settings changed."""
-        between = self._read & self._context.repartition_topics
-        names = self._changelogs | self._outboxes | between
-        configs = await self._clients.features.topic_configs(names)
+    async def _check_topic_configs(self) -> None:
+        """Validate the configs of the internal topics, if they have changed."""
+        repartition_topics = self._read & self.context.repartition_topics
+        names = self._changelogs | self._outboxes | repartition_topics
+        configs = await self.clients.features.fetch_topic_configs(names)
         self.on_changelog_configs({n: configs[n] for n in self._changelogs & configs.keys()})
         if not configs or configs == self._configs:
             return
         self._configs = configs
-        servers = self._clients.config.bootstrap_servers
-        check_changelogs(self._state_registry.sources(), configs, servers)
+        servers = self.clients.config.bootstrap_servers
+        validate_changelog_configs(self.state_registry.list_state_sources(), configs, servers)
         for name in sorted(self._outboxes):
-            check_config(name, {**configs[name]})
-        for name in sorted(between):
+            check_outbox_topic_config(name, {**configs[name]})
+        for name in sorted(repartition_topics):
             if "compact" in configs[name].get("cleanup.policy", ""):
                 raise TopologyError(
                     f"The topic {name} is compacted, so Kafka could delete records before they are "
@@ -188,28 +185,28 @@ class TopicWatch:
                     f"{name} --add-config cleanup.policy=delete"
                 )
 
-    def measure(self, now_s: float) -> None:
-        """Look again if it is time for it; called about once a second."""
-        if self._looking is not None or now_s - self._looked_s < TOPICS_LOOK_S:
+    def schedule_check_if_due(self, now_s: float) -> None:
+        """Start a background check if one is due; called about once a second."""
+        if self._running_check is not None or now_s - self._checked_s < TOPICS_CHECK_INTERVAL_S:
             return
-        self._looked_s = now_s
-        self._looking = asyncio.ensure_future(self._look_again())
+        self._checked_s = now_s
+        self._running_check = asyncio.ensure_future(self._run_periodic_check())
 
-    async def _look_again(self) -> None:
+    async def _run_periodic_check(self) -> None:
         try:
-            await self.look()
-            await self._other_programs.look()
+            await self.check_all()
+            await self.conflict_detector.check_conflict()
         except OnceflowError as error:
-            if self._context.trouble.is_transient(error):
-                self._context.trouble.note(error)
+            if self.context.transient_errors.is_transient(error):
+                self.context.transient_errors.record(error)
             else:
-                self._context.fail(error)
+                self.context.fail(error)
         finally:
-            self._looking = None
+            self._running_check = None
 
-    async def look_last(self) -> None:
-        """Look before the worker ends, so that it does not end as if all was right."""
+    async def run_final_check(self) -> None:
+        """Check once more before the worker exits, so that it does not wrongly report success."""
         with suppress(TimeoutError, Unreachable):
-            async with asyncio.timeout(TOPICS_LAST_LOOK_S):
-                await self.look()
-                await self._other_programs.look(patience_s=0)
+            async with asyncio.timeout(TOPICS_FINAL_CHECK_S):
+                await self.check_all()
+                await self.conflict_detector.check_conflict(timeout_s=0)

@@ -1,4 +1,8 @@
-"""Describes the topics, agents, tables and sinks of an imported application, without Kafka."""
+"""Describes the topics, agents, tables and sinks of an imported application, without Kafka.
+
+The functions that build the description only read. They take `Components` as a whole, because the
+declarations are spread over the components.
+"""
 
 from __future__ import annotations
 
@@ -10,21 +14,22 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
 from onceflow.engine.clients.context import DeclaredJoin
-from onceflow.engine.clients.offset_backup import POSITIONS_PLAN
+from onceflow.engine.clients.offset_backup import OFFSET_BACKUP_PLAN
 from onceflow.engine.clients.topic_creation import (
-    DEAD_LETTERS,
+    DEAD_LETTER_PLAN,
     OUTBOX_CONFIG,
     PAIRS_SUFFIX,
     REPARTITION_CONFIG,
     REPARTITION_SUFFIX,
     ROWS_SUFFIX,
-    TopicPlan,
-    outbox_topic,
+    TopicCreationPlan,
+    outbox_topic_name,
 )
-from onceflow.engine.commit.replay_checkpointer import LAG, moments_plan
+from onceflow.engine.commit.replay_checkpointer import COMPACTION_LAG_CONFIG, plan_checkpoint_topic
+from onceflow.engine.tables.timers import DormantTimers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.ids import LEADER_SUFFIX
-from onceflow.kafka.offsets import Stability
+from onceflow.kafka.offsets import OffsetStability
 from onceflow.limits import ADMIN_ATTEMPT_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -32,7 +37,9 @@ from onceflow.state.restore import KeyLayout
 
 if TYPE_CHECKING:
     from onceflow.columns.aggregate_spec import AggregateSpec
-    from onceflow.engine.runtime.wiring import Parts
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.runtime.wiring import Components
     from onceflow.errors import NameRefused
 
 log = EventLogger(__name__)
@@ -46,9 +53,9 @@ class TopicRole(StrEnum):
     OUTBOX = "outbox"
     DEAD_LETTER = "dead_letter"
     POSITIONS = "positions"
-    """The application's positions, in case Kafka deletes the group's offsets."""
+    """The offset backup, in case Kafka deletes the group's offsets."""
     MOMENTS = "moments"
-    """What leads back to each moment, with the setting ``keep_past``."""
+    """The replay checkpoints, with the setting ``keep_past``."""
     LEADER = "leader"
     """Faust's leader topic: the worker with its only partition is the leader."""
     REPLAYED = "replayed"
@@ -75,7 +82,7 @@ OWN_ROLES = frozenset(
 
 
 class EdgeKind(StrEnum):
-    """Kind of a connection between two parts."""
+    """The kind of a connection between two nodes of the topology."""
 
     READS = "reads"
     SENDS = "sends"
@@ -86,7 +93,7 @@ class EdgeKind(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Edge:
+class TopologyEdge:
     """A connection in the direction of the records; both ends are written ``kind:name``."""
 
     start: str
@@ -120,8 +127,8 @@ class AgentNode:
 
 
 @dataclass(frozen=True, slots=True)
-class WindowShape:
-    """The windows of a table, deleted ``expires_s`` after their end; None: never."""
+class WindowDimensions:
+    """A table's window size and step, and its retention ``expires_s`` (None: forever)."""
 
     size_s: float
     step_s: float
@@ -147,7 +154,7 @@ class TableNode:
     changelog: str
     partitions: int
     is_log_of_operations: bool
-    windows: WindowShape | None
+    windows: WindowDimensions | None
     follows: tuple[str, ...] = ()
     history_s: float | None = None
 
@@ -156,7 +163,7 @@ class TableNode:
 class SinkNode:
     """A sink; ``kind`` is the name of its class, ``delivery`` is ``two_phase`` or ``outbox``.
 
-    People know it by ``label``, such as its table, and by the ``system`` with the database.
+    ``label``, such as its table, and ``system``, the database, identify it for display.
     """
 
     name: str
@@ -167,35 +174,37 @@ class SinkNode:
 
     @property
     def called(self) -> str:
-        """What people call it, such as ``totals (PostgreSQL shop)``."""
+        """The display name, such as ``totals (PostgreSQL shop)``."""
         return f"{self.label} ({self.system})"
 
 
 @dataclass(frozen=True, slots=True)
 class Topology:
-    """The parts of an application, sorted by name."""
+    """The topics, agents, tables, sinks and edges of an application, sorted by name."""
 
     app: str
     topics: tuple[TopicNode, ...]
     agents: tuple[AgentNode, ...]
     tables: tuple[TableNode, ...]
     sinks: tuple[SinkNode, ...]
-    edges: tuple[Edge, ...]
+    edges: tuple[TopologyEdge, ...]
     notes: tuple[str, ...]
     joins: tuple[DeclaredJoin, ...] = ()
 
     @property
     def joined(self) -> Mapping[str, str]:
-        """The node ``join:name`` of each part of a join."""
+        """Maps each internal node of a join to the join's node, ``join:name``."""
         parts = {part: f"join:{join.name}" for join in self.joins for part in join.parts}
         logs = (edge for edge in self.edges if edge.kind is EdgeKind.LOGS and edge.start in parts)
         return {**parts, **{edge.end: parts[edge.start] for edge in logs}}
 
-    def folded(self) -> Topology:
+    def with_joins_collapsed(self) -> Topology:
         """Return the topology as users see it: with each join as one node."""
         joined = self.joined
         ways = [
-            Edge(joined.get(edge.start, edge.start), joined.get(edge.end, edge.end), edge.kind)
+            TopologyEdge(
+                joined.get(edge.start, edge.start), joined.get(edge.end, edge.end), edge.kind
+            )
             for edge in self.edges
         ]
         return replace(
@@ -213,7 +222,7 @@ class Topology:
             edge.start.partition(":")[2] for edge in self.edges if edge.kind is EdgeKind.READS
         )
 
-    def sources_of(self, table: TableNode) -> frozenset[str]:
+    def get_table_source_topics(self, table: TableNode) -> frozenset[str]:
         """Return the names of the topics read by agents that use the table."""
         users = {edge.start for edge in self.edges if edge.end == f"table:{table.name}"}
         return frozenset(
@@ -223,8 +232,8 @@ class Topology:
         )
 
 
-def reached(starts: Iterable[str], edges: Collection[Edge]) -> frozenset[str]:
-    """Return the nodes (``kind:name``) that can be reached by these edges, with the starts."""
+def find_reachable_nodes(starts: Iterable[str], edges: Collection[TopologyEdge]) -> frozenset[str]:
+    """Return the ``starts`` and all nodes (``kind:name``) reachable from them."""
     found, waiting = set[str](), [*starts]
     while waiting:
         node = waiting.pop()
@@ -234,62 +243,70 @@ def reached(starts: Iterable[str], edges: Collection[Edge]) -> frozenset[str]:
     return frozenset(found)
 
 
-def topology_of(runtime: Parts) -> Topology:
-    return _Collector(runtime).result()
+def describe_topology(runtime: Components) -> Topology:
+    return _TopologyBuilder(runtime).build()
 
 
-def stream_topics(runtime: Parts, agent: Any) -> dict[str, int | None]:
-    """Return the topics of an agent's ``group_by`` calls, with their declared partition counts."""
-    app_id = f"{runtime.app.conf.id}-" if runtime.context.has_twin else ""
+def get_group_by_topics(runtime: Components, agent: Any) -> dict[str, int | None]:
+    """Return the declared partition count of each repartition topic of an agent."""
+    app_id = f"{runtime.app.conf.id}-" if runtime.context.has_other_version else ""
     return {
         ("" if agent.channel.has_prefix else f"{app_id}{agent.name}-")
         + f"{source}-{grouping.name}{REPARTITION_SUFFIX}": grouping.partitions
-        for grouping in agent.mentioned.groupings
-        for source in runtime.graph.connections(agent).reads
+        for grouping in agent.referenced_objects.groupings
+        for source in runtime.graph.get_connections(agent).reads
     }
 
 
 _OPERATIONS = frozenset({KeyLayout.SETS, KeyLayout.WINDOWED_SETS})
 
 
-class _Collector:
-    """Collects the parts of one application."""
+class _TopologyBuilder:
+    """Builds the `Topology` of one application."""
 
-    def __init__(self, runtime: Parts) -> None:
+    def __init__(self, runtime: Components) -> None:
         self._runtime = runtime
         self._app: Any = runtime.app
-        self._sources = runtime.state_registry.sources()
+        self._sources = runtime.state_registry.list_state_sources()
         self._roles: dict[str, set[TopicRole]] = {}
-        self._plans: dict[str, TopicPlan] = {}
-        self._edges: set[Edge] = set()
+        self._plans: dict[str, TopicCreationPlan] = {}
+        self._edges: set[TopologyEdge] = set()
         self._notes: list[str] = []
         self._sinks: dict[str, SinkNode] = {}
 
-    def result(self) -> Topology:
-        sources = self._runtime.graph.sources_of_tables()
-        self._runtime.declarations.follow_tables(self._sources, sources)
-        tables = [self._table(source) for source in self._sources]
-        agents = [self._agent(agent) for agent in self._app.agents.values()]
-        self._outboxes()
+    def build(self) -> Topology:
+        sources = self._runtime.graph.map_table_sources()
+        self._runtime.topic_creator.infer_partition_counts(self._sources, sources)
+        tables = [self._add_table(source) for source in self._sources]
+        agents = [self._add_agent(agent) for agent in self._app.agents.values()]
+        self._add_outbox_topics()
         dead_letters = self._runtime.context.dead_letter_topic
-        self._topic(dead_letters, TopicRole.DEAD_LETTER, DEAD_LETTERS)
-        self._topic(self._runtime.positions.topic, TopicRole.POSITIONS, POSITIONS_PLAN)
+        self._add_topic(dead_letters, TopicRole.DEAD_LETTER, DEAD_LETTER_PLAN)
+        self._add_topic(self._runtime.offset_backup.topic, TopicRole.POSITIONS, OFFSET_BACKUP_PLAN)
         if keep_ms := self._runtime.context.settings.keep_past_ms:
-            self._topic(self._runtime.moments.topic, TopicRole.MOMENTS, moments_plan(keep_ms))
+            self._add_topic(
+                self._runtime.replay_checkpointer.topic,
+                TopicRole.MOMENTS,
+                plan_checkpoint_topic(keep_ms),
+            )
         if not self._app.conf.topic_disable_leader:
             leader_topic = f"{self._app.conf.id}{LEADER_SUFFIX}"
-            self._topic(leader_topic, TopicRole.LEADER, TopicPlan(1, None, {}, is_internal=True))
+            self._add_topic(
+                leader_topic, TopicRole.LEADER, TopicCreationPlan(1, None, {}, is_internal=True)
+            )
         for name in self._runtime.context.repartition_topics:
-            self._topic(name, TopicRole.REPARTITION)
+            self._add_topic(name, TopicRole.REPARTITION)
         for join in self._runtime.state_registry.table_joins:
             for table in (join.left, join.right):
-                self._edges.add(Edge(f"table:{table.name}", f"topic:{join.pairs}", EdgeKind.SENDS))
-        for name, plan in self._runtime.declarations.plans.items():
+                self._edges.add(
+                    TopologyEdge(f"table:{table.name}", f"topic:{join.pairs}", EdgeKind.SENDS)
+                )
+        for name, plan in self._runtime.topic_creator.plans.items():
             self._plans.setdefault(name, plan)
             self._roles.setdefault(name, {TopicRole.NAMED})
         return Topology(
             self._app.conf.id,
-            tuple(self._node(name) for name in sorted(self._roles)),
+            tuple(self._build_topic_node(name) for name in sorted(self._roles)),
             tuple(sorted(agents, key=lambda each: each.name)),
             tuple(sorted(tables, key=lambda each: each.name)),
             tuple(self._sinks[name] for name in sorted(self._sinks)),
@@ -298,14 +315,14 @@ class _Collector:
             tuple(sorted(self._runtime.context.joins)),
         )
 
-    def _topic(self, name: str, role: TopicRole, plan: TopicPlan | None = None) -> str:
+    def _add_topic(self, name: str, role: TopicRole, plan: TopicCreationPlan | None = None) -> str:
         self._roles.setdefault(name, set()).add(role)
         if plan is not None:
             self._plans[name] = plan
         return f"topic:{name}"
 
-    def _node(self, name: str) -> TopicNode:
-        plan = self._plans.get(name) or self._runtime.declarations.plans.get(name)
+    def _build_topic_node(self, name: str) -> TopicNode:
+        plan = self._plans.get(name) or self._runtime.topic_creator.plans.get(name)
         roles, config = self._roles[name], dict(plan.config) if plan else {}
         keep_ms = self._runtime.context.settings.keep_past_ms
         if (
@@ -313,128 +330,140 @@ class _Collector:
             and TopicRole.CHANGELOG in roles
             and "compact" in config.get("cleanup.policy", "")
         ):
-            config[LAG] = str(max(keep_ms, int(config.get(LAG, 0))))
+            config[COMPACTION_LAG_CONFIG] = str(
+                max(keep_ms, int(config.get(COMPACTION_LAG_CONFIG, 0)))
+            )
         return TopicNode(
             name,
             tuple(role for role in TopicRole if role in roles),
-            (plan and plan.partitions) or self._runtime.declarations.partitions(name),
-            self._runtime.declarations.replication_factor(plan.replicas if plan else None),
+            (plan and plan.partitions) or self._runtime.topic_creator.planned_partition_count(name),
+            self._runtime.topic_creator.replication_factor(plan.replicas if plan else None),
             config,
         )
 
-    def _table(self, source: Any) -> TableNode:
+    def _add_table(self, source: Any) -> TableNode:
         changelog = str(source.changelog_topic_name)
-        end = self._topic(changelog, TopicRole.CHANGELOG)
-        self._edges.add(Edge(f"table:{source.name}", end, EdgeKind.LOGS))
+        end = self._add_topic(changelog, TopicRole.CHANGELOG)
+        self._edges.add(TopologyEdge(f"table:{source.name}", end, EdgeKind.LOGS))
         is_aggregate = source in self._runtime.state_registry.aggregates
-        for name in self._runtime.graph.sent_by(source):
+        for name in self._runtime.graph.get_output_topics(source):
             start = f"table:{source.name}"
-            self._edges.add(Edge(start, self._topic(name, TopicRole.OUTPUT), EdgeKind.SENDS))
+            self._edges.add(
+                TopologyEdge(start, self._add_topic(name, TopicRole.OUTPUT), EdgeKind.SENDS)
+            )
+        windows = (
+            _get_aggregate_windows(source.spec) if is_aggregate else _get_table_windows(source)
+        )
         return TableNode(
             str(source.name),
-            type(source).__name__,
+            # The kind is part of the JSON output, so it keeps the earlier name of this class.
+            "RestingTimers" if isinstance(source, DormantTimers) else type(source).__name__,
             changelog,
             source.partition_count,
             source.layout in _OPERATIONS,
-            _windows_of_aggregate(source.spec) if is_aggregate else _windows_of(source),
-            () if is_aggregate else tuple(sorted(source.followed)),
+            windows,
+            () if is_aggregate else tuple(sorted(source.materialized_topics)),
             source.history.grace_ms / 1000 if isinstance(source, VersionedTable) else None,
         )
 
-    def _agent(self, agent: Any) -> AgentNode:
+    def _add_agent(self, agent: Any) -> AgentNode:
         node = f"agent:{agent.name}"
-        connections = self._runtime.graph.connections(agent)
+        connections = self._runtime.graph.get_connections(agent)
         for name in connections.reads:
-            self._edges.add(Edge(self._topic(name, TopicRole.SOURCE), node, EdgeKind.READS))
+            self._edges.add(
+                TopologyEdge(self._add_topic(name, TopicRole.SOURCE), node, EdgeKind.READS)
+            )
         for sink in (*agent.participants, *agent.outbox_sinks):
             delivery = "two_phase" if sink in agent.participants else "outbox"
             kind = type(sink).__name__
             label, system = sink.label or sink.name, sink.system or kind
             self._sinks[sink.name] = SinkNode(sink.name, kind, delivery, label, system)
-            self._edges.add(Edge(node, f"sink:{sink.name}", EdgeKind.YIELDS))
+            self._edges.add(TopologyEdge(node, f"sink:{sink.name}", EdgeKind.YIELDS))
         for table in connections.tables:
-            self._edges.add(Edge(node, f"table:{table.name}", EdgeKind.USES))
+            self._edges.add(TopologyEdge(node, f"table:{table.name}", EdgeKind.USES))
         for name in connections.sends:
-            self._edges.add(Edge(node, self._topic(name, TopicRole.OUTPUT), EdgeKind.SENDS))
-        self._repartitions(node, agent)
+            self._edges.add(
+                TopologyEdge(node, self._add_topic(name, TopicRole.OUTPUT), EdgeKind.SENDS)
+            )
+        self._add_repartition_topics(node, agent)
         return AgentNode(
             str(agent.name),
             int(agent.concurrency or 1),
             (agent.policy or self._runtime.context.settings.on_error).value,
         )
 
-    def _repartitions(self, node: str, agent: Any) -> None:
+    def _add_repartition_topics(self, node: str, agent: Any) -> None:
         """Add the repartition topics of an agent's ``group_by`` calls."""
-        if agent.mentioned.has_unknown_groups:
+        if agent.referenced_objects.has_unknown_groups:
             self._notes.append(
                 f"agent {agent.name}: the name of a group_by() repartition topic is known only at "
                 "run time"
             )
-        for name, partitions in stream_topics(self._runtime, agent).items():
-            plan = TopicPlan(partitions, None, REPARTITION_CONFIG, is_internal=True)
-            topic = self._topic(name, TopicRole.REPARTITION, plan)
-            self._edges.add(Edge(node, topic, EdgeKind.REPARTITIONS))
-            self._edges.add(Edge(topic, node, EdgeKind.READS))
+        for name, partitions in get_group_by_topics(self._runtime, agent).items():
+            plan = TopicCreationPlan(partitions, None, REPARTITION_CONFIG, is_internal=True)
+            topic = self._add_topic(name, TopicRole.REPARTITION, plan)
+            self._edges.add(TopologyEdge(node, topic, EdgeKind.REPARTITIONS))
+            self._edges.add(TopologyEdge(topic, node, EdgeKind.READS))
 
-    def _outboxes(self) -> None:
+    def _add_outbox_topics(self) -> None:
         """Add the topics between agents and their outbox sinks."""
         for sink in [each for each in self._sinks.values() if each.delivery == "outbox"]:
             agents = {edge.start for edge in self._edges if edge.end == f"sink:{sink.name}"}
             counts = [
-                self._node(edge.start.partition(":")[2]).partitions
+                self._build_topic_node(edge.start.partition(":")[2]).partitions
                 for edge in self._edges
                 if edge.kind is EdgeKind.READS and edge.end in agents
             ]
-            plan = TopicPlan(max(counts), None, OUTBOX_CONFIG, is_internal=True)
-            name = outbox_topic(self._app.conf.id, sink.name)
-            topic = self._topic(name, TopicRole.OUTBOX, plan)
+            plan = TopicCreationPlan(max(counts), None, OUTBOX_CONFIG, is_internal=True)
+            name = outbox_topic_name(self._app.conf.id, sink.name)
+            topic = self._add_topic(name, TopicRole.OUTBOX, plan)
             for agent in agents:
-                self._edges.add(Edge(agent, topic, EdgeKind.SENDS))
-            self._edges.add(Edge(topic, f"sink:{sink.name}", EdgeKind.YIELDS))
+                self._edges.add(TopologyEdge(agent, topic, EdgeKind.SENDS))
+            self._edges.add(TopologyEdge(topic, f"sink:{sink.name}", EdgeKind.YIELDS))
 
 
-def _windows_of_aggregate(spec: AggregateSpec) -> WindowShape | None:
+def _get_aggregate_windows(spec: AggregateSpec) -> WindowDimensions | None:
     if spec.gap_ms is not None:
-        return None  # as of a table with sessions
-    kept_ms = spec.expires_ms if spec.grace_ms is None else spec.grace_ms
-    expires_s = None if kept_ms is None else kept_ms / 1000
-    return WindowShape(spec.size_ms / 1000, spec.step_ms / 1000, expires_s)
+        return None  # as for a table with session windows
+    retention_ms = spec.expires_ms if spec.grace_ms is None else spec.grace_ms
+    expires_s = None if retention_ms is None else retention_ms / 1000
+    return WindowDimensions(spec.size_ms / 1000, spec.step_ms / 1000, expires_s)
 
 
-def _windows_of(table: Any) -> WindowShape | None:
+def _get_table_windows(table: Any) -> WindowDimensions | None:
     window = table.window
     if window is None:
         return None
-    kept_s = window.expires if table.grace is None else table.grace.grace_ms / 1000
-    expires_s = None if kept_s is None else float(kept_s)
-    return WindowShape(float(window.size), float(window.step), expires_s)
+    retention_s = window.expires if table.grace is None else table.grace.grace_ms / 1000
+    expires_s = None if retention_s is None else float(retention_s)
+    return WindowDimensions(float(window.size), float(window.step), expires_s)
 
 
-async def warn_of_left(runtime: Parts) -> None:
-    """Log the topics within the application that have unread records, and no reader.
+async def warn_of_orphaned_records(context: WorkerContext, clients: KafkaClients) -> None:
+    """Log the internal topics that have unread records but no reader.
 
     `group_by()` and joins send records through topics that are named after them and their agents.
     An agent without a topic has one of its own name. If such a name was changed or removed, the
     records that an earlier program sent there stay unread.
     """
-    clients, own = runtime.clients, f"{runtime.app.conf.id}-"
+    own = f"{context.app.conf.id}-"
     others = {
         partition
-        for partition in await clients.admin.partitions()
-        if partition.topic not in runtime.context.partition_counts
-        and is_within(partition.topic, own)
+        for partition in await clients.admin.list_partitions()
+        if partition.topic not in context.partition_counts
+        and may_be_internal_topic(partition.topic, own)
     }
     if not others:
         return
     # Topics of other applications have no offset of this group.
-    committed = await clients.read_offsets(others, Stability.LATEST)
+    committed = await clients.read_offsets(others, OffsetStability.LATEST)
     positions = {each: int(at.offset) for each, at in committed.items() if at.offset is not None}
     if not positions:
         return
     ends = await clients.admin.last_stable_offsets(positions)
     behind = {each: at for each, at in positions.items() if at < ends[each]}
     # Perhaps only the control records that end transactions are left.
-    find = clients.makers.next_timestamps
+    find = clients.factories.next_timestamps
     waiting = await asyncio.to_thread(find, clients.config, behind, ADMIN_ATTEMPT_S)
     left: Counter[str] = Counter()
     for partition, next_ms in waiting.items():
@@ -453,8 +482,8 @@ async def warn_of_left(runtime: Parts) -> None:
         )
 
 
-def is_within(topic: str, own: str) -> bool:
-    """Return whether a topic may lie between parts of an application."""
+def may_be_internal_topic(topic: str, own: str) -> bool:
+    """Return whether a topic's name suggests an internal topic; ``own`` is the app's prefix."""
     if topic.endswith(REPARTITION_SUFFIX):
         return True
     # The names of agents begin with their module.
@@ -462,21 +491,27 @@ def is_within(topic: str, own: str) -> bool:
     return topic.startswith(own) and (is_between or "." in topic[len(own) :])
 
 
-def without_reader(runtime: Parts, topics: Iterable[str]) -> frozenset[str]:
-    """Return those of the topics that lie within an application, and that no part of it reads."""
-    topology, own = topology_of(runtime), f"{runtime.app.conf.id}-"
+def find_orphaned_topics(runtime: Components, topics: Iterable[str]) -> frozenset[str]:
+    """Return the internal topics among ``topics`` that the application does not read."""
+    topology, own = describe_topology(runtime), f"{runtime.app.conf.id}-"
     if topology.notes:  # some topics are known only when agents run
         return frozenset()
-    return frozenset([each for each in topics if is_within(each, own)]) - topology.read_topics
+    return (
+        frozenset([each for each in topics if may_be_internal_topic(each, own)])
+        - topology.read_topics
+    )
 
 
-def standing_still(runtime: Parts, impossible: Mapping[str, NameRefused]) -> frozenset[str]:
-    """Return the topics of agents that stand still, because a topic that they need cannot exist.
+def find_blocked_input_topics(
+    runtime: Components, impossible: Mapping[str, NameRefused]
+) -> frozenset[str]:
+    """Return the input topics of agents that cannot run. An agent cannot run if it needs a topic
+    with an invalid name.
 
     Raises:
-        NameRefused: tables or joins need it as well, or follow those topics.
+        NameRefused: a table or join needs the invalid topic, or is materialized from such an input.
     """
-    edges, unread = topology_of(runtime).folded().edges, frozenset[str]()
+    edges, unread = describe_topology(runtime).with_joins_collapsed().edges, frozenset[str]()
     for name, error in impossible.items():
         node = f"topic:{name}"
         users = {edge.start for edge in edges if edge.end == node}
@@ -487,7 +522,7 @@ def standing_still(runtime: Parts, impossible: Mapping[str, NameRefused]) -> fro
             if edge.kind is EdgeKind.READS and edge.end in users
         )
         is_for_agents = all(user.startswith("agent:") for user in users)
-        if not is_for_agents or topics & runtime.state_registry.followed:
+        if not is_for_agents or topics & runtime.state_registry.materialized_topics:
             raise error
         log.error(
             LogEvent.TOPIC_MISSING,

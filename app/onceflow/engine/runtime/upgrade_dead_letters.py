@@ -1,6 +1,4 @@
-"""Reads the dead letters of all versions of an application; `clients.upgrade_lineage` has the
-rules.
-"""
+"""Reads the dead letters of all versions; see `clients.upgrade_lineage` for the rules."""
 
 from __future__ import annotations
 
@@ -11,182 +9,205 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from onceflow.decisions.commit.marker import KeptPosition
-from onceflow.engine.clients.context import Context, dead_letter_topic, positions_topic
-from onceflow.engine.clients.offset_backup import fold_positions
+from onceflow.decisions.commit.marker import OffsetBackupRecord
+from onceflow.engine.clients.context import (
+    WorkerContext,
+    dead_letter_topic_name,
+    offset_backup_topic_name,
+)
+from onceflow.engine.clients.offset_backup import apply_backup_records
 from onceflow.engine.clients.upgrade_lineage import (
     AgentNames,
-    Failure,
-    ObsoleteLetters,
-    bequest_in,
-    failures_in,
-    former_versions_in,
+    DeadLetterLocation,
+    ObsoleteDeadLetters,
+    find_former_versions,
+    iter_retired_dead_letters,
+    select_inheritable_records,
 )
-from onceflow.engine.clients.upgrade_metadata import Notes, manifest_in
-from onceflow.engine.clients.upgrade_role import Succession, begun_in
-from onceflow.engine.failures.dead_letters import failures_of
+from onceflow.engine.clients.upgrade_metadata import MetadataRecords, find_manifest
+from onceflow.engine.clients.upgrade_role import UpgradeState, find_version_info
+from onceflow.engine.failures.dead_letters import iter_agent_dead_letters
 from onceflow.ids import Partition
-from onceflow.kafka.changelog_reader import LOG_START, poll_on
-from onceflow.kafka.records import Run
+from onceflow.kafka.changelog_reader import LOG_START, poll_until_end
+from onceflow.kafka.records import RecordRun
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.clients.kafka_clients import KafkaClients
 
-NotesReader: TypeAlias = Callable[[str], Awaitable[Notes]]
-"""Returns the offset backup topic of a version; empty if it does not exist."""
+MetadataReader: TypeAlias = Callable[[str], Awaitable[MetadataRecords]]
+"""A function that reads a version's metadata records; empty if its topic is missing."""
 
 
-class Relative(NamedTuple):
-    """A version of the lineage; its ``notes`` are empty if its topics were deleted."""
+class LineageVersion(NamedTuple):
+    """An application version that is or was active. ``metadata`` is empty if the version's topics
+    were deleted.
+    """
 
     agents: AgentNames
-    notes: Notes
+    metadata: MetadataRecords
 
 
-async def _notes_of(clients: Clients, version: str) -> Notes:
-    topic, notes = positions_topic(version), dict[Partition, KeptPosition]()
-    if topic in await clients.admin.topics([topic]):
+async def _read_version_metadata(clients: KafkaClients, version: str) -> MetadataRecords:
+    topic, metadata = offset_backup_topic_name(version), dict[Partition, OffsetBackupRecord]()
+    if topic in await clients.admin.describe_topics([topic]):
         start = {Partition(topic, 0): LOG_START}
-        await asyncio.to_thread(_read, clients, start, lambda run: fold_positions(notes, run))
-    return notes
+        await asyncio.to_thread(
+            _read_to_end, clients, start, lambda run: apply_backup_records(metadata, run)
+        )
+    return metadata
 
 
-def _read(
-    clients: Clients, starts: Mapping[Partition, int], take: Callable[[Run], None]
+def _read_to_end(
+    clients: KafkaClients, starts: Mapping[Partition, int], take: Callable[[RecordRun], None]
 ) -> dict[Partition, int]:
     """Read partitions to their ends, and return the positions there. Blocks."""
     with closing(clients.open_reader(starts)) as reader:
-        for run in chain.from_iterable(poll_on(reader)):
+        for run in chain.from_iterable(poll_until_end(reader)):
             take(run)
         return {each: reader.position(each) for each in starts}
 
 
-def former_versions_of(notes: Notes) -> dict[str, AgentNames]:
-    """Return the versions that were active before the one with these notes, as far as it knows."""
-    begun, former = begun_in(notes), former_versions_in(notes)
-    if begun.after:  # Release c43723ae records only the direct predecessor.
-        former.setdefault(begun.after, {old: new for new, old in begun.renamed.items()})
+def get_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
+    """Return the formerly active versions according to a version's metadata records."""
+    info, former = find_version_info(metadata), find_former_versions(metadata)
+    if info.after:  # Release c43723ae records only the direct predecessor.
+        former.setdefault(info.after, {old: new for new, old in info.renamed.items()})
     return former
 
 
-def recall_lineage(context: Context, notes: Notes) -> None:
-    """Take in the application's own offset backup topic, before a role from it takes effect."""
-    app, lineage = context.app, context.succession.lineage
-    lineage.identify(str(app.conf.id), app.agents, notes)
-    lineage.learn(former_versions_of(notes) | lineage.former)
+def load_lineage(context: WorkerContext, metadata: MetadataRecords) -> None:
+    """Load the list of formerly active versions from this version's metadata records. Call it
+    before the role in those records takes effect.
+    """
+    app, lineage = context.app, context.upgrade.lineage
+    lineage.set_identity(str(app.conf.id), app.agents, metadata)
+    lineage.add_former_versions(get_former_versions(metadata) | lineage.former)
 
 
-async def lineage_of(
-    read: NotesReader, version: str, notes: Notes, renamed: AgentNames
-) -> dict[str, Relative]:
+async def read_version_lineage(
+    read: MetadataReader, version: str, metadata: MetadataRecords, renamed: AgentNames
+) -> dict[str, LineageVersion]:
     """Return a version and all that were active before it, the most recent ones first.
 
-    ``renamed`` has the names to report for those of its agents that the caller names otherwise.
+    ``renamed`` maps that version's agent names to the caller's, where they differ.
     """
-    found = {version: Relative(_with_all_agents(renamed, notes), notes)}
+    found = {version: LineageVersion(_add_unrenamed_agents(renamed, metadata), metadata)}
     waiting = [version]
     while waiting:
         later = found[waiting.pop(0)]
-        begun, former = begun_in(later.notes), former_versions_of(later.notes)
+        info, former = find_version_info(later.metadata), get_former_versions(later.metadata)
         for name in [each for each in former if each not in found]:
             agents = {old: later.agents.get(new, new) for old, new in former[name].items()}
-            if not agents.keys() - begun.renamed.values():  # Its other agents are unknown.
+            if not agents.keys() - info.renamed.values():  # Its other agents are unknown.
                 agents = {old: new for old, new in later.agents.items() if old != new} | agents
-            found[name] = Relative(agents, await read(name))
+            found[name] = LineageVersion(agents, await read(name))
             waiting.append(name)
     return found
 
 
-def _with_all_agents(renamed: AgentNames, notes: Notes) -> AgentNames:
-    manifest = manifest_in(notes)
+def _add_unrenamed_agents(renamed: AgentNames, metadata: MetadataRecords) -> AgentNames:
+    manifest = find_manifest(metadata)
     agents = () if manifest is None else manifest.agents
     return {**{name: name for name in agents}, **renamed}
 
 
 class DeadLetterReader:
-    """Reads the dead-letter queue of one version; each call continues where the last one ended."""
+    """Reads the dead-letter queue of one version incrementally."""
 
-    def __init__(self, clients: Clients, version: str) -> None:
+    def __init__(self, clients: KafkaClients, version: str) -> None:
         self.version = version
         self._clients = clients
         self._queue_id = ""
         self._positions: Mapping[Partition, int] = {}
 
-    async def read_on(self) -> list[Failure]:
+    async def read_new_dead_letters(self) -> list[DeadLetterLocation]:
         """Return the new dead letters of agents; none if the queue does not exist."""
-        admin, name = self._clients.admin, dead_letter_topic(self.version)
-        topic = (await admin.topics([name])).get(name)
+        admin, name = self._clients.admin, dead_letter_topic_name(self.version)
+        topic = (await admin.describe_topics([name])).get(name)
         if topic is None:
             return []
         known = self._positions if topic.topic_id == self._queue_id else {}
         partitions = [Partition(name, number) for number in range(topic.partition_count)]
         starts = {each: known.get(each, LOG_START) for each in partitions}
-        found: list[Failure] = []
+        found: list[DeadLetterLocation] = []
 
-        def take(run: Run) -> None:
-            found.extend(failures_of(self.version, topic.topic_id, run))
+        def take(run: RecordRun) -> None:
+            found.extend(iter_agent_dead_letters(self.version, topic.topic_id, run))
 
-        if await admin.end_offsets(starts) != starts:
-            self._positions = await asyncio.to_thread(_read, self._clients, starts, take)
+        if await admin.fetch_end_offsets(starts) != starts:
+            self._positions = await asyncio.to_thread(_read_to_end, self._clients, starts, take)
             self._queue_id = topic.topic_id
         return sorted(found, key=lambda each: each.place)
 
 
-class LeftOutRecords:
-    """Keeps `Succession.left_out` of a standby current."""
+class SkippedRecordTracker:
+    """Tracks the records that active versions dead-lettered, which a standby must skip. The result
+    is stored in `UpgradeState.left_out`.
+    """
 
-    def __init__(self, clients: Clients, succession: Succession) -> None:
+    def __init__(self, clients: KafkaClients, upgrade: UpgradeState) -> None:
         self._clients = clients
-        self._succession = succession
+        self._upgrade = upgrade
         self._active: DeadLetterReader | None = None
         self._loaded: object = None
-        """What the active version had published of its lineage when that was read."""
-        self._failures: list[Failure] = []
-        self._inherited: Notes = {}
-        """The lasting notes of the versions that are not active; these do not change."""
-        self._lasting: Notes | None = None
-        """The lasting notes of all versions, as `Succession.left_out` reflects them."""
+        """The version history that the active version had published when it was last read."""
+        self._failures: list[DeadLetterLocation] = []
+        self._inherited: MetadataRecords = {}
+        """The permanent metadata records of the inactive versions; these do not change."""
+        self._permanent_records: MetadataRecords | None = None
+        """The metadata records from which `UpgradeState.left_out` was last computed. Only records
+        that outlive their version are included.
+        """
 
-    async def refresh(self, other: str, other_notes: Notes) -> None:
-        """Read the new dead letters of the active version, and at first those of its lineage.
+    async def refresh(self, other: str, other_metadata: MetadataRecords) -> None:
+        """Read the active version's new dead letters; initially also its predecessors'.
 
-        Call it after reading that version's offsets, and after setting `Succession.names`.
+        Call it after reading that version's offsets, and after setting `UpgradeState.names`.
 
         Raises:
             Unreachable: Kafka does not answer; the next call repeats the work.
         """
-        agents = _with_all_agents(self._succession.names, other_notes)
-        loaded = other, agents, former_versions_of(other_notes)
+        agents = _add_unrenamed_agents(self._upgrade.names, other_metadata)
+        loaded = other, agents, get_former_versions(other_metadata)
         if self._active is None or loaded != self._loaded:
-            self._active, self._loaded = await self._load(other, other_notes), loaded
-        new = await self._active.read_on()
+            self._active, self._loaded = (
+                await self._load_former_versions(other, other_metadata),
+                loaded,
+            )
+        new = await self._active.read_new_dead_letters()
         self._failures += new
-        lasting = {**self._inherited, **bequest_in(other_notes)}
-        if lasting != self._lasting:
-            self._lasting, self._succession.left_out = lasting, {}
-            new = [*self._failures, *failures_in(lasting)]
+        permanent = {**self._inherited, **select_inheritable_records(other_metadata)}
+        if permanent != self._permanent_records:
+            self._permanent_records, self._upgrade.left_out = permanent, {}
+            new = [*self._failures, *iter_retired_dead_letters(permanent)]
         if new:
-            self._leave_out(new, ObsoleteLetters(lasting))
+            self._mark_skipped(new, ObsoleteDeadLetters(permanent))
 
-    async def _load(self, other: str, other_notes: Notes) -> DeadLetterReader:
-        """Read what the versions that are no longer active have left."""
-        clients, succession = self._clients, self._succession
-        read = partial(_notes_of, clients)
-        relatives = await lineage_of(read, other, other_notes, succession.names)
-        failures: list[Failure] = []
-        inherited: dict[Partition, KeptPosition] = {}
+    async def _load_former_versions(
+        self, other: str, other_metadata: MetadataRecords
+    ) -> DeadLetterReader:
+        """Read the dead letters of all inactive versions. Return a reader for the active version's
+        dead-letter queue.
+        """
+        clients, upgrade = self._clients, self._upgrade
+        read = partial(_read_version_metadata, clients)
+        relatives = await read_version_lineage(read, other, other_metadata, upgrade.names)
+        failures: list[DeadLetterLocation] = []
+        inherited: dict[Partition, OffsetBackupRecord] = {}
         for name in [each for each in relatives if each != other]:
-            failures += await DeadLetterReader(clients, name).read_on()
-            inherited |= bequest_in(relatives[name].notes)
-        if len(relatives) > 1:  # One of them may have been retired since the notes were read.
-            inherited |= bequest_in(await read(other))
-        succession.lineage.learn({name: each.agents for name, each in relatives.items()})
-        self._failures, self._inherited, self._lasting = failures, inherited, None
+            failures += await DeadLetterReader(clients, name).read_new_dead_letters()
+            inherited |= select_inheritable_records(relatives[name].metadata)
+        if len(relatives) > 1:  # One of them may have been retired since its metadata was read.
+            inherited |= select_inheritable_records(await read(other))
+        upgrade.lineage.add_former_versions({name: each.agents for name, each in relatives.items()})
+        self._failures, self._inherited, self._permanent_records = failures, inherited, None
         return DeadLetterReader(clients, other)
 
-    def _leave_out(self, failures: Iterable[Failure], obsolete: ObsoleteLetters) -> None:
-        left_out, lineage = self._succession.left_out, self._succession.lineage
+    def _mark_skipped(
+        self, failures: Iterable[DeadLetterLocation], obsolete: ObsoleteDeadLetters
+    ) -> None:
+        left_out, lineage = self._upgrade.left_out, self._upgrade.lineage
         for each in failures:
             if not each.is_shadow and each not in obsolete:
                 agents = left_out.setdefault(each.source, {}).setdefault(each.offset, set())
-                agents |= lineage.heirs(each.version, each.agents)
+                agents |= lineage.find_successor_agents(each.version, each.agents)

@@ -12,22 +12,22 @@ from faust.types import AgentT
 from onceflow.columns.type_inspection import has_fields
 from onceflow.decisions.joins.stream_join import JoinInterval
 from onceflow.decisions.upgrade.manifest import TableDefinition
-from onceflow.decisions.upgrade.standby_planning import Processor
-from onceflow.engine.serde.json_codec import is_json
-from onceflow.engine.stores.expiry import Clock
+from onceflow.decisions.upgrade.standby_planning import DataflowProcessor
+from onceflow.engine.serde.json_codec import is_json_serializer
+from onceflow.engine.stores.expiry import TimeSource
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.join_table import JoinTable
-from onceflow.engine.tables.timers import RestingTimers, Timers
+from onceflow.engine.tables.timers import DormantTimers, Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
-from onceflow.engine.topology.agent_inspection import reached_by, topic_names
-from onceflow.engine.topology.dataflow_graph import is_ours
+from onceflow.engine.topology.agent_inspection import find_reachable_objects, get_topic_names
+from onceflow.engine.topology.dataflow_graph import is_onceflow_function
 from onceflow.state.restore import KeyLayout
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
+    from onceflow.engine.clients.context import WorkerContext
     from onceflow.engine.tables.state_registry import StateRegistry
-    from onceflow.engine.topology.dataflow_graph import Graph
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 _KINDS: Final = {
     KeyLayout.PLAIN: "table",
@@ -45,57 +45,68 @@ _FORMS: Final[tuple[tuple[type | tuple[type, ...], str], ...]] = (
 )
 
 
-def definitions_of(context: Context, state: StateRegistry) -> dict[str, TableDefinition]:
+def build_table_definitions(
+    context: WorkerContext, state: StateRegistry
+) -> dict[str, TableDefinition]:
     """Return the definitions of all tables and aggregates, by name."""
-    owners = _owners(context, state)
+    owners = _map_table_owners(context, state)
     terms = {join.name: f"{join.how} by {join.by}" for join in context.joins}
     found: dict[str, TableDefinition] = {}
-    for source in state.sources():
+    for source in state.list_state_sources():
         name, owner = str(source.name), owners.get(source.name, "")
         if isinstance(source, WindowedAggregate):
-            traits = _aggregate_traits(source)
+            traits = _describe_aggregate(source)
         elif owner in terms and source.layout is KeyLayout.PLAIN:
             traits = {"kind": "join state", "join": terms[owner]}
         else:
-            traits = {**_kind_traits(source, context), **_type_traits(source, context)}
+            traits = {
+                **_describe_table_kind(source, context),
+                **_describe_table_types(source, context),
+            }
         changelog = str(source.changelog_topic_name)
         found[name] = TableDefinition(changelog, source.partition_count, traits, owner)
     return found
 
 
-def with_internal_tables(
-    renamed: Mapping[str, str], context: Context, state: StateRegistry
+def expand_renames(
+    renamed: Mapping[str, str], context: WorkerContext, state: StateRegistry
 ) -> dict[str, str]:
-    """Add to the setting ``renamed`` the internal tables that are named after its entries."""
+    """Extend ``renamed`` with the internal tables of renamed tables and joins."""
     internal = {
         name: renamed[owner] + name.removeprefix(owner)
-        for name, owner in _owners(context, state).items()
+        for name, owner in _map_table_owners(context, state).items()
         if owner in renamed and name.startswith(owner)
     }
     return internal | {**renamed}
 
 
-def _owners(context: Context, state: StateRegistry) -> dict[str, str]:
+def _map_table_owners(context: WorkerContext, state: StateRegistry) -> dict[str, str]:
     """Return the join or table that each internal table belongs to."""
-    owners = {name: join.name for join in context.joins for name in _named("table", join.parts)}
-    indexes = ((table.key_index_table, table) for table in state.tables())
+    owners = {
+        name: join.name
+        for join in context.joins
+        for name in _filter_names_by_kind("table", join.parts)
+    }
+    indexes = ((table.key_index_table, table) for table in state.list_tables())
     return owners | {index.name: table.name for index, table in indexes if index is not None}
 
 
-def _named(kind: str, nodes: Iterable[str]) -> frozenset[str]:
-    """Return the names among nodes such as ``table:name`` that are of one kind."""
+def _filter_names_by_kind(kind: str, nodes: Iterable[str]) -> frozenset[str]:
+    """Return the names of the ``kind:name`` nodes that have the given kind."""
     prefix = f"{kind}:"
     return frozenset(node.removeprefix(prefix) for node in nodes if node.startswith(prefix))
 
 
-def _topic_label(topic: str, context: Context) -> str:
+def _get_topic_label(topic: str, context: WorkerContext) -> str:
     """Return a name for a topic that is the same in all versions."""
     return "an internal topic" if topic in context.repartition_topics else topic
 
 
-def _kind_traits(table: StoredTable, context: Context) -> dict[str, str]:
+def _describe_table_kind(table: StoredTable, context: WorkerContext) -> dict[str, str]:
     if isinstance(table, Timers):
-        return {"kind": "wall-clock timers" if table.kind.clock is Clock.WALL else "timers"}
+        return {
+            "kind": "wall-clock timers" if table.kind.time_source is TimeSource.WALL else "timers"
+        }
     if isinstance(table, VersionedTable):
         return {"kind": "versioned"}
     if (window_type := table.kind.window_type).name:
@@ -103,7 +114,7 @@ def _kind_traits(table: StoredTable, context: Context) -> dict[str, str]:
     match table.grace:
         case JoinInterval(first_ms, last_ms) if isinstance(table, JoinTable):
             labels = [
-                f"{_topic_label(topic, context)} ({'/'.join(played)})"
+                f"{_get_topic_label(topic, context)} ({'/'.join(played)})"
                 for topic, played in table.sides.items()
             ]
             sides = ", ".join(sorted(labels))
@@ -117,29 +128,31 @@ def _kind_traits(table: StoredTable, context: Context) -> dict[str, str]:
     return traits
 
 
-def _type_traits(table: StoredTable, context: Context) -> dict[str, str]:
-    """Return what is declared about the keys and values. Changed fields of a class do not count."""
-    if isinstance(table, RestingTimers | JoinTable):
+def _describe_table_types(table: StoredTable, context: WorkerContext) -> dict[str, str]:
+    """Describe a table's key and value types, serializers and source topics. The fields of a class
+    are not part of the description.
+    """
+    if isinstance(table, DormantTimers | JoinTable):
         return {}
-    followed = sorted(_topic_label(topic, context) for topic in table.followed)
+    followed = sorted(_get_topic_label(topic, context) for topic in table.materialized_topics)
     traits = {
         "key serializer": _serializer_name(table.key_serializer),
         "value serializer": _serializer_name(table.value_serializer),
-        "key type": _form_of(table.key_type),
-        "value type": _form_of(table.value_type or table.default),
+        "key type": _get_json_type_name(table.key_type),
+        "value type": _get_json_type_name(table.value_type or table.default),
         "source topics": ", ".join(followed) or "none",
     }
     return {name: trait for name, trait in traits.items() if trait}
 
 
 def _serializer_name(serializer: Any) -> str:
-    if is_json(serializer):
+    if is_json_serializer(serializer):
         return "json"
     return serializer if isinstance(serializer, str) else ""
 
 
-def _form_of(declared: object) -> str:
-    """Return the JSON form of a type's values, such as "number"; "" if it is not known."""
+def _get_json_type_name(declared: object) -> str:
+    """Return the JSON type of a Python type, such as "number"; "" if it is unknown."""
     if not isinstance(declared, type):
         return ""
     if has_fields(declared):
@@ -147,7 +160,7 @@ def _form_of(declared: object) -> str:
     return next((form for kinds, form in _FORMS if issubclass(declared, kinds)), "")
 
 
-def _aggregate_traits(aggregate: WindowedAggregate) -> dict[str, str]:
+def _describe_aggregate(aggregate: WindowedAggregate) -> dict[str, str]:
     spec = aggregate.spec
     traits = {
         "key field": spec.key or "none",
@@ -160,58 +173,72 @@ def _aggregate_traits(aggregate: WindowedAggregate) -> dict[str, str]:
     return {"kind": "aggregate", **sizes, **traits}
 
 
-def processors_of(context: Context, state: StateRegistry, graph: Graph) -> list[Processor]:
+def build_dataflow_processors(
+    context: WorkerContext, state: StateRegistry, graph: DataflowGraph
+) -> list[DataflowProcessor]:
     """Return the agents, callbacks and joins of an application."""
-    owners = _owners(context, state)
+    owners = _map_table_owners(context, state)
     agents: Mapping[str, Any] = context.app.agents
-    found = [_agent(name, agent, state, graph) for name, agent in agents.items()]
-    found += _callbacks(state, graph)
-    names = frozenset(str(source.name) for source in state.sources())
+    found = [_build_agent_processor(name, agent, state, graph) for name, agent in agents.items()]
+    found += _build_callback_processors(state, graph)
+    names = frozenset(str(source.name) for source in state.list_state_sources())
     for join in context.joins:
-        used = (_named("table", join.parts) & names) | _named("table", (*join.left, *join.right))
-        found.append(Processor(sends=_named("topic", join.parts), uses=used, driven_by=used))
+        used = (_filter_names_by_kind("table", join.parts) & names) | _filter_names_by_kind(
+            "table", (*join.left, *join.right)
+        )
+        found.append(
+            DataflowProcessor(
+                sends=_filter_names_by_kind("topic", join.parts), uses=used, driven_by=used
+            )
+        )
 
-    def with_parts(tables: frozenset[str]) -> frozenset[str]:
+    def add_sibling_tables(tables: frozenset[str]) -> frozenset[str]:
         whole = {owners.get(name, name) for name in tables}
         return tables | {name for name in names if owners.get(name) in whole}
 
-    return [each._replace(uses=with_parts(each.uses)) for each in found]
+    return [each._replace(uses=add_sibling_tables(each.uses)) for each in found]
 
 
-def _agent(name: str, agent: Any, state: StateRegistry, graph: Graph) -> Processor:
-    named, sources = graph.connections(agent), state.sources()
-    reached = [] if is_ours(agent.fun) else graph.reached[name]
+def _build_agent_processor(
+    name: str, agent: Any, state: StateRegistry, graph: DataflowGraph
+) -> DataflowProcessor:
+    named, sources = graph.get_connections(agent), state.list_state_sources()
+    reached = [] if is_onceflow_function(agent.fun) else graph.reachable_by_agent[name]
     used = {id(each) for each in (*named.tables, *(sources if reached is None else reached))}
-    sends = frozenset(named.sends) | _topics_of(reached or ())
+    sends = frozenset(named.sends) | _get_topic_names(reached or ())
     has_sinks = bool(agent._sinks) or isasyncgenfunction(agent.fun)  # noqa: SLF001 - Faust has no other way
-    return Processor(
+    return DataflowProcessor(
         agent=name,
         reads=frozenset(named.reads),
         sends=sends,
-        through=sends if agent.mentioned.has_derived_streams else frozenset(),
+        through=sends if agent.referenced_objects.has_derived_streams else frozenset(),
         uses=frozenset(
             str(source.name)
             for source in sources
             if id(source) in used or (isinstance(source, StoredTable) and source.follower == name)
         ),
-        driven_by=frozenset(str(buffer.name) for buffer in agent.joining),
+        driven_by=frozenset(str(buffer.name) for buffer in agent.join_tables),
         has_output=reached is None or bool(sends) or has_sinks or agent.ahead is not None,
     )
 
 
-def _callbacks(state: StateRegistry, graph: Graph) -> Iterator[Processor]:
-    """Yield what tables and aggregates emit by themselves: results, and late records."""
-    for source in state.sources():
+def _build_callback_processors(
+    state: StateRegistry, graph: DataflowGraph
+) -> Iterator[DataflowProcessor]:
+    """Yield a processor for each table or aggregate that emits results or late records itself."""
+    for source in state.list_state_sources():
         own, used, reached = frozenset({str(source.name)}), list[Any](), list[Any]()
-        if isinstance(source, StoredTable) and not is_ours(source.callback_function):
-            used = graph.used_by_callback(source)
-            reached = reached_by(source.callback_function, state.sources()) or []
-        sends = frozenset(graph.sent_by(source)) | _topics_of(reached)
+        if isinstance(source, StoredTable) and not is_onceflow_function(source.callback_function):
+            used = graph.find_callback_tables(source)
+            reached = (
+                find_reachable_objects(source.callback_function, state.list_state_sources()) or []
+            )
+        sends = frozenset(graph.get_output_topics(source)) | _get_topic_names(reached)
         if used or sends:
             uses = own | {str(table.name) for table in used}
-            yield Processor(sends=sends, uses=uses, driven_by=own)
+            yield DataflowProcessor(sends=sends, uses=uses, driven_by=own)
 
 
-def _topics_of(objects: Iterable[Any]) -> frozenset[str]:
+def _get_topic_names(objects: Iterable[Any]) -> frozenset[str]:
     channels = (each.channel if isinstance(each, AgentT) else each for each in objects)
-    return frozenset(name for channel in channels for name in topic_names(channel))
+    return frozenset(name for channel in channels for name in get_topic_names(channel))

@@ -1,136 +1,176 @@
-"""Reads how far the other version of an upgrade is, for a version that drains or stands by."""
+"""Reads the other version's progress in an upgrade, for a draining or standby version."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-from onceflow.decisions.commit.marker import parse
-from onceflow.decisions.upgrade.cutover import Role, Stage
-from onceflow.decisions.upgrade.manifest import ActivePosition
-from onceflow.engine.clients.context import positions_topic
-from onceflow.engine.clients.offset_backup import Positions
-from onceflow.engine.clients.upgrade_role import begun_in, closed_in, names_of, reports_in
-from onceflow.engine.runtime.upgrade_dead_letters import LeftOutRecords
+from onceflow.decisions.commit.marker import parse_marker
+from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
+from onceflow.decisions.upgrade.manifest import ActiveVersionPosition
+from onceflow.engine.clients.context import offset_backup_topic_name
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.clients.upgrade_role import (
+    find_version_info,
+    find_worker_reports,
+    map_renamed_names,
+    merge_closed_windows,
+)
+from onceflow.engine.runtime.upgrade_dead_letters import SkippedRecordTracker
 from onceflow.ids import Offset, Partition, TaskId
-from onceflow.kafka.offsets import Committed, CommittedOffsets, Stability
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetAndMetadata, OffsetStability
 from onceflow.limits import OFFSETS_S_MAX
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.upgrade_metadata import Notes
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.topic_creation import TopicCreator
+    from onceflow.engine.clients.upgrade_metadata import MetadataRecords
+    from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
-    from onceflow.engine.runtime.wiring import Parts
+    from onceflow.engine.stores.global_replica import GlobalReplicaManager
+    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.tasks.task_manager import TaskManager
+    from onceflow.engine.tasks.upgrade_table_copies import TableCopier
 
 
-class _PendingLimits(NamedTuple):
-    """Offsets that agents may read up to once the carried tables are copied up to ``ends``."""
+class _PendingReadLimits(NamedTuple):
+    """New offset limits for a standby's agents. They take effect once the active version's
+    changelogs are copied up to ``ends``.
+    """
 
     limits: Mapping[Partition, int]
     ends: Mapping[Partition, int]
 
 
-class OtherVersion:
-    """Updates `Succession` from the notes and the committed offsets of the other version."""
+@dataclass(eq=False, kw_only=True)
+class PeerVersionTracker:
+    """Updates `UpgradeState` from the other version's metadata records and committed offsets."""
 
-    def __init__(self, parts: Parts, planner: StandbyPlanner) -> None:
-        self._parts = parts
-        self._planner = planner
-        self._succession = parts.context.succession
-        self._left_out = LeftOutRecords(parts.clients, parts.context.succession)
-        self._positions: Positions | None = None
-        self._offsets: CommittedOffsets | None = None
-        self._pending: _PendingLimits | None = None
+    context: WorkerContext
+    state_registry: StateRegistry
+    clients: KafkaClients
+    topic_creator: TopicCreator
+    offset_backup: OffsetBackup
+    replicas: GlobalReplicaManager
+    intake: RecordIntake
+    tasks: TaskManager
+    copies: TableCopier
+    planner: StandbyPlanner
 
-    def positions_of(self, other: str) -> Positions:
+    def __post_init__(self) -> None:
+        self._upgrade = self.context.upgrade
+        self._skipped_records = SkippedRecordTracker(self.clients, self.context.upgrade)
+        self._offset_backup: OffsetBackup | None = None
+        self._offsets: CommittedOffsetReader | None = None
+        self._pending: _PendingReadLimits | None = None
+
+    def get_offset_backup(self, other: str) -> OffsetBackup:
         """Return the reader of a version's offset backup topic."""
-        if self._positions is None or self._positions.topic != positions_topic(other):
-            self._positions = Positions(other, self._parts.clients, self._parts.declarations)
-        return self._positions
+        if self._offset_backup is None or self._offset_backup.topic != offset_backup_topic_name(
+            other
+        ):
+            self._offset_backup = OffsetBackup(other, self.clients, self.topic_creator)
+        return self._offset_backup
 
-    def learn_names(self, other_notes: Notes) -> None:
+    def load_renames(self, other_metadata: MetadataRecords) -> None:
         """Find out which tables and agents have another name in the other version."""
-        own_id, succession = str(self._parts.app.conf.id), self._succession
-        succession.names = names_of(begun_in(other_notes), own_id, succession.begun)
+        own_id, upgrade = str(self.context.app.conf.id), self._upgrade
+        upgrade.names = map_renamed_names(
+            find_version_info(other_metadata), own_id, upgrade.version_info
+        )
 
-    def forget_limits(self) -> None:
-        """Let agents read nothing until the copies are checked again, because tasks change."""
+    def reset_read_limits(self) -> None:
+        """Stop the standby from reading input after its tasks have changed. Reading resumes once
+        the copied tables have been checked again.
+        """
         self._pending = None
-        self._succession.limits = dict.fromkeys(self._succession.limits, 0)
+        self._upgrade.limits = dict.fromkeys(self._upgrade.limits, 0)
 
-    async def refresh(self, role: Role, other_notes: Notes) -> None:
-        """Prepare for a role, before it takes effect.
+    async def refresh(self, role: UpgradeRole, other_metadata: MetadataRecords) -> None:
+        """Update the plan, positions and read limits for a role before it takes effect.
 
-        ``other_notes`` must have been read before this call: the windows that they report as closed
-        then belong to records below the offsets that are read here.
+        ``other_metadata`` must have been read before this call: the windows that they report as
+        closed then belong to records below the offsets that are read here.
 
         Raises:
             ConfigError: this version cannot have correct state.
             Unreachable: Kafka does not answer.
         """
-        parts, succession = self._parts, self._succession
-        self.learn_names(other_notes)
-        if reports := reports_in(other_notes):
-            succession.closed = closed_in(reports.values(), succession.names)
-        committed = await self._committed(role.other)
-        if role.stage is Stage.FOLLOWS:
-            await self._left_out.refresh(role.other, other_notes)
+        upgrade = self._upgrade
+        self.load_renames(other_metadata)
+        if reports := find_worker_reports(other_metadata):
+            upgrade.closed = merge_closed_windows(reports.values(), upgrade.names)
+        committed = await self._fetch_committed_offsets(role.other)
+        if role.stage is UpgradeStage.SHADOW:
+            await self._skipped_records.refresh(role.other, other_metadata)
         topics = {partition.topic for partition in committed}
-        starts = await self._log_starts()
-        self._planner.plan(role, parts.positions.seen, other_notes, topics)
-        succession.active_positions = starts | {
-            partition: _position(at, other_notes, partition)
+        starts = await self._fetch_log_starts()
+        self.planner.update_plan(role, self.offset_backup.cached_records, other_metadata, topics)
+        upgrade.active_positions = starts | {
+            partition: _build_active_position(at, other_metadata, partition)
             for partition, at in committed.items()
             if at.offset is not None
         }
         limits = {partition: at.offset or 0 for partition, at in committed.items()}
-        if role.stage is Stage.FOLLOWS and succession.plan.shared_reads:
-            succession.limits = dict.fromkeys(limits, 0) | {**succession.limits}
-            await self._raise_limits(limits)
+        if role.stage is UpgradeStage.SHADOW and upgrade.plan.shared_reads:
+            upgrade.limits = dict.fromkeys(limits, 0) | {**upgrade.limits}
+            await self._advance_read_limits(limits)
         else:
-            self._pending, succession.limits = None, limits
+            self._pending, upgrade.limits = None, limits
 
-    async def _committed(self, other: str) -> dict[Partition, Committed]:
+    async def _fetch_committed_offsets(self, other: str) -> dict[Partition, OffsetAndMetadata]:
         """Return the other version's offsets in all partitions of the topics that both read."""
-        parts = self._parts
-        names = parts.context.partition_counts.keys() - parts.context.repartition_topics
-        asked = [partition for partition in parts.context.subscribed if partition.topic in names]
+        names = self.context.partition_counts.keys() - self.context.repartition_topics
+        requested = [
+            partition
+            for partition in self.context.subscribed_partitions
+            if partition.topic in names
+        ]
         if self._offsets is None:
-            self._offsets = parts.clients.makers.offsets(parts.clients.config)
-        found = await self._offsets.committed(other, sorted(asked), Stability.LATEST, OFFSETS_S_MAX)
+            self._offsets = self.clients.factories.offsets(self.clients.config)
+        found = await self._offsets.fetch_committed(
+            other, sorted(requested), OffsetStability.LATEST, OFFSETS_S_MAX
+        )
         read = {partition.topic for partition, at in found.items() if at.offset is not None}
         return {each: at for each, at in found.items() if each.topic in read or not read}
 
-    async def _log_starts(self) -> dict[Partition, ActivePosition]:
-        """Return where deferred topics begin, because retention deletes records while they wait."""
-        plan = self._succession.plan
-        topics = plan.passed_over - plan.skipped
-        waiting = [each for each in self._parts.inflow.suspended if each.topic in topics]
-        starts = await self._parts.clients.admin.earliest(sorted(waiting)) if waiting else {}
-        return {partition: ActivePosition(Offset(start)) for partition, start in starts.items()}
+    async def _fetch_log_starts(self) -> dict[Partition, ActiveVersionPosition]:
+        """Return the log start offsets of deferred topics, which retention may advance."""
+        plan = self._upgrade.plan
+        topics = plan.expendable_topics - plan.skipped
+        waiting = [each for each in self.intake.suspended if each.topic in topics]
+        starts = await self.clients.admin.fetch_start_offsets(sorted(waiting)) if waiting else {}
+        return {
+            partition: ActiveVersionPosition(Offset(start)) for partition, start in starts.items()
+        }
 
-    async def _raise_limits(self, limits: Mapping[Partition, int]) -> None:
-        """Let agents read further once the carried tables that they use are at least as new.
+    async def _advance_read_limits(self, limits: Mapping[Partition, int]) -> None:
+        """Let a standby read more input once its copied tables have caught up.
 
-        So an agent never misses an entry that the active version had when it got the same record.
+        An agent then sees every entry that the active version had when it processed the same
+        record.
         """
-        parts = self._parts
         if self._pending is None:
-            if limits == self._succession.limits or not self._succession.is_sure:
+            if limits == self._upgrade.limits or not self._upgrade.is_role_verified:
                 return
-            sources = self._shared_sources()
-            ends = await parts.clients.admin.end_offsets(sources) if sources else {}
-            self._pending = _PendingLimits(limits, ends)
+            sources = self._list_shared_changelogs()
+            ends = await self.clients.admin.fetch_end_offsets(sources) if sources else {}
+            self._pending = _PendingReadLimits(limits, ends)
         pending = self._pending
-        if parts.copies.has_reached(pending.ends):
-            await parts.replicas.caught_up()
+        if self.copies.has_reached_offsets(pending.ends):
+            await self.replicas.wait_until_caught_up()
             if self._pending is pending:
-                self._pending, self._succession.limits = None, pending.limits
+                self._pending, self._upgrade.limits = None, pending.limits
 
-    def _shared_sources(self) -> list[Partition]:
-        """Return the sources of the carried entries that this worker's agents can read."""
-        plan, tasks = self._succession.plan, self._parts.tasks.open
+    def _list_shared_changelogs(self) -> list[Partition]:
+        """Return the active version's changelog partitions for the copied tables that this
+        standby's agents read.
+        """
+        plan, tasks = self._upgrade.plan, self.tasks.open
         global_tables = {
-            table.name for table in self._parts.state_registry.tables() if table.is_global
+            table.name for table in self.state_registry.list_tables() if table.is_global
         }
         return [
             Partition(table.source_changelog, number)
@@ -141,12 +181,16 @@ class OtherVersion:
         ]
 
     def close(self) -> None:
-        """Close the client."""
+        """Close the offset reader."""
         if self._offsets is not None:
             self._offsets.close()
 
 
-def _position(at: Committed, notes: Notes, partition: Partition) -> ActivePosition:
-    marker, kept = parse(at.metadata), notes.get(partition)
-    clock_ms = None if marker is None or marker.clock is None else marker.clock.clock_ms
-    return ActivePosition(Offset(at.offset or 0), clock_ms, None if kept is None else kept.delay_ms)
+def _build_active_position(
+    at: OffsetAndMetadata, metadata: MetadataRecords, partition: Partition
+) -> ActiveVersionPosition:
+    marker, backup = parse_marker(at.metadata), metadata.get(partition)
+    watermark_ms = None if marker is None or marker.clock is None else marker.clock.clock_ms
+    return ActiveVersionPosition(
+        Offset(at.offset or 0), watermark_ms, None if backup is None else backup.delay_ms
+    )

@@ -10,26 +10,26 @@ import re
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from onceflow.engine.clients.offset_backup import Positions
-from onceflow.engine.clients.upgrade_lineage import retired_in
-from onceflow.engine.clients.upgrade_metadata import Notes
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.clients.upgrade_lineage import find_retired_versions
+from onceflow.engine.clients.upgrade_metadata import MetadataRecords
 from onceflow.errors import ConfigError
 from onceflow.ids import POSITIONS_SUFFIX
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.clients.topic_creation import Declarations
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.topic_creation import TopicCreator
 
 
-def base_name(app_id: str) -> str:
+def strip_version_suffix(app_id: str) -> str:
     """Return an application id without the suffix that ``version=`` adds."""
     return re.sub(r"-v[0-9]+$", "", app_id)
 
 
-def check_not_retired(app_id: str, notes: Notes) -> None:
-    """Raise a ConfigError if the notes of any version say that an application id is retired."""
-    if active := retired_in(notes).get(app_id):
+def check_not_retired(app_id: str, metadata: MetadataRecords) -> None:
+    """Raise a ConfigError if these metadata records list the application id as retired."""
+    if active := find_retired_versions(metadata).get(app_id):
         raise ConfigError(
             f"{app_id} was removed by 'onceflow upgrade finish' when {active} was the active "
             "version, and its application id cannot be used again: its state is gone, and it "
@@ -38,34 +38,40 @@ def check_not_retired(app_id: str, notes: Notes) -> None:
         )
 
 
-async def namesakes(context: Context, clients: Clients) -> list[str]:
-    """Return the other applications whose ids differ only in the version, as far as ACLs allow."""
+async def find_sibling_versions(context: WorkerContext, clients: KafkaClients) -> list[str]:
+    """Return the ids of this application's other versions that the ACLs make visible."""
     own, topics = str(context.app.conf.id), set[str]()
     with suppress(ConfigError):
-        topics = {each.topic for each in await clients.admin.partitions()}
+        topics = {each.topic for each in await clients.admin.list_partitions()}
     ids = {
         each.removesuffix(POSITIONS_SUFFIX) for each in topics if each.endswith(POSITIONS_SUFFIX)
     }
-    return sorted(each for each in ids - {own} if base_name(each) == base_name(own))
+    return sorted(
+        each for each in ids - {own} if strip_version_suffix(each) == strip_version_suffix(own)
+    )
 
 
-async def settled_notes(clients: Clients, declarations: Declarations, version: str) -> Notes:
-    """Return the notes of a version without waiting for open transactions; empty if it has none."""
-    positions = Positions(version, clients, declarations)
-    exists = await clients.admin.topics([positions.topic])
-    return await positions.read_ended_notes() if exists else {}
+async def read_version_metadata(
+    clients: KafkaClients, topic_creator: TopicCreator, version: str
+) -> MetadataRecords:
+    """Return a version's metadata records, if any, without waiting for open transactions."""
+    backup = OffsetBackup(version, clients, topic_creator)
+    exists = await clients.admin.describe_topics([backup.topic])
+    return await backup.read_stable_metadata() if exists else {}
 
 
-async def refuse_retired(context: Context, clients: Clients, declarations: Declarations) -> None:
-    """Check an application id that has no offset backup topic against its other versions.
+async def check_new_id_not_retired(
+    context: WorkerContext, clients: KafkaClients, topic_creator: TopicCreator
+) -> None:
+    """Check that no other version lists this apparently new application id as retired.
 
     Raises:
         ConfigError: the id is retired; exit 2.
     """
     for version in sorted(
-        {*await namesakes(context, clients), context.settings.predecessor} - {""}
+        {*await find_sibling_versions(context, clients), context.settings.predecessor} - {""}
     ):
-        notes: Notes = {}
+        metadata: MetadataRecords = {}
         with suppress(ConfigError):  # The ACLs need not cover other applications.
-            notes = await settled_notes(clients, declarations, version)
-        check_not_retired(str(context.app.conf.id), notes)
+            metadata = await read_version_metadata(clients, topic_creator, version)
+        check_not_retired(str(context.app.conf.id), metadata)

@@ -5,31 +5,31 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from onceflow.engine.clients.offset_backup import Positions
-from onceflow.engine.stores.expiry import Clock
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.stores.expiry import TimeSource
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
-from onceflow.kafka.changelog_reader import next_timestamps
+from onceflow.kafka.changelog_reader import fetch_next_timestamps
 from onceflow.limits import ADMIN_S_MAX
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.clients.topic_creation import Declarations
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.topic_creation import TopicCreator
     from onceflow.engine.tables.state_registry import StateRegistry
-    from onceflow.engine.topology.dataflow_graph import Graph
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 
-def refuse_wall_timers(context: Context, state_registry: StateRegistry, other: str) -> None:
-    """Refuse wall-clock timers that a new version would have to compute from the input.
+def check_no_wall_timers(context: WorkerContext, state_registry: StateRegistry, other: str) -> None:
+    """Reject wall-clock timers that a new version would have to compute from the input.
 
     Raises:
-        ConfigError: it names them; exit 2.
+        ConfigError: the application has such timers; exit code 2.
     """
     by_wall = [
         each.name
-        for each in context.unfrozen(state_registry.tables())
-        if each.kind.clock is Clock.WALL and each.closes_windows()
+        for each in context.exclude_frozen_tables(state_registry.list_tables())
+        if each.kind.time_source is TimeSource.WALL and each.closes_windows()
     ]
     if by_wall:
         raise ConfigError(
@@ -40,32 +40,42 @@ def refuse_wall_timers(context: Context, state_registry: StateRegistry, other: s
         )
 
 
-async def refuse_moved_keys(
-    context: Context,
+async def check_no_input_before_rescale(
+    context: WorkerContext,
     state_registry: StateRegistry,
-    graph: Graph,
-    clients: Clients,
-    declarations: Declarations,
+    graph: DataflowGraph,
+    clients: KafkaClients,
+    topic_creator: TopicCreator,
     other: str,
 ) -> None:
-    """Refuse to build tables from topics whose keys have moved to other partitions.
+    """Reject rebuilding tables from topics whose keys a rescale has moved to other partitions.
 
-    The former version took their rows along when it got more partitions. Whoever reads everything
-    again has a part of them where the key was first, and the rest where it is now.
+    The former version moved its entries when it was rescaled. A version that rereads all input
+    would split a key's state between its old and its new partition.
 
     Raises:
-        ConfigError: it names the topics; exit 2.
+        ConfigError: an input topic has records from before a rescale; exit code 2.
     """
-    growth = await Positions(other, clients, declarations).growth()
-    if growth is None:
+    rescale = await OffsetBackup(other, clients, topic_creator).read_rescale_state()
+    if rescale is None:
         return
-    tables = [each for each in context.unfrozen(state_registry.tables()) if not each.is_global]
-    feeding = context.partition_counts.keys() & frozenset().union(*map(graph.feeds, tables))
-    grown = {**growth.earlier, **growth.topics}
-    old = [Partition(name, n) for name in grown.keys() & feeding for n in range(grown[name].before)]
-    starts = await clients.admin.earliest(old)
-    first = await asyncio.to_thread(next_timestamps, clients.config, starts, ADMIN_S_MAX)
-    if moved := {at.topic for at, ms in first.items() if ms is not None and ms < growth.since_ms}:
+    tables = [
+        each
+        for each in context.exclude_frozen_tables(state_registry.list_tables())
+        if not each.is_global
+    ]
+    feeding = context.partition_counts.keys() & frozenset().union(
+        *map(graph.get_feeding_topics, tables)
+    )
+    rescaled = {**rescale.earlier, **rescale.topics}
+    old = [
+        Partition(name, n)
+        for name in rescaled.keys() & feeding
+        for n in range(rescaled[name].before)
+    ]
+    starts = await clients.admin.fetch_start_offsets(old)
+    first = await asyncio.to_thread(fetch_next_timestamps, clients.config, starts, ADMIN_S_MAX)
+    if moved := {at.topic for at, ms in first.items() if ms is not None and ms < rescale.since_ms}:
         raise ConfigError(
             f"{other} was rescaled, and records from before the rescale remain in "
             f"{', '.join(sorted(moved))}. {context.app.conf.id} would find the records of one key "

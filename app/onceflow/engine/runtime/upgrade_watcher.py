@@ -1,8 +1,8 @@
 """Follows the role of this application in a blue/green upgrade; see `decisions.upgrade.cutover`.
 
-The role is a note in the application's offset backup topic. A worker looks up the end of that topic
-once a second, more often while roles change, and reads it only if it has grown. An active version
-depends on nothing of the other one, whose topics may have been deleted.
+The role is a metadata record in the application's offset backup topic. A worker looks up the end of
+that topic once a second, more often while roles change, and reads it only if it has grown. An
+active version depends on nothing of the other one, whose topics may have been deleted.
 """
 
 from __future__ import annotations
@@ -10,140 +10,184 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.upgrade.cutover import ALONE, SILENT, Role, Stage
-from onceflow.engine.clients.context import positions_topic
-from onceflow.engine.clients.upgrade_metadata import manifest_in
-from onceflow.engine.clients.upgrade_role import Begun, begun_in, role_in
-from onceflow.engine.clients.upgrade_role_writer import give_roles, take_roles
-from onceflow.engine.execution.input_partition import HeldBy
-from onceflow.engine.runtime.upgrade_dead_letters import recall_lineage
-from onceflow.engine.runtime.upgrade_manifest import with_internal_tables
-from onceflow.engine.runtime.upgrade_peer import OtherVersion
+from onceflow.decisions.upgrade.cutover import (
+    SHADOW_STAGES,
+    STANDALONE_ROLE,
+    UpgradeRole,
+    UpgradeStage,
+)
+from onceflow.engine.clients.context import offset_backup_topic_name
+from onceflow.engine.clients.upgrade_metadata import find_manifest
+from onceflow.engine.clients.upgrade_role import AppVersionInfo, find_role, find_version_info
+from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer, write_roles
+from onceflow.engine.execution.input_partition import HoldReason
+from onceflow.engine.runtime.upgrade_dead_letters import load_lineage
+from onceflow.engine.runtime.upgrade_manifest import expand_renames
+from onceflow.engine.runtime.upgrade_peer import PeerVersionTracker
 from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
-from onceflow.engine.runtime.upgrade_retirement import check_not_retired, refuse_retired
-from onceflow.engine.runtime.upgrade_validation import refuse_moved_keys, refuse_wall_timers
+from onceflow.engine.runtime.upgrade_retirement import check_new_id_not_retired, check_not_retired
+from onceflow.engine.runtime.upgrade_validation import (
+    check_no_input_before_rescale,
+    check_no_wall_timers,
+)
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, ConfigError, OnceflowError
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import Pending
-from onceflow.limits import SWITCH_S_MAX
-from onceflow.name_suffix import app_beside
+from onceflow.kafka.offsets import OffsetsPending
+from onceflow.limits import CUTOVER_S_MAX
+from onceflow.name_suffix import get_original_app_id
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.upgrade_metadata import Notes
-    from onceflow.engine.runtime.wiring import Parts
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.key_quoting import KeyQuotingResolver
+    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.clients.topic_creation import TopicCreator
+    from onceflow.engine.clients.upgrade_metadata import MetadataRecords
+    from onceflow.engine.commit.epoch_driver import EpochDriver
+    from onceflow.engine.delivery.outbox_sinks import OutboxSinks
+    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.execution.gate import Gate
+    from onceflow.engine.intake.record_intake import RecordIntake
+    from onceflow.engine.output.sender import Sender
+    from onceflow.engine.tables.state_registry import StateRegistry
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 log = EventLogger(__name__)
 
 T = TypeVar("T")
 
-LOOK_S: Final = 1.0
-"""How often a worker looks whether another version is to take over."""
+ROLE_POLL_S: Final = 1.0
+"""How often a worker checks whether its role has changed."""
 
-_LOOK_OFTEN_MS: Final = 100
-"""The same while roles change."""
+_FAST_POLL_MS: Final = 100
+"""The shorter poll interval that is used after a role change."""
 
-_OFTEN_FOR_S: Final = 60.0
-"""For so long after a change: a switch takes seconds."""
+_FAST_POLL_FOR_S: Final = 60.0
+"""How long to poll fast after a role change; a cutover takes seconds."""
 
 _MEANING: Final = {
-    Stage.SPEAKS: "This version is active: its output goes to topics and sinks.",
-    Stage.FINISHES: (
+    UpgradeStage.ACTIVE: "This version is active: its output goes to topics and sinks.",
+    UpgradeStage.DRAINING: (
         "This version is draining for the cutover: it reads no more input, and finishes the "
         "records in flight."
     ),
-    Stage.FOLLOWS: (
+    UpgradeStage.SHADOW: (
         "This version is a standby in shadow mode: it copies or computes its state, and emits no "
         "output."
     ),
-    Stage.READY: "This version has reached the cutover offsets, and is about to become active.",
-    Stage.RESTS: "This version is inactive: it processes no input, and is kept for a rollback.",
+    UpgradeStage.READY: (
+        "This version has reached the cutover offsets, and is about to become active."
+    ),
+    UpgradeStage.INACTIVE: (
+        "This version is inactive: it processes no input, and is kept for a rollback."
+    ),
 }
 
 
-_CANCELLED: Final = {(Stage.FINISHES, Stage.SPEAKS), (Stage.READY, Stage.FOLLOWS)}
-"""The changes of a stage that only a cancelled cutover causes."""
+_CANCELLED: Final = {
+    (UpgradeStage.DRAINING, UpgradeStage.ACTIVE),
+    (UpgradeStage.READY, UpgradeStage.SHADOW),
+}
+"""The stage transitions that indicate a cancelled cutover."""
 
 
-class SuccessionWatch:
+@dataclass(eq=False, kw_only=True)
+class UpgradeRoleWatcher:
     """Reads the role of the application, and prepares the worker for each new one."""
 
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
-        self._succession = parts.context.succession
-        self._planner = StandbyPlanner(
-            parts.context, parts.state_registry, parts.graph, parts.declarations
-        )
-        self._other = OtherVersion(parts, self._planner)
-        self._other_notes: Notes = {}
+    context: WorkerContext
+    state_registry: StateRegistry
+    graph: DataflowGraph
+    clients: KafkaClients
+    topic_creator: TopicCreator
+    offset_backup: OffsetBackup
+    key_quoting: KeyQuotingResolver
+    gate: Gate
+    inbox: EpochInbox
+    sender: Sender
+    intake: RecordIntake
+    outbox_sinks: OutboxSinks
+    get_epochs: Callable[[], EpochDriver]
+    planner: StandbyPlanner
+    peer: PeerVersionTracker
+
+    def __post_init__(self) -> None:
+        self._upgrade = self.context.upgrade
+        self._peer_metadata: MetadataRecords = {}
         self._ends: Mapping[Partition, int] = {}
         self._changed_s = float("-inf")
-        self._looking = asyncio.Lock()
-        self._has_ended = False
+        self._poll_lock = asyncio.Lock()
+        self._is_stopped = False
         self._claims = 0
-        """How many takeovers have begun."""
+        """The number of takeovers that have begun."""
 
-    async def begin(self) -> None:
+    async def load_initial_role(self) -> None:
         """Read the role at the start of a worker.
 
         Raises:
             ConfigError: this version cannot replace the one that its settings name; exit 2.
             Unreachable: Kafka does not answer.
         """
-        parts, succession = self._parts, self._succession
-        positions, after = parts.positions, parts.context.settings.predecessor
-        topics = [positions.topic, *([positions_topic(after)] if after else [])]
-        found = await parts.clients.admin.topics(topics)
-        notes: Notes = {}
-        if positions.topic in found:
-            notes = await positions.read_ended_notes()
-            if after or role_in(notes).other:
-                notes = await self._decided(positions.read_notes)
-            # Else there is one version, which waits for nothing: its claim ends what the dead have
-            # open, and the role is looked up behind it.
-            check_not_retired(str(parts.app.conf.id), notes)
+        upgrade = self._upgrade
+        backup, after = self.offset_backup, self.context.settings.predecessor
+        topics = [backup.topic, *([offset_backup_topic_name(after)] if after else [])]
+        found = await self.clients.admin.describe_topics(topics)
+        metadata: MetadataRecords = {}
+        if backup.topic in found:
+            metadata = await backup.read_stable_metadata()
+            if after or find_role(metadata).other:
+                metadata = await self._retry_while_pending(backup.read_metadata)
+            # Otherwise there is only one version, which need not wait: its claim aborts the open
+            # transactions of dead workers, and the role is read again after the claim.
+            check_not_retired(str(self.context.app.conf.id), metadata)
         else:
-            await refuse_retired(parts.context, parts.clients, parts.declarations)
-        role, begun = role_in(notes), begun_in(notes)
-        is_first_start = role is ALONE and bool(after)
+            await check_new_id_not_retired(self.context, self.clients, self.topic_creator)
+        role, info = find_role(metadata), find_version_info(metadata)
+        is_first_start = role is STANDALONE_ROLE and bool(after)
         if is_first_start:
-            self._check_successor(after, has_predecessor=positions_topic(after) in found)
-            role, begun = Role(Stage.FOLLOWS, after), Begun(after)
-        renamed = self._renamed() or begun.renamed
-        succession.begun = Begun(begun.after, frozenset(parts.graph.sends()), renamed)
-        is_successor = role.stage in SILENT and role.other == begun.after
-        other_notes = await self._read_other(role)
-        self._other.learn_names(other_notes)
+            self._check_can_replace_predecessor(
+                after, has_predecessor=offset_backup_topic_name(after) in found
+            )
+            role, info = UpgradeRole(UpgradeStage.SHADOW, after), AppVersionInfo(after)
+        renamed = self._parse_renamed_setting() or info.renamed
+        upgrade.version_info = AppVersionInfo(
+            info.after, frozenset(self.graph.get_sent_topics()), renamed
+        )
+        is_successor = role.stage in SHADOW_STAGES and role.other == info.after
+        peer_metadata = await self._read_peer_metadata(role)
+        self.peer.load_renames(peer_metadata)
         if is_first_start:
-            parts.key_forms.inherit(other_notes)
-        self._planner.begin(role, notes, other_notes if is_successor else None)
-        recall_lineage(parts.context, notes)
-        self._hear(role)
-        succession.adopt()
+            self.key_quoting.inherit_format(peer_metadata)
+        self.planner.init_manifest(role, metadata, peer_metadata if is_successor else None)
+        load_lineage(self.context, metadata)
+        self._set_latest_role(role)
+        upgrade.adopt_latest_role()
 
-    async def _read_other(self, role: Role) -> Notes:
-        """Return the other version's notes; an active version can do without them."""
+    async def _read_peer_metadata(self, role: UpgradeRole) -> MetadataRecords:
+        """Return the other version's metadata records; an active version can do without them."""
         if not role.other:
             return {}
-        positions = self._other.positions_of(role.other)
-        if role.stage is not Stage.SPEAKS:
-            return await self._decided(positions.read_notes)
+        backup = self.peer.get_offset_backup(role.other)
+        if role.stage is not UpgradeStage.ACTIVE:
+            return await self._retry_while_pending(backup.read_metadata)
         with suppress(ConfigError):
-            if await self._parts.clients.admin.topics([positions.topic]):
-                return await positions.read_ended_notes()
+            if await self.clients.admin.describe_topics([backup.topic]):
+                return await backup.read_stable_metadata()
         return {}
 
-    def _check_successor(self, after: str, *, has_predecessor: bool) -> None:
-        parts = self._parts
-        setting = "upgrade_from=" if parts.context.settings.upgrade_from else "after="
-        if parts.positions.known_topics:
+    def _check_can_replace_predecessor(self, after: str, *, has_predecessor: bool) -> None:
+        app_id = self.context.app.conf.id
+        setting = "upgrade_from=" if self.context.settings.upgrade_from else "after="
+        if self.offset_backup.known_topics:
             raise ConfigError(
-                f"{parts.app.conf.id} has already run on its own, so it cannot start in shadow "
+                f"{app_id} has already run on its own, so it cannot start in shadow "
                 f"mode to replace {after}: its output would stop and later resume. No records "
                 f"were processed. Remove {setting}, or give the new version its own application "
                 "id, for example with version=2. See app/docs/blue-green.md."
@@ -157,15 +201,18 @@ class SuccessionWatch:
                 "app/docs/blue-green.md."
             )
 
-    def _renamed(self) -> dict[str, str]:
-        """Return the setting ``renamed``.
+    def _parse_renamed_setting(self) -> dict[str, str]:
+        """Parse the ``renamed`` setting into a mapping from new names to old names.
 
         Raises:
-            ConfigError: the application has no table or agent of a name; exit 2.
+            ConfigError: the setting names an unknown table or agent; exit code 2.
         """
-        app = self._parts.app
-        known = {*app.agents, *[str(each.name) for each in self._parts.state_registry.sources()]}
-        pairs = filter(None, (self._parts.context.settings.renamed or "").split(","))
+        app = self.context.app
+        known = {
+            *app.agents,
+            *[str(each.name) for each in self.state_registry.list_state_sources()],
+        }
+        pairs = filter(None, (self.context.settings.renamed or "").split(","))
         renamed = dict([each.split("=") for each in pairs])
         if unknown := sorted(renamed.keys() - known):
             raise ConfigError(
@@ -173,181 +220,201 @@ class SuccessionWatch:
                 "(renamed=) refers to. No records were processed. Its tables and agents are: "
                 f"{', '.join(sorted(known))}."
             )
-        return with_internal_tables(renamed, self._parts.context, self._parts.state_registry)
+        return expand_renames(renamed, self.context, self.state_registry)
 
     async def run(self) -> None:
-        """Look again and again; ends with the worker.
+        """Poll the role until the worker stops.
 
         Raises:
-            OnceflowError: the worker cannot go on.
+            OnceflowError: the worker cannot continue.
         """
-        while not self._parts.inbox.stopped.is_set():
-            is_often = env.monotonic() - self._changed_s < _OFTEN_FOR_S
-            often_s = env.limit("role_look_ms", _LOOK_OFTEN_MS) / 1000
-            await asyncio.sleep(often_s if is_often else LOOK_S)
-            if not self._parts.positions.is_kept:
+        while not self.inbox.stopped.is_set():
+            is_fast = env.monotonic() - self._changed_s < _FAST_POLL_FOR_S
+            fast_s = env.limit("role_look_ms", _FAST_POLL_MS) / 1000
+            await asyncio.sleep(fast_s if is_fast else ROLE_POLL_S)
+            if not self.offset_backup.is_enabled:
                 continue  # its topics are not known yet, or it may not write there
             try:
-                await self.look()
-            except Pending as pending:
-                self._parts.context.trouble.note(pending)
+                await self.poll_role()
+            except OffsetsPending as pending:
+                self.context.transient_errors.record(pending)
             except OnceflowError as error:
-                self._parts.context.trouble.note_or_raise(error)
+                self.context.transient_errors.record_or_raise(error)
 
-    async def claiming(self) -> None:
-        """Prepare a takeover; no record is read until the role is looked up behind its claim.
+    async def prepare_claim(self) -> None:
+        """Prepare to take over partitions. Processing then waits until the upgrade role has been
+        read again, after the partitions are claimed.
 
         Raises:
-            ConfigError: the application has a role and may not write its notes, or its tables
-                would be wrong; exit 2.
+            ConfigError: the application has a role and may not write its offset backup, or its
+                tables would be wrong; exit 2.
         """
-        parts, succession = self._parts, self._succession
-        is_kept = parts.positions.is_kept
-        if not is_kept and succession.role.other:
+        upgrade = self._upgrade
+        has_backup = self.offset_backup.is_enabled
+        if not has_backup and upgrade.role.other:
             raise ConfigError(
-                f"A blue/green upgrade needs the topic {parts.positions.topic}, and this "
+                f"A blue/green upgrade needs the topic {self.offset_backup.topic}, and this "
                 "worker is not allowed to write to it. No records were processed. Grant the "
                 "missing ACLs; 'onceflow topology --resources' lists all that are required. See "
                 "app/docs/reference/kafka.md."
             )
-        succession.is_sure = not is_kept
+        upgrade.is_role_verified = not has_backup
         self._claims += 1
-        self._planner.describe()
-        self._other.forget_limits()
-        if succession.heard.stage is not Stage.SPEAKS:
-            await self._decided(self.look)  # The takeover depends on the plan.
-        former = succession.begun.after or app_beside(str(parts.app.conf.id))
-        if former and not parts.positions.known_topics:
-            if succession.is_silent:
-                refuse_wall_timers(parts.context, parts.state_registry, former)
-            await refuse_moved_keys(
-                parts.context,
-                parts.state_registry,
-                parts.graph,
-                parts.clients,
-                parts.declarations,
+        self.planner.update_manifest()
+        self.peer.reset_read_limits()
+        if upgrade.latest_role.stage is not UpgradeStage.ACTIVE:
+            await self._retry_while_pending(self.poll_role)  # The takeover depends on the plan.
+        former = upgrade.version_info.after or get_original_app_id(str(self.context.app.conf.id))
+        if former and not self.offset_backup.known_topics:
+            if upgrade.is_shadow:
+                check_no_wall_timers(self.context, self.state_registry, former)
+            await check_no_input_before_rescale(
+                self.context,
+                self.state_registry,
+                self.graph,
+                self.clients,
+                self.topic_creator,
                 former,
             )
-        if is_kept:
-            parts.inbox.spawn(self._make_sure(self._claims))
+        if has_backup:
+            self.inbox.spawn(self._verify_role_after_claim(self._claims))
 
-    async def _make_sure(self, claim: int) -> None:
-        """Look up the role behind a claim."""
-        await self._parts.epochs.ready.wait()
-        await self._decided(lambda: self._parts.clients.answered(self.look))
+    async def _verify_role_after_claim(self, claim: int) -> None:
+        """Read the role once the claim is committed, then let processing resume."""
+        await self.get_epochs().ready.wait()
+        await self._retry_while_pending(lambda: self.clients.retry_transient(self.poll_role))
         if claim == self._claims:
-            self._succession.is_sure = True
-            self._parts.inflow.release_all(HeldBy.OTHER_VERSION)
-            self._parts.gate.progress.set()
+            self._upgrade.is_role_verified = True
+            self.intake.deliver_held_partitions(HoldReason.OTHER_VERSION)
+            self.gate.progress.set()
 
-    async def _decided(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Repeat while the transaction of a worker that died holds notes back; it times out."""
+    async def _retry_while_pending(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Retry a read that a dead worker's open transaction blocks. The read succeeds once that
+        transaction times out.
+        """
         while True:
             try:
-                return await ask()
-            except Pending as error:
-                self._parts.context.trouble.note(error)
+                return await request()
+            except OffsetsPending as error:
+                self.context.transient_errors.record(error)
 
     async def stop(self) -> None:
-        """Look no more: what it asks is about to end."""
-        self._has_ended = True
-        with suppress(TimeoutError):  # Kafka may not answer a look that is under way.
-            async with asyncio.timeout(LOOK_S), self._looking:
+        """Stop polling, because the clients are about to be closed."""
+        self._is_stopped = True
+        with suppress(TimeoutError):  # Kafka may not answer a poll that is in progress.
+            async with asyncio.timeout(ROLE_POLL_S), self._poll_lock:
                 pass
-        self._other.close()
+        self.peer.close()
 
-    async def look(self) -> None:
-        """Learn the role, and how far the other version is.
+    async def poll_role(self) -> None:
+        """Read this version's role and the other version's progress.
 
         Raises:
             Unreachable: Kafka does not answer.
-            Pending: an open transaction holds notes back.
+            OffsetsPending: an open transaction blocks the read.
         """
-        async with self._looking:
-            if self._has_ended:
+        async with self._poll_lock:
+            if self._is_stopped:
                 return
-            heard = self._succession.heard
+            known = self._upgrade.latest_role
             try:
-                await self._look(heard)
+                await self._poll_role_once(known)
             except ConfigError:
                 # `upgrade finish` may have deleted the topics that only the previous role needed.
-                stored = role_in(await self._parts.positions.read_notes())
-                if stored.number <= heard.number:
+                stored = find_role(await self.offset_backup.read_metadata())
+                if stored.number <= known.number:
                     raise
                 self._ends = {}
-                await self._look(stored)
+                await self._poll_role_once(stored)
 
-    async def _look(self, role: Role) -> None:
-        parts, succession = self._parts, self._succession
-        topics = [parts.positions.topic]
+    async def _poll_role_once(self, role: UpgradeRole) -> None:
+        upgrade = self._upgrade
+        topics = [self.offset_backup.topic]
         # A plan needs the subscribed topics, which are known once partitions are assigned. If that
-        # happens during this look, the other version's notes are read only by the next one.
+        # happens during this poll, the other version's metadata is read only by the next one.
         is_assigned = bool(self._claims)
-        if role.stage is not Stage.SPEAKS:
-            topics.append(positions_topic(role.other))
-        internal_ends = await self._internal_ends() if role.stage is Stage.READY else {}
-        # A claim writes to the topic, and records wait for this look: read without asking first.
+        if role.stage is not UpgradeStage.ACTIVE:
+            topics.append(offset_backup_topic_name(role.other))
+        internal_ends = (
+            await self._fetch_internal_end_offsets() if role.stage is UpgradeStage.READY else {}
+        )
+        # A claim writes to the topic, and records wait for this poll: skip the end offset check.
         watched = [Partition(topic, 0) for topic in topics]
-        ends = await parts.clients.admin.end_offsets(watched) if succession.is_sure else {}
+        ends = (
+            await self.clients.admin.fetch_end_offsets(watched) if upgrade.is_role_verified else {}
+        )
         is_moved = not ends or ends != self._ends
         if is_moved:
-            notes = await parts.positions.read_notes()
-            check_not_retired(str(parts.app.conf.id), notes)
-            recall_lineage(parts.context, notes)
-            role = max(role, role_in(notes), key=lambda each: each.number)
-        is_planning = is_assigned and role.stage is not Stage.SPEAKS
-        if is_planning and (is_moved or role.stage is not Stage.FINISHES):
+            metadata = await self.offset_backup.read_metadata()
+            check_not_retired(str(self.context.app.conf.id), metadata)
+            load_lineage(self.context, metadata)
+            role = max(role, find_role(metadata), key=lambda each: each.number)
+        is_planning = is_assigned and role.stage is not UpgradeStage.ACTIVE
+        if is_planning and (is_moved or role.stage is not UpgradeStage.DRAINING):
             if is_moved:
-                self._other_notes = await self._other.positions_of(role.other).read_notes()
-            await self._other.refresh(role, self._other_notes)
-        self._ends = ends  # unless an error came: then the same is read again
-        self._hear(role)
-        if role.stage is Stage.READY:
-            succession.ready_limits = internal_ends
-        if role.stage in SILENT:
-            parts.inflow.release_all(HeldBy.OTHER_VERSION)
-            parts.gate.progress.set()
-        if succession.role.stage is Stage.FINISHES:
-            if env.monotonic() - self._changed_s > SWITCH_S_MAX * 1.5:
-                await self._take_back(succession.role.other)
-            await self._check_delivery()
+                self._peer_metadata = await self.peer.get_offset_backup(role.other).read_metadata()
+            await self.peer.refresh(role, self._peer_metadata)
+        self._ends = ends  # not reached on errors, so the next poll reads again
+        self._set_latest_role(role)
+        if role.stage is UpgradeStage.READY:
+            upgrade.ready_limits = internal_ends
+        if role.stage in SHADOW_STAGES:
+            self.intake.deliver_held_partitions(HoldReason.OTHER_VERSION)
+            self.gate.progress.set()
+        if upgrade.role.stage is UpgradeStage.DRAINING:
+            if env.monotonic() - self._changed_s > CUTOVER_S_MAX * 1.5:
+                await self._cancel_abandoned_cutover(upgrade.role.other)
+            await self._check_sink_delivery()
 
-    async def _internal_ends(self) -> Mapping[Partition, int]:
+    async def _fetch_internal_end_offsets(self) -> Mapping[Partition, int]:
         """Return the end offsets of the topics that this version reads while it is READY."""
         fetched = [
-            p for p in self._parts.context.subscribed if self._succession.is_fetched(p.topic)
+            p
+            for p in self.context.subscribed_partitions
+            if self._upgrade.should_consume_topic(p.topic)
         ]
-        return await self._parts.clients.admin.end_offsets(sorted(fetched)) if fetched else {}
+        return await self.clients.admin.fetch_end_offsets(sorted(fetched)) if fetched else {}
 
-    async def _check_delivery(self) -> None:
+    async def _check_sink_delivery(self) -> None:
         """Find out whether the sinks have all rows of the epochs that are committed by now."""
-        parts, succession = self._parts, self._succession
-        outputs = succession.outputs_while_draining
-        is_delivered = not parts.epochs.two_phase.in_doubt and all(
-            [await each.is_drained() for each in parts.outbox_sinks.appliers.values()]
+        upgrade = self._upgrade
+        outputs = upgrade.outputs_while_draining
+        is_delivered = not self.get_epochs().two_phase.in_doubt and all(
+            [await each.is_drained() for each in self.outbox_sinks.appliers.values()]
         )
-        succession.is_delivered = is_delivered and outputs == succession.outputs_while_draining
+        upgrade.is_delivered = is_delivered and outputs == upgrade.outputs_while_draining
 
-    async def _take_back(self, other: str) -> None:
-        """Become active again, because the command that began the cutover has gone."""
-        own = str(self._parts.app.conf.id)
-        config, manifest = self._parts.clients.config, manifest_in(self._parts.positions.seen)
+    async def _cancel_abandoned_cutover(self, other: str) -> None:
+        """Become active again, because the command that began the cutover has died."""
+        own = str(self.context.app.conf.id)
+        config, manifest = (
+            self.clients.config,
+            find_manifest(self.offset_backup.cached_records),
+        )
         try:
-            with await asyncio.to_thread(take_roles, config, own, other, manifest) as writer:
-                role = role_in(await self._parts.positions.read_notes())
-                if role.stage is Stage.FINISHES and role.other == other:
-                    stages = {own: Stage.SPEAKS, other: Stage.FOLLOWS}
-                    await asyncio.to_thread(give_roles, writer, {own: role}, stages)
+            with await asyncio.to_thread(
+                acquire_role_writer, config, own, other, manifest
+            ) as writer:
+                role = find_role(await self.offset_backup.read_metadata())
+                if role.stage is UpgradeStage.DRAINING and role.other == other:
+                    stages = {own: UpgradeStage.ACTIVE, other: UpgradeStage.SHADOW}
+                    await asyncio.to_thread(write_roles, writer, {own: role}, stages)
         except OnceflowError as error:  # another worker of this application does it
-            self._parts.context.trouble.note(error)
+            self.context.transient_errors.record(error)
 
-    def _hear(self, role: Role) -> None:
-        """Go by a role from the next epoch on."""
-        succession, parts = self._succession, self._parts
-        is_start = not parts.inbox.is_running
-        if role == succession.heard or not (is_start or role.number > succession.heard.number):
+    def _set_latest_role(self, role: UpgradeRole) -> None:
+        """Record a newly read role, which takes effect with the next epoch."""
+        upgrade = self._upgrade
+        is_start = not self.inbox.is_running
+        if role == upgrade.latest_role or not (
+            is_start or role.number > upgrade.latest_role.number
+        ):
             return
-        before, succession.heard, self._changed_s = succession.heard.stage, role, env.monotonic()
+        before, upgrade.latest_role, self._changed_s = (
+            upgrade.latest_role.stage,
+            role,
+            env.monotonic(),
+        )
         if role.stage is not before:
             log.info(
                 LogEvent.ROLE_CHANGED,
@@ -359,25 +426,25 @@ class SuccessionWatch:
             log.warning(
                 LogEvent.CUTOVER_CANCELLED,
                 other=role.other,
-                waiting_for=succession.waiting_for,
+                waiting_for=upgrade.waiting_for,
                 meaning="the version that was active before the cutover is active again, and no "
                 "data is lost or duplicated",
             )
-        if parts.context.is_guest and parts.context.ended is None:
-            # Views promise what they answer, and nothing of it would happen.
-            parts.sender.ended = _silent(parts.app.conf.id, role)
+        if self.context.is_embedded and self.context.ended is None:
+            # A web view must not confirm a send that would be discarded.
+            self.sender.ended = _build_shadow_mode_error(self.context.app.conf.id, role)
         if is_start:
             return
-        if parts.inbox.machine.committed_offsets:
-            if parts.inbox.is_open:
-                parts.inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
+        if self.inbox.machine.committed_offsets:
+            if self.inbox.is_open:
+                self.inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
         else:
-            succession.adopt()
-            parts.clients.apply_role()
+            upgrade.adopt_latest_role()
+            self.clients.select_producer_for_role()
 
 
-def _silent(app_id: str, role: Role) -> ApplicationEnded | None:
-    if role.stage not in SILENT:
+def _build_shadow_mode_error(app_id: str, role: UpgradeRole) -> ApplicationEnded | None:
+    if role.stage not in SHADOW_STAGES:
         return None
     return ApplicationEnded(
         f"{app_id} is not the active version (its role is '{role.stage}'), so its output is "

@@ -1,4 +1,4 @@
-"""Creates the parts of the engine and connects them.
+"""Creates the components of the engine and connects them.
 
 This happens with the app's transport, possibly at import time and without an event loop. Clients,
 threads and stores are created when the worker starts.
@@ -12,50 +12,53 @@ from faust.types import AppT
 
 from onceflow.decisions.commit.effects import BeginTakeover
 from onceflow.decisions.error_policy import FailurePolicy
-from onceflow.engine.clients.components import Components
-from onceflow.engine.clients.concurrency import concurrently
-from onceflow.engine.clients.context import Context
-from onceflow.engine.clients.kafka_clients import Clients, transactional_ids
-from onceflow.engine.clients.key_quoting import KeyForms
-from onceflow.engine.clients.offset_backup import Positions
-from onceflow.engine.clients.topic_creation import Declarations
+from onceflow.engine.clients.components import ComponentRegistry
+from onceflow.engine.clients.concurrency import run_concurrently
+from onceflow.engine.clients.context import WorkerContext
+from onceflow.engine.clients.kafka_clients import KafkaClients, transactional_ids
+from onceflow.engine.clients.key_quoting import KeyQuotingResolver
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.clients.topic_creation import TopicCreator
 from onceflow.engine.commit.epoch_driver import EpochDriver
-from onceflow.engine.commit.membership import Membership
+from onceflow.engine.commit.membership import GroupMembership
 from onceflow.engine.commit.open_epoch import OpenEpoch
-from onceflow.engine.commit.replay_checkpointer import Moments
+from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
 from onceflow.engine.commit.takeover import TakeoverDriver
 from onceflow.engine.commit.transaction_jobs import TransactionJobs
-from onceflow.engine.commit.unassigned_sends import UnassignedSends
-from onceflow.engine.commit.upgrade_listener import StandbyEpochs
-from onceflow.engine.delivery.branch_resolution import BranchSteps
-from onceflow.engine.delivery.coordinator_reports import Ledger
+from onceflow.engine.commit.unassigned_sends import UnassignedSendCommitter
+from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
+from onceflow.engine.delivery.branch_resolution import BranchResolver
+from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
 from onceflow.engine.delivery.outbox_sinks import OutboxSinks
-from onceflow.engine.delivery.participants import Participants
-from onceflow.engine.delivery.two_phase import TwoPhase
+from onceflow.engine.delivery.participants import TwoPhaseSinkSet
+from onceflow.engine.delivery.two_phase import TwoPhaseCommitter
 from onceflow.engine.event_time.punctuation import Punctuator
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, Inbox
+from onceflow.engine.execution.epoch_inbox import EpochInbox, EpochListener
 from onceflow.engine.execution.gate import Gate
-from onceflow.engine.execution.tracing import Tracing
-from onceflow.engine.failures.dead_letters import DeadLetters
-from onceflow.engine.failures.failure_handler import Failures, options_of
-from onceflow.engine.failures.rejected_sends import RefusedSends
-from onceflow.engine.failures.txn_error_attribution import Refusals
-from onceflow.engine.intake.async_io import Calls
-from onceflow.engine.intake.record_intake import Intake
+from onceflow.engine.execution.tracing import RecordTracerHolder
+from onceflow.engine.failures.dead_letters import DeadLetterWriter
+from onceflow.engine.failures.failure_handler import FailureHandler, resolve_failure_options
+from onceflow.engine.failures.rejected_sends import RejectedSendTracker
+from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
+from onceflow.engine.intake.async_io import AsyncCallManager
+from onceflow.engine.intake.record_intake import RecordIntake
 from onceflow.engine.intake.topic_registry import TopicRegistry
 from onceflow.engine.output.sender import Sender
-from onceflow.engine.runtime.app_id_conflict import OtherPrograms
-from onceflow.engine.runtime.fatal_error import leave
-from onceflow.engine.runtime.query_proof_partition import Witnesses
-from onceflow.engine.runtime.topic_watcher import TopicWatch
-from onceflow.engine.stores.global_replica import Replicas
-from onceflow.engine.stores.store_manager import Stores
+from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
+from onceflow.engine.runtime.fatal_error import exit_on_fatal_error
+from onceflow.engine.runtime.query_proof_partition import ProbePartitionSelector
+from onceflow.engine.runtime.topic_watcher import TopicWatcher
+from onceflow.engine.runtime.upgrade_peer import PeerVersionTracker
+from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
+from onceflow.engine.runtime.upgrade_watcher import UpgradeRoleWatcher
+from onceflow.engine.stores.global_replica import GlobalReplicaManager
+from onceflow.engine.stores.store_manager import StoreManager
 from onceflow.engine.tables.state_registry import StateRegistry
-from onceflow.engine.tasks.task_manager import Tasks
-from onceflow.engine.tasks.upgrade_table_copies import TableCopies
-from onceflow.engine.topology.dataflow_graph import Graph
+from onceflow.engine.tasks.task_manager import TaskManager
+from onceflow.engine.tasks.upgrade_table_copies import TableCopier
+from onceflow.engine.topology.dataflow_graph import DataflowGraph
 from onceflow.environment import env
-from onceflow.ids import Stamp, new_incarnation
+from onceflow.ids import AttemptId, new_incarnation
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger, rename_incarnation
 from onceflow.settings import Settings
@@ -63,8 +66,8 @@ from onceflow.settings import Settings
 log = EventLogger(__name__)
 
 
-class Parts:
-    """The parts of one app's engine in this process."""
+class Components:
+    """The connected components of one app's engine in this process."""
 
     def __init__(
         self,
@@ -73,128 +76,140 @@ class Parts:
         settings: Settings,
         replication_factor: Callable[[int | None], int],
     ) -> None:
-        """Create the parts; ``replication_factor`` returns the factor for a declared one."""
+        """Create the components; ``replication_factor`` resolves a topic's declared factor."""
         self.app = app
         self.state_registry = StateRegistry(app)
         self.topic_registry = TopicRegistry()
-        self.context = Context(
+        self.context = WorkerContext(
             app=app,
             settings=settings,
             incarnation=new_incarnation(env.token_bytes),
-            changelog_topics=self.state_registry.changelog_topics,
-            schema_topics=self.topic_registry.naming,
-            leave=lambda error, code: leave(self.context, self.sender, self.inbox, error, code),
+            changelog_topics=self.state_registry.list_changelog_topics,
+            schema_topics=self.topic_registry.schema_topics,
+            exit_with_error=lambda error, code: exit_on_fatal_error(
+                self.context, self.sender, self.inbox, error, code
+            ),
         )
         self.produced: set[str] = set()
-        # The driver is made when a worker starts; functions here that lead to it are called later.
+        # The driver is created at worker startup; the callbacks that use it run only later.
         self.epochs: EpochDriver
-        self._make_clients(bootstrap_servers, replication_factor)
-        self._make_processing()
-        self._make_reading()
-        self._make_tasks()
-        self._make_sinks()
-        self._make_watchers()
-        self.components = Components()
+        self._create_clients(bootstrap_servers, replication_factor)
+        self._create_processing_components()
+        self._create_input_components()
+        self._create_tasks()
+        self._create_sinks()
+        self._create_upgrade_watcher()
+        self._create_watchers()
+        self.components = ComponentRegistry()
         self.components.register(
             self.context,
             self.state_registry.aggregates,
             self.state_registry.table_joins,
             self.topic_registry,
-            self.key_forms,
+            self.key_quoting,
             self.gate,
             self.sender,
             self.graph,
             self.stores,
             self.replicas,
-            self.inflow.waits,
+            self.intake.waits,
         )
 
-    def _make_clients(
+    def _create_clients(
         self, bootstrap_servers: str, replication_factor: Callable[[int | None], int]
     ) -> None:
         """Create the Kafka clients, and the components that manage topics and offsets."""
         context = self.context
-        clients = self.clients = Clients(context=context, bootstrap_servers=bootstrap_servers)
-        context.health.authentication_failure = lambda: clients.config.authentication.failure()  # noqa: PLW0108 - a forked worker has its own state
-        self.declarations = Declarations(
+        clients = self.clients = KafkaClients(context=context, bootstrap_servers=bootstrap_servers)
+        context.health.authentication_failure = lambda: (  # noqa: PLW0108 - a forked worker has its own state
+            clients.config.authentication.describe_failure()
+        )
+        self.topic_creator = TopicCreator(
             app=self.app, clients=clients, replication_factor=replication_factor
         )
-        self.positions = Positions(
-            app_id=self.app.conf.id, clients=clients, declarations=self.declarations
+        self.offset_backup = OffsetBackup(
+            app_id=self.app.conf.id, clients=clients, topic_creator=self.topic_creator
         )
-        self.key_forms = KeyForms(context=context, clients=clients, positions=self.positions)
+        self.key_quoting = KeyQuotingResolver(
+            context=context, clients=clients, offset_backup=self.offset_backup
+        )
         # These callbacks lead to components that themselves need the clients.
-        clients.recall = self.positions.recall
-        clients.forgotten.written_topics = self._written_topics
+        clients.recover_offsets = self.offset_backup.recover_offsets
+        clients.hanging_txns.written_topics = self._list_written_topics
 
-    def _make_processing(self) -> None:
+    def _create_processing_components(self) -> None:
         """Create the components that agents use: the gate, the sender and the stores."""
         context, clients = self.context, self.clients
-        self.gate = Gate(Stamp(0, 0))
-        self.tracing = Tracing(app=self.app, gate=self.gate)
-        self.inbox = Inbox(
+        self.gate = Gate(AttemptId(0, 0))
+        self.tracing = RecordTracerHolder(app=self.app, gate=self.gate)
+        self.inbox = EpochInbox(
             gate=self.gate,
             fail=context.fail,
-            refused=lambda error: self.epochs.send_refused(error),  # noqa: PLW0108
+            on_send_rejected=lambda error: self.epochs.on_send_rejected(error),  # noqa: PLW0108
         )
         self.sender = Sender(
             gate=self.gate,
-            plain=clients.plain,
-            declarations=self.declarations,
+            plain=clients.get_plain_producer,
+            topic_creator=self.topic_creator,
             read=context.partition_counts,
         )
-        self.graph = Graph(
-            context=context, state=self.state_registry, caused=self.sender.timestamps.caused
+        self.graph = DataflowGraph(
+            context=context,
+            state=self.state_registry,
+            caused=self.sender.timestamps.inheriting_topics,
         )
-        self.stores = Stores(
+        self.stores = StoreManager(
             context=context,
             clients=clients,
-            declarations=self.declarations,
-            sources=self.state_registry.sources,
+            topic_creator=self.topic_creator,
+            sources=self.state_registry.list_state_sources,
         )
-        self.replicas = Replicas(stores=self.stores, clients=clients, fail=context.fail)
+        self.replicas = GlobalReplicaManager(stores=self.stores, clients=clients, fail=context.fail)
 
-    def _make_reading(self) -> None:
+    def _create_input_components(self) -> None:
         """Create the intake and the handling of failed records."""
         context = self.context
-        sends, policy = RefusedSends(), FailurePolicy({}, options_of(context.settings))
-        letters = DeadLetters(
+        sends, policy = (
+            RejectedSendTracker(),
+            FailurePolicy({}, resolve_failure_options(context.settings)),
+        )
+        dead_letters = DeadLetterWriter(
             context=context,
             clients=self.clients,
             inbox=self.inbox,
             sender=self.sender,
-            refused=sends,
+            rejected_sends=sends,
             tracing=self.tracing,
         )
-        self.inflow = Intake(
+        self.intake = RecordIntake(
             context=context,
             topic_registry=self.topic_registry,
             graph=self.graph,
             gate=self.gate,
             inbox=self.inbox,
             policy=policy,
-            letters=letters,
-            held_bytes=lambda: self.epochs.work.held_bytes(),  # noqa: PLW0108
+            dead_letters=dead_letters,
+            held_bytes=lambda: self.epochs.work.estimate_memory_bytes(),  # noqa: PLW0108
         )
-        self.failures = Failures(
+        self.failures = FailureHandler(
             context=context,
             gate=self.gate,
             inbox=self.inbox,
             policy=policy,
-            letters=letters,
-            isolation=self.inflow.isolation,
-            let_rest=lambda partition: self.epochs.let_rest(partition),  # noqa: PLW0108
+            dead_letters=dead_letters,
+            isolation=self.intake.isolation,
+            back_off_partition=lambda partition: self.epochs.back_off_partition(partition),  # noqa: PLW0108
             waits_for_kafka=self.waits_for_kafka,
         )
-        self.inflow.calls = Calls(
+        self.intake.calls = AsyncCallManager(
             context=context,
             tracing=self.tracing,
             failures=self.failures,
-            inputs=self.inflow.inputs,
-            cursors=self.inflow.cursors,
-            moved=self.inflow.release,
+            inputs=self.intake.inputs,
+            cursors=self.intake.get_cursors,
+            on_progress=self.intake.deliver_queued,
         )
-        self.refusals = Refusals(
+        self.txn_errors = TransactionErrorHandler(
             context=context,
             graph=self.graph,
             clients=self.clients,
@@ -204,10 +219,10 @@ class Parts:
             sends=sends,
         )
 
-    def _make_tasks(self) -> None:
+    def _create_tasks(self) -> None:
         """Create the tasks, the components that work on their state, and the group membership."""
         context, state_registry, clients = self.context, self.state_registry, self.clients
-        self.tasks = Tasks(
+        self.tasks = TaskManager(
             context=context,
             state_registry=state_registry,
             topic_registry=self.topic_registry,
@@ -215,7 +230,7 @@ class Parts:
             clients=clients,
             stores=self.stores,
             replicas=self.replicas,
-            progress=self.inflow.progress,
+            progress=self.intake.progress,
         )
         self.punctuator = Punctuator(
             context=context,
@@ -224,111 +239,160 @@ class Parts:
             sender=self.sender,
             failures=self.failures,
             graph=self.graph,
-            clocks=self.tasks.clocks,
-            cursors=self.inflow.cursors,
+            watermarks=self.tasks.watermarks,
+            cursors=self.intake.get_cursors,
         )
-        self.membership = Membership(
+        self.membership = GroupMembership(
             context=context,
             clients=clients,
             inbox=self.inbox,
-            inflow=self.inflow,
+            intake=self.intake,
             failures=self.failures,
             tasks=self.tasks,
         )
-        self.moments = Moments(
+        self.replay_checkpointer = ReplayCheckpointer(
             context=context,
             state_registry=state_registry,
             clients=clients,
-            declarations=self.declarations,
-            positions=self.positions,
+            topic_creator=self.topic_creator,
+            offset_backup=self.offset_backup,
             tasks=self.tasks,
         )
-        self.copies = TableCopies(
+        self.copies = TableCopier(
             context=context,
             state_registry=state_registry,
             clients=clients,
             inbox=self.inbox,
-            positions=self.positions,
+            offset_backup=self.offset_backup,
             stores=self.stores,
             tasks=self.tasks.open,
             wake=self.gate.progress.set,
         )
 
-    def _make_sinks(self) -> None:
+    def _create_sinks(self) -> None:
         """Create the components that deliver rows to two-phase sinks and outbox sinks."""
         context, clients = self.context, self.clients
-        self.ledger = Ledger(context=context)
-        self.participants = Participants(
-            context=context, clients=clients, gate=self.gate, ledger=self.ledger
+        self.coordinator_reports = CoordinatorEpochReporter(context=context)
+        self.participants = TwoPhaseSinkSet(
+            context=context, clients=clients, gate=self.gate, reports=self.coordinator_reports
         )
         self.outbox_sinks = OutboxSinks(
             context=context, clients=clients, inbox=self.inbox, sender=self.sender
         )
-        self.branches = BranchSteps(
+        self.branches = BranchResolver(
             context=context,
             clients=clients,
             inbox=self.inbox,
             participants=self.participants,
-            ledger=self.ledger,
+            reports=self.coordinator_reports,
         )
 
-    def _make_watchers(self) -> None:
-        """Create the components that watch topics and the group, and the checks of a takeover."""
-        context, state_registry, clients = self.context, self.state_registry, self.clients
-        witnesses = Witnesses(clients=clients, positions=self.positions, membership=self.membership)
-        clients.witness = witnesses.choose
-        self.other_programs = OtherPrograms(
-            context=context,
-            state_registry=state_registry,
-            clients=clients,
-            positions=self.positions,
-            membership=self.membership,
+    def _create_upgrade_watcher(self) -> None:
+        """Create the component that follows this version's role in a blue/green upgrade."""
+        planner = StandbyPlanner(
+            context=self.context,
+            state_registry=self.state_registry,
+            graph=self.graph,
+            topic_creator=self.topic_creator,
         )
-        self.topic_watch = TopicWatch(
-            context=context,
-            state_registry=state_registry,
-            clients=clients,
-            positions=self.positions,
-            stores=self.stores,
-            other_programs=self.other_programs,
-            witnesses=witnesses,
-            key_forms=self.key_forms,
-            pause=self.inflow.pause,
-            on_changelog_configs=self.moments.check_lags,
-        )
-        self.claim_checks: list[Callable[[], Awaitable[None]]] = [
-            lambda: concurrently(self.topic_watch.look(), self.other_programs.let_go()),
-            self.moments.begin,
-        ]
-
-    def waits_for_kafka(self) -> bool:
-        """Return whether Kafka may be the reason why a record takes long."""
-        return (
-            self.declarations.is_waiting
-            or self.key_forms.is_waiting
-            or self.clients.admin.silent_s > self.context.settings.record_bound_s / 2
-        )
-
-    def _written_topics(self) -> set[str]:
-        """Return the topics that this worker's transactions may have written to."""
-        outputs = self.declarations.existing - self.context.partition_counts.keys()
-        return {*outputs, *self.context.own_topics, *self.produced, *self.sender.produced}
-
-    def make_epochs(self, *others: EndsWithEpoch) -> EpochDriver:
-        """Create the driver of the commit protocol; the two-phase sinks must be known.
-
-        ``others`` end with each epoch as well, after the parts that are known here.
-        """
-        context, state_registry, clients = self.context, self.state_registry, self.clients
-        standby = StandbyEpochs(
-            context=context,
-            state_registry=state_registry,
-            positions=self.positions,
-            sender=self.sender,
-            participants=self.participants,
-            inflow=self.inflow,
+        peer = PeerVersionTracker(
+            context=self.context,
+            state_registry=self.state_registry,
+            clients=self.clients,
+            topic_creator=self.topic_creator,
+            offset_backup=self.offset_backup,
+            replicas=self.replicas,
+            intake=self.intake,
             tasks=self.tasks,
             copies=self.copies,
+            planner=planner,
+        )
+        self.upgrade_watcher = UpgradeRoleWatcher(
+            context=self.context,
+            state_registry=self.state_registry,
+            graph=self.graph,
+            clients=self.clients,
+            topic_creator=self.topic_creator,
+            offset_backup=self.offset_backup,
+            key_quoting=self.key_quoting,
+            gate=self.gate,
+            inbox=self.inbox,
+            sender=self.sender,
+            intake=self.intake,
+            outbox_sinks=self.outbox_sinks,
+            get_epochs=self.get_epochs,
+            planner=planner,
+            peer=peer,
+        )
+
+    def _create_watchers(self) -> None:
+        """Create the components that watch topics and the consumer group. Also collect the checks
+        that run before partitions are taken over.
+        """
+        context, state_registry, clients = self.context, self.state_registry, self.clients
+        witnesses = ProbePartitionSelector(
+            clients=clients, offset_backup=self.offset_backup, membership=self.membership
+        )
+        clients.choose_witness = witnesses.choose_probe_partition
+        self.conflict_detector = AppIdConflictDetector(
+            context=context,
+            state_registry=state_registry,
+            clients=clients,
+            offset_backup=self.offset_backup,
+            membership=self.membership,
+        )
+        self.topic_watcher = TopicWatcher(
+            context=context,
+            state_registry=state_registry,
+            clients=clients,
+            offset_backup=self.offset_backup,
+            stores=self.stores,
+            conflict_detector=self.conflict_detector,
+            witnesses=witnesses,
+            key_quoting=self.key_quoting,
+            pause=self.intake.set_paused_agents,
+            on_changelog_configs=self.replay_checkpointer.check_compaction_lags,
+        )
+        self.claim_checks: list[Callable[[], Awaitable[None]]] = [
+            lambda: run_concurrently(
+                self.topic_watcher.check_all(), self.conflict_detector.wait_until_no_conflict()
+            ),
+            self.replay_checkpointer.enable_history,
+            self.upgrade_watcher.prepare_claim,
+        ]
+
+    def get_epochs(self) -> EpochDriver:
+        """Return the driver of the commit protocol, which exists only once a worker has started."""
+        return self.epochs
+
+    def waits_for_kafka(self) -> bool:
+        """Return whether a slow record may be waiting for Kafka."""
+        return (
+            self.topic_creator.is_ensuring_topic
+            or self.key_quoting.is_resolving_format
+            or self.clients.admin.unresponsive_s > self.context.settings.record_bound_s / 2
+        )
+
+    def _list_written_topics(self) -> set[str]:
+        """Return the topics that this worker's transactions may have written to."""
+        outputs = self.topic_creator.existing - self.context.partition_counts.keys()
+        return {*outputs, *self.context.own_topics, *self.produced, *self.sender.produced}
+
+    def create_epoch_driver(self, *others: EpochListener) -> EpochDriver:
+        """Create the driver of the commit protocol; the two-phase sinks must be known.
+
+        ``others`` are further epoch listeners, which are called after the built-in ones.
+        """
+        context, state_registry, clients = self.context, self.state_registry, self.clients
+        standby = StandbyEpochListener(
+            context=context,
+            state_registry=state_registry,
+            offset_backup=self.offset_backup,
+            sender=self.sender,
+            participants=self.participants,
+            intake=self.intake,
+            tasks=self.tasks,
+            copier=self.copies,
         )
         transactions = TransactionJobs(
             context=context,
@@ -336,58 +400,58 @@ class Parts:
             clients=clients,
             inbox=self.inbox,
             membership=self.membership,
-            positions=self.positions,
-            moments=self.moments,
-            refusals=self.refusals,
+            offset_backup=self.offset_backup,
+            checkpointer=self.replay_checkpointer,
+            txn_errors=self.txn_errors,
         )
-        two_phase = TwoPhase(
+        two_phase = TwoPhaseCommitter(
             context=context,
             state_registry=state_registry,
             inbox=self.inbox,
             participants=self.participants,
-            ledger=self.ledger,
+            reports=self.coordinator_reports,
             failures=self.failures,
-            inputs=self.inflow.inputs,
+            inputs=self.intake.inputs,
             phases=transactions.phases,
         )
-        unassigned = UnassignedSends(
+        unassigned = UnassignedSendCommitter(
             context=context,
             clients=clients,
             inbox=self.inbox,
             sender=self.sender,
-            refusals=self.refusals,
+            txn_errors=self.txn_errors,
         )
         self.epochs = EpochDriver(
             context=context,
             state_registry=state_registry,
-            work=self._make_open_epoch(standby, others),
+            work=self._create_open_epoch(standby, others),
             upgrade_listener=standby,
             transactions=transactions,
             two_phase=two_phase,
             unassigned=unassigned,
             failures=self.failures,
-            take_over=self._make_takeover,
+            take_over=self._create_takeover,
             replace_incarnation=self._replace_incarnation,
         )
         return self.epochs
 
-    def _make_open_epoch(
-        self, standby: StandbyEpochs, others: Iterable[EndsWithEpoch]
+    def _create_open_epoch(
+        self, standby: StandbyEpochListener, others: Iterable[EpochListener]
     ) -> OpenEpoch:
-        """Create the open epoch, and list the components that end with it, in their order."""
-        ending = (
-            self.moments,  # before the clocks forget how far they were
-            self.tasks.clocks,
-            self.tasks.earlier,
-            self.punctuator.given_up,
+        """Create the open epoch with its listeners, in the order in which they are called."""
+        listeners = (
+            self.replay_checkpointer,  # before the watermarks lose their previous values
+            self.tasks.watermarks,
+            self.tasks.backfill,
+            self.punctuator.skipped,
             self.participants.rows,
             self.sender,
-            self.inflow,
-            self.failures.letters,
+            self.intake,
+            self.failures.dead_letters,
             self.failures,
-            self.inflow.calls,
-            self.refusals,
-            self.ledger,
+            self.intake.calls,
+            self.txn_errors,
+            self.coordinator_reports,
             standby,
             *others,
         )
@@ -396,16 +460,16 @@ class Parts:
             state_registry=self.state_registry,
             clients=self.clients,
             sender=self.sender,
-            inflow=self.inflow,
+            intake=self.intake,
             tasks=self.tasks,
             membership=self.membership,
             participants=self.participants,
             punctuator=self.punctuator,
             standby=standby,
-            parts=ending,
+            listeners=listeners,
         )
 
-    def _make_takeover(self, effect: BeginTakeover) -> TakeoverDriver:
+    def _create_takeover(self, effect: BeginTakeover) -> TakeoverDriver:
         """Create the driver of one takeover."""
         return TakeoverDriver(
             context=self.context,
@@ -414,14 +478,16 @@ class Parts:
             clients=self.clients,
             membership=self.membership,
             tasks=self.tasks,
-            positions=self.positions,
-            steps=self.branches,
+            offset_backup=self.offset_backup,
+            branch_resolver=self.branches,
             checks=self.claim_checks,
             effect=effect,
         )
 
     async def _replace_incarnation(self) -> None:
-        """Give the worker a new incarnation, and replace everything that has the old one's name."""
+        """Give the worker a new instance id (incarnation). Replace the producers and other
+        resources that are named after the old id.
+        """
         context = self.context
         previous, context.incarnation = context.incarnation, new_incarnation(env.token_bytes)
         context.former_incarnations |= {previous}
@@ -432,11 +498,11 @@ class Parts:
             meaning="this worker lost partitions without releasing them, so its sinks fence it; it "
             "continues as a new instance, and no data is lost or duplicated",
         )
-        context.board.rename_incarnation(context.incarnation)
-        self.stores.lives.end()
-        context.succession.forget_report()
-        if self.ledger.records is not None:
-            self.ledger.records.continue_as(context.incarnation)
+        context.status_board.rename_incarnation(context.incarnation)
+        self.stores.liveness_files.unregister()
+        context.upgrade.force_new_report()
+        if self.coordinator_reports.reporter is not None:
+            self.coordinator_reports.reporter.switch_incarnation(context.incarnation)
         for _ in transactional_ids(self.app.conf.id, context.incarnation):
-            self.clients.take_turns()
+            self.clients.alternate_producer()
             await self.clients.replace_producer()

@@ -12,50 +12,59 @@ from typing import Any
 from faust.models import Record
 from faust.models.base import registry
 
-_named: dict[str, Any] = {}
+_classes_by_name: dict[str, Any] = {}
 """The classes that this process has named or searched for, by name."""
 
 
-def name_of_class(cls: Any) -> str:
-    """Return ``module:name`` of a class, or the namespace of a Faust model."""
+def register_class_name(cls: Any) -> str:
+    """Register a class and return its name: ``module:name`` or a Faust model's namespace."""
     name = f"{cls.__module__}:{cls.__qualname__}"
     if Record in cls.__mro__:
         name = cls._options.namespace
-    _named[name] = cls
+    _classes_by_name[name] = cls
     return name
 
 
-def class_named(name: str, declared: list[Any]) -> Any:
-    """Return the class with a name, or the only class that can have been moved from there.
+def find_class_by_name(name: str, declared: list[Any]) -> Any:
+    """Find a loaded class by its stored name. If the class was moved, accept the only plausible
+    class with the same short name.
 
     Args:
-        name: what `name_of_class` returned, perhaps in an earlier version of the program.
+        name: a name from `register_class_name`, possibly from an earlier version of the program.
         declared: the classes that are expected. They and their subclasses take precedence.
     """
     module, _, qualified = name.rpartition(":")
     found = [cls for cls in declared if (cls.__module__, cls.__qualname__) == (module, qualified)]
-    cls = found[0] if found else _named.get(name) or registry.get(name) or _in_module(name)
+    cls = (
+        found[0]
+        if found
+        else _classes_by_name.get(name) or registry.get(name) or _find_in_loaded_module(name)
+    )
     if cls is not None:
         return cls
     for bases in (declared, [object]):
-        loaded = [each for each in subclasses_of(bases) if each.__name__ == _bare(qualified)]
+        loaded = [
+            each
+            for each in collect_subclasses(bases)
+            if each.__name__ == _strip_outer_names(qualified)
+        ]
         found = [each for each in loaded if each.__module__ == module]
         # A namesake in another module may be unrelated, unless the declared type includes it.
         if not found and bases is declared:
             found = loaded
         if len(found) == 1:
-            _named[name] = found[0]
+            _classes_by_name[name] = found[0]
             return found[0]
     # pydantic makes a class for `Box[int]` only when a program uses it.
-    return class_named(name.partition("[")[0], declared) if "[" in name else None
+    return find_class_by_name(name.partition("[")[0], declared) if "[" in name else None
 
 
-def _bare(qualified: str) -> str:
+def _strip_outer_names(qualified: str) -> str:
     name, bracket, arguments = qualified.partition("[")
     return name.rpartition(".")[2] + bracket + arguments
 
 
-def _in_module(name: str) -> Any:
+def _find_in_loaded_module(name: str) -> Any:
     module, _, qualified = name.rpartition(":")
     found: Any = sys.modules.get(module)
     for attribute in qualified.split("."):
@@ -63,8 +72,8 @@ def _in_module(name: str) -> Any:
     return found if isinstance(found, type) else None
 
 
-def subclasses_of(bases: list[Any]) -> list[Any]:
-    """Return classes with all their loaded subclasses."""
+def collect_subclasses(bases: list[Any]) -> list[Any]:
+    """Return ``bases`` and all their loaded subclasses."""
     found: dict[int, Any] = {}
     left = [*bases]
     while left:

@@ -1,11 +1,11 @@
 """Patches that turn the JSON of a table entry into the state of its value.
 
-The JSON is what other programs and earlier releases read. The state is what restores the value
-(see `state_forms`). They are equal for most values, and a patch holds only the differences:
+Other programs and earlier releases read the JSON. The state restores the exact value
+(see `object_state`). They are equal for most values, and a patch holds only the differences:
 
 - ``0``: the JSON is the state.
 - ``["=", scalar]``: the state is this scalar.
-- ``["t", name, detail, patch]``: the state is `Tagged`.
+- ``["t", name, detail, patch]``: the state is `TaggedState`.
 - ``["l", [count, patch], ...]``: a list, with one patch for each run of items.
 - ``["d", step, ...]``: a dict. The steps go through the members of the JSON. A number skips that
   many, ``[count, patch]`` takes a run of them, ``[name, patch]`` takes one under another name, and
@@ -19,16 +19,17 @@ from dataclasses import dataclass
 from itertools import chain, islice, repeat
 from typing import Any, Final
 
-SAME: Final = 0
+NO_PATCH: Final = 0
 
 
 @dataclass(slots=True)
-class Tagged:
-    """State that needs more than its declared type to be restored.
+class TaggedState:
+    """A value's stored data, with a tag. The tag is needed if the declared type is not enough to
+    restore the value.
 
     Attributes:
         name: the name of the value's class; empty if that is the declared class.
-        detail: what the class needs besides the data, such as a time zone; None if nothing.
+        detail: extra data that the class needs, such as a time zone; None if there is none.
         data: the state itself.
     """
 
@@ -37,30 +38,30 @@ class Tagged:
     data: Any
 
 
-def patch_of(part: Any, state: Any) -> Any:
-    """Return the patch that turns a part of a JSON document into a state."""
+def compute_patch(part: Any, state: Any) -> Any:
+    """Return the differences between a value's public JSON and its exact stored state."""
     cls = state.__class__
-    if cls is Tagged:
-        return ["t", state.name, state.detail, patch_of(part, state.data)]
+    if cls is TaggedState:
+        return ["t", state.name, state.detail, compute_patch(part, state.data)]
     if cls is dict:
-        return _dict_patch(part, state)
+        return _diff_dict(part, state)
     if cls is list:
-        return _list_patch(part, state)
+        return _diff_list(part, state)
     is_same = cls is part.__class__ and part == state
     # 0.0 and -0.0 are equal.
-    return SAME if is_same and (cls is not float or str(part) == str(state)) else ["=", state]
+    return NO_PATCH if is_same and (cls is not float or str(part) == str(state)) else ["=", state]
 
 
-def _list_patch(part: Any, state: list[Any]) -> Any:
+def _diff_list(part: Any, state: list[Any]) -> Any:
     steps: list[Any] = []
-    for item, member in zip(_items(part), state, strict=False):
-        _take(steps, patch_of(item, member))
-    is_same = part.__class__ is list and _takes_all(steps, len(part))
-    return SAME if is_same else ["l", *steps]
+    for item, member in zip(_iter_padded_items(part), state, strict=False):
+        _append_patch_step(steps, compute_patch(item, member))
+    is_same = part.__class__ is list and _is_identity_patch(steps, len(part))
+    return NO_PATCH if is_same else ["l", *steps]
 
 
-def _dict_patch(part: Any, state: dict[str, Any]) -> Any:
-    members = _members(part)
+def _diff_dict(part: Any, state: dict[str, Any]) -> Any:
+    members = _list_members(part)
     places = {name: place for place, (name, _) in enumerate(members)}
     steps: list[Any] = []
     at = 0
@@ -69,66 +70,74 @@ def _dict_patch(part: Any, state: dict[str, Any]) -> Any:
         if place >= at:
             if place > at:
                 steps.append(place - at)
-            _take(steps, patch_of(members[place][1], member))
+            _append_patch_step(steps, compute_patch(members[place][1], member))
             at = place + 1
         elif at < len(members) and members[at][0] not in state:
-            steps.append([name, patch_of(members[at][1], member)])
+            steps.append([name, compute_patch(members[at][1], member)])
             at += 1
         else:
-            steps.append({name: patch_of(None, member)})
-    return SAME if part.__class__ is dict and _takes_all(steps, len(part)) else ["d", *steps]
+            steps.append({name: compute_patch(None, member)})
+    return (
+        NO_PATCH
+        if part.__class__ is dict and _is_identity_patch(steps, len(part))
+        else ["d", *steps]
+    )
 
 
-def _take(steps: list[Any], patch: Any) -> None:
-    """Add the step that takes one member, or extend the last run."""
+def _append_patch_step(steps: list[Any], patch: Any) -> None:
+    """Append the patch of one list item or dict member. If the previous step has the same patch,
+    increase its count instead.
+    """
     last: Any = steps[-1] if steps else None
     is_run = last.__class__ is list and last[0].__class__ is int
     # The texts differ where equal numbers have different classes.
-    if is_run and last[1] == patch and (patch == SAME or str(last[1]) == str(patch)):
+    if is_run and last[1] == patch and (patch == NO_PATCH or str(last[1]) == str(patch)):
         last[0] += 1
     else:
         steps.append([1, patch])
 
 
-def _takes_all(steps: list[Any], count: int) -> bool:
-    return steps == ([[count, SAME]] if count else [])
+def _is_identity_patch(steps: list[Any], count: int) -> bool:
+    return steps == ([[count, NO_PATCH]] if count else [])
 
 
-def _items(part: Any) -> Iterator[Any]:
+def _iter_padded_items(part: Any) -> Iterator[Any]:
     return chain(part if part.__class__ is list else (), repeat(None))
 
 
-def _members(part: Any) -> list[tuple[Any, Any]]:
-    """Return the members of a JSON object, or the items of an array without names."""
+def _list_members(part: Any) -> list[tuple[Any, Any]]:
+    """Return the (name, value) pairs of a JSON object; array items have the name None."""
     if part.__class__ is dict:
         return [*part.items()]
     return [(None, item) for item in part] if part.__class__ is list else []
 
 
-def patched(part: Any, patch: Any) -> Any:
-    """Return the state from which `patch_of` made a patch."""
-    if patch == SAME:
+def apply_patch(part: Any, patch: Any) -> Any:
+    """Apply a patch from `compute_patch` to a part of a JSON document, and return the state."""
+    if patch == NO_PATCH:
         return part
     kind, *steps = patch
     if kind == "=":
         return steps[0]
     if kind == "t":
-        return Tagged(steps[0], steps[1], patched(part, steps[2]))
+        return TaggedState(steps[0], steps[1], apply_patch(part, steps[2]))
     if kind == "l":
-        items = _items(part)
-        return [patched(item, each) for count, each in steps for item in islice(items, count)]
-    return dict(_patched_members(iter(_members(part)), steps))
+        items = _iter_padded_items(part)
+        return [apply_patch(item, each) for count, each in steps for item in islice(items, count)]
+    return dict(_apply_dict_patch(iter(_list_members(part)), steps))
 
 
-def _patched_members(
+def _apply_dict_patch(
     members: Iterator[tuple[Any, Any]], steps: list[Any]
 ) -> Iterator[tuple[str, Any]]:
     for step in steps:
         if step.__class__ is int:
             next(islice(members, step, step), None)
         elif step.__class__ is dict:
-            yield from ((name, patched(None, each)) for name, each in step.items())
+            yield from ((name, apply_patch(None, each)) for name, each in step.items())
         elif step[0].__class__ is str:
-            yield step[0], patched(next(members)[1], step[1])
+            yield step[0], apply_patch(next(members)[1], step[1])
         else:
-            yield from ((name, patched(part, step[1])) for name, part in islice(members, step[0]))
+            yield from (
+                (name, apply_patch(part, step[1])) for name, part in islice(members, step[0])
+            )

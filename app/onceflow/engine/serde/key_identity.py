@@ -1,12 +1,12 @@
-"""Which keys are the same key, whatever their JSON is.
+"""Decides which keys are the same key, regardless of their JSON.
 
 Kafka and the state stores compare bytes, and Python compares values. The two differ in both ways:
 
 - Equal keys have several spellings: ``1.5`` and ``1.50``, one instant in two time zones, the
-  members of a set in any order. `canonical` gives them one, and `stores.equal_key_lookup` finds the
-  one under which an entry is stored.
-- JSON leaves out a part of some keys, so that different keys have one spelling. `check_whole`
-  rejects those.
+  members of a set in any order. `encode_canonical_key` gives them one, and
+  `stores.equal_key_lookup` finds the one under which an entry is stored.
+- JSON leaves out a part of some keys, so that different keys have one spelling.
+  `check_key_lossless` rejects those.
 """
 
 from __future__ import annotations
@@ -25,37 +25,44 @@ import msgspec
 from faust.types import ModelT
 
 from onceflow.columns.json_parsing import read_json
-from onceflow.columns.scalar_conversion import plain_scalar
-from onceflow.columns.type_inspection import attributes_of, has_fields
-from onceflow.engine.serde.json_codec import json_of, model_options, name_of, write_json
-from onceflow.engine.serde.typed_json import read_value, write_value
+from onceflow.columns.scalar_conversion import to_builtin_scalar
+from onceflow.columns.type_inspection import get_field_values, has_fields
+from onceflow.engine.serde.json_codec import (
+    format_json_key,
+    model_options,
+    write_json,
+    write_table_json,
+)
+from onceflow.engine.serde.typed_json import decode_typed_value, encode_typed_value
 from onceflow.errors import SerializationError
 
 _ATOMS: Final = frozenset(
     {str, int, bytes, float, bool, type(None), Decimal, UUID, date, datetime, time, timedelta}
 )
-"""Classes of keys without parts."""
+"""The scalar key classes, which have no components."""
 
 DIGITS_MAX: Final = 40
-"""Digits before or behind the point of decimals whose spellings are known; SQL has 38 in all."""
+"""The maximum digits before or after the point in a decimal key. Within this limit, equal keys such
+as 1.5 and 1.50 are recognized. SQL allows 38 digits in total.
+"""
 
 
-def key_json(key: Any) -> bytes:
-    """Return the JSON of a key. It must never change: it chooses partitions and finds entries."""
-    text = json_of(key)
+def encode_key_json(key: Any) -> bytes:
+    """Return a key's JSON. The format must never change: partitioning depends on it."""
+    text = write_table_json(key)
     if b"null" not in text:
         return text
     exact = write_json(key)
     return exact if b"NaN" in exact or b"Infinity" in exact else text
 
 
-class _Fields(NamedTuple):
-    """How the fields of a class take part in its equality and in its JSON.
+class _KeyFieldRules(NamedTuple):
+    """Describes which fields of a class affect its equality and its JSON.
 
     Fields:
-        ignored: those that equality ignores.
-        hidden: those that equality compares and JSON leaves out, with their defaults.
-        has_serializers: whether the class has functions that write its fields.
+        ignored: the fields that equality ignores.
+        hidden: the fields that equality compares but JSON omits, with their defaults.
+        has_serializers: whether the class has custom serializers.
     """
 
     ignored: frozenset[str] = frozenset()
@@ -64,34 +71,34 @@ class _Fields(NamedTuple):
 
 
 @cache
-def _fields_of(cls: Any) -> _Fields | None:
-    """Describe a class that compares its objects by their fields; None for other classes."""
+def _get_field_rules(cls: Any) -> _KeyFieldRules | None:
+    """Return the rules of a class that is compared by fields; None for other classes."""
     if issubclass(cls, ModelT):
         options = model_options(cls)
         excluded = [name for name, field in options.descriptors.items() if field.exclude]
-        return _Fields(hidden={name: options.defaults.get(name) for name in excluded})
+        return _KeyFieldRules(hidden={name: options.defaults.get(name) for name in excluded})
     if not has_fields(cls) or hasattr(cls, "__json__") or cls.__eq__ is object.__eq__:
         return None
     if hasattr(cls, "model_validate_json"):
-        return _pydantic_fields(cls) if cls.__eq__.__module__.startswith("pydantic.") else None
+        return _get_pydantic_rules(cls) if cls.__eq__.__module__.startswith("pydantic.") else None
     if dataclasses.is_dataclass(cls):
         fields = dataclasses.fields(cls)
         hidden = [each for each in fields if each.compare and each.name.startswith("_")]
-        return _Fields(
+        return _KeyFieldRules(
             frozenset(each.name for each in fields if not each.compare),
-            {each.name: _default_of(each) for each in hidden},
+            {each.name: _get_field_default(each) for each in hidden},
         )
     if hasattr(cls, "__attrs_attrs__"):
-        return _Fields(frozenset(each.name for each in cls.__attrs_attrs__ if not each.eq))
-    return _Fields() if issubclass(cls, msgspec.Struct) else None
+        return _KeyFieldRules(frozenset(each.name for each in cls.__attrs_attrs__ if not each.eq))
+    return _KeyFieldRules() if issubclass(cls, msgspec.Struct) else None
 
 
-def _default_of(field: dataclasses.Field[Any]) -> Any:
+def _get_field_default(field: dataclasses.Field[Any]) -> Any:
     factory = field.default_factory
     return field.default if factory is dataclasses.MISSING else factory()
 
 
-def _pydantic_fields(cls: Any) -> _Fields:
+def _get_pydantic_rules(cls: Any) -> _KeyFieldRules:
     hidden = {name: field.default for name, field in cls.model_fields.items() if field.exclude}
     hidden |= {name: field.get_default() for name, field in cls.__private_attributes__.items()}
     decorators = cls.__pydantic_decorators__
@@ -99,20 +106,20 @@ def _pydantic_fields(cls: Any) -> _Fields:
     has_serializers = bool(decorators.field_serializers or decorators.model_serializers) or any(
         hasattr(each, "when_used") for each in annotations
     )
-    return _Fields(hidden=hidden, has_serializers=has_serializers)
+    return _KeyFieldRules(hidden=hidden, has_serializers=has_serializers)
 
 
-def _members(key: Any) -> dict[str, Any]:
+def _get_key_field_values(key: Any) -> dict[str, Any]:
     if isinstance(key, ModelT):
         return {name: getattr(key, name) for name in model_options(key).fields}
-    return attributes_of(key) or {}
+    return get_field_values(key) or {}
 
 
-def check_whole(key: Any) -> None:
-    """Check that the JSON of a key has everything that tells it from other keys of its class.
+def check_key_lossless(key: Any) -> None:
+    """Check that a key's JSON contains everything that distinguishes it from other keys.
 
     Raises:
-        SerializationError: it has not.
+        SerializationError: the JSON omits a part that equality compares.
     """
     cls = key.__class__
     if cls in _ATOMS or (cls is tuple and _ATOMS.issuperset(map(type, key))):
@@ -122,8 +129,8 @@ def check_whole(key: Any) -> None:
         parts = cast("Iterable[Any]", key)
     elif isinstance(key, dict):
         parts = cast("dict[Any, Any]", key).values()
-    elif (fields := _fields_of(cls)) is not None:
-        parts = _checked_members(key, fields)
+    elif (fields := _get_field_rules(cls)) is not None:
+        parts = _check_model_members(key, fields)
     elif hasattr(key, "get_secret_value"):
         raise SerializationError(
             f"A key contains a {cls.__name__}, which is written as asterisks, so all such keys "
@@ -131,26 +138,30 @@ def check_whole(key: Any) -> None:
         )
     for part in parts:
         if part.__class__ not in _ATOMS:
-            check_whole(part)
+            check_key_lossless(part)
 
 
-def _checked_members(key: Any, fields: _Fields) -> list[Any]:
+def _check_model_members(key: Any, fields: _KeyFieldRules) -> list[Any]:
     """Check that JSON omits no field of a model; return the values that equality compares."""
-    members = _members(key)
-    if hasattr(key, "model_validate_json") and any(map(_is_derived, members.values())):
+    members = _get_key_field_values(key)
+    if hasattr(key, "model_validate_json") and any(
+        map(_has_pydantic_base_with_fields, members.values())
+    ):
         fields = fields._replace(has_serializers=True)
     if fields.hidden or fields.has_serializers:
-        _check_fields(key, fields)
+        _check_omitted_fields(key, fields)
     return [part for name, part in members.items() if name not in fields.ignored]
 
 
-def _is_derived(part: Any) -> bool:
-    """Return whether a part is of a derived model, which pydantic may write as its base class."""
+def _has_pydantic_base_with_fields(part: Any) -> bool:
+    """Return whether a value has a pydantic base class with fields. pydantic may then write only
+    the fields of that base class.
+    """
     bases: tuple[Any, ...] = part.__class__.__bases__
     return any(hasattr(base, "model_validate_json") and base.model_fields for base in bases)
 
 
-def _check_fields(key: Any, fields: _Fields) -> None:
+def _check_omitted_fields(key: Any, fields: _KeyFieldRules) -> None:
     lost = [
         name
         for name, default in fields.hidden.items()
@@ -158,7 +169,7 @@ def _check_fields(key: Any, fields: _Fields) -> None:
     ]
     if hasattr(key, "model_validate_json") and (lost or fields.has_serializers):
         try:
-            if key.model_validate_json(key_json(key)) == key:
+            if key.model_validate_json(encode_key_json(key)) == key:
                 return  # The class derives what it does not write.
         except ValueError:
             pass  # Aliases may keep a class from reading its own JSON.
@@ -173,217 +184,253 @@ def _check_fields(key: Any, fields: _Fields) -> None:
         )
 
 
-class Variety(IntEnum):
-    """How many spellings the keys have that are equal to a key."""
+class KeyEncodingCount(IntEnum):
+    """Whether keys that are equal in Python have one JSON encoding or several."""
 
     ONE = 0
     INTEGERS = 1
-    """One, unless the key's integers were also given as floats, booleans or decimals."""
+    """An integer has one encoding. More exist only if equal floats, booleans or decimals were also
+    used as keys.
+    """
     MANY = 2
 
 
-_VARIETIES: Final[Mapping[type[Any], Variety]] = {
-    **dict.fromkeys((str, bytes, UUID), Variety.ONE),
-    **dict.fromkeys((bool, float), Variety.MANY),
-    int: Variety.INTEGERS,
+_SPELLING_COUNTS: Final[Mapping[type[Any], KeyEncodingCount]] = {
+    **dict.fromkeys((str, bytes, UUID), KeyEncodingCount.ONE),
+    **dict.fromkeys((bool, float), KeyEncodingCount.MANY),
+    int: KeyEncodingCount.INTEGERS,
 }
 
 
-def variety_of(key: Any) -> Variety:
-    """Return how many spellings a key has."""
-    known = _VARIETIES.get(key.__class__)
+def count_equal_key_encodings(key: Any) -> KeyEncodingCount:
+    """Return whether the keys equal to this key have one JSON encoding or several."""
+    known = _SPELLING_COUNTS.get(key.__class__)
     if known is not None:
         return known
     if isinstance(key, tuple | list):
-        return max(map(variety_of, cast("Iterable[Any]", key)), default=Variety.ONE)
+        return max(
+            map(count_equal_key_encodings, cast("Iterable[Any]", key)), default=KeyEncodingCount.ONE
+        )
     is_aware = isinstance(key, datetime) and key.utcoffset() is not None
     if is_aware or isinstance(key, Decimal | dict | set | frozenset):
-        return Variety.MANY
-    fields = _fields_of(key.__class__)
+        return KeyEncodingCount.MANY
+    fields = _get_field_rules(key.__class__)
     if fields is None:
-        return _VARIETIES.get(plain_scalar(key).__class__, Variety.ONE)
-    return Variety.MANY if fields.ignored else variety_of([*_members(key).values()])
+        return _SPELLING_COUNTS.get(to_builtin_scalar(key).__class__, KeyEncodingCount.ONE)
+    return (
+        KeyEncodingCount.MANY
+        if fields.ignored
+        else count_equal_key_encodings([*_get_key_field_values(key).values()])
+    )
 
 
-def classes_of(key: Any) -> Any:
-    """Return the class of a key; for a key with parts, a tuple that has theirs as well."""
+def get_key_classes(key: Any) -> Any:
+    """Return a key's class; for a composite key, a tuple with its components' classes."""
     cls = key.__class__
     if cls in _ATOMS:
         return cls
     if isinstance(key, tuple | list):
         parts = cast("Iterable[Any]", key)
         classes = (*map(type, parts),)
-        return classes if _ATOMS.issuperset(classes) else (*map(classes_of, parts),)
-    fields = _fields_of(cls)
+        return classes if _ATOMS.issuperset(classes) else (*map(get_key_classes, parts),)
+    fields = _get_field_rules(cls)
     if fields is None:
-        return plain_scalar(key).__class__ if isinstance(key, str | int | float) else cls
-    compared = (part for name, part in _members(key).items() if name not in fields.ignored)
-    return (cls, *map(classes_of, compared))
+        return to_builtin_scalar(key).__class__ if isinstance(key, str | int | float) else cls
+    compared = (
+        part for name, part in _get_key_field_values(key).items() if name not in fields.ignored
+    )
+    return (cls, *map(get_key_classes, compared))
 
 
-def is_nominal(classes: Any) -> bool:
-    """Return whether the `classes_of` a key have an enum or a model, which JSON does not name."""
+def contains_enum_or_model(classes: Any) -> bool:
+    """Return whether a key contains an enum or a model. JSON does not record those classes."""
     if isinstance(classes, tuple):
-        return any(map(is_nominal, cast("tuple[Any, ...]", classes)))
+        return any(map(contains_enum_or_model, cast("tuple[Any, ...]", classes)))
     is_plain = issubclass(classes, str | int | tuple)
     return not is_plain and (issubclass(classes, Enum) or has_fields(classes))
 
 
 def is_compared_by_fields(key: Any) -> bool:
-    """Return whether a key is a model, other than Faust's, that equals one with the same fields."""
-    return not isinstance(key, ModelT) and _fields_of(key.__class__) is not None
+    """Return whether a key is a non-Faust model whose equality compares its fields."""
+    return not isinstance(key, ModelT) and _get_field_rules(key.__class__) is not None
 
 
 IGNORED: Final[Any] = object()
-"""Stands for a field that the equality of its class ignores."""
+"""The placeholder for a field that its class's equality ignores."""
 
 
-class Members(NamedTuple):
+class OrderedMembers(NamedTuple):
     """An object whose JSON has its members in a fixed order."""
 
     named: Mapping[str, Any]
 
 
-class Unordered(NamedTuple):
+class SetMembers(NamedTuple):
     """The members of a set."""
 
     parts: list[Any]
 
 
-class Json(NamedTuple):
-    """A part of a key that has one spelling."""
+class LiteralJson(NamedTuple):
+    """A part of a key that has exactly one JSON encoding."""
 
     text: bytes
 
 
-def structure_of(key: Any) -> Any:
-    """Return a key as its JSON shows it: `Members`, `Unordered`, `Json`, dict, list or scalar."""
-    if key is IGNORED or isinstance(key, Members | Unordered | Json | dict):
+def get_key_structure(key: Any) -> Any:
+    """Break a key down into its JSON structure. The result is an `OrderedMembers`, `SetMembers`,
+    `LiteralJson`, dict, list or scalar.
+    """
+    if key is IGNORED or isinstance(key, OrderedMembers | SetMembers | LiteralJson | dict):
         return key
     if isinstance(key, tuple | list | set | frozenset):
         parts = [*cast("Iterable[Any]", key)]
-        return parts if isinstance(key, tuple | list) else Unordered(parts)
-    atom = key if isinstance(key, Enum) and not isinstance(key, int) else plain_scalar(key)
+        return parts if isinstance(key, tuple | list) else SetMembers(parts)
+    atom = key if isinstance(key, Enum) and not isinstance(key, int) else to_builtin_scalar(key)
     if atom.__class__ in _ATOMS and atom.__class__ is not bytes:
         return atom
-    text = key_json(key)
-    is_model = _fields_of(key.__class__) is not None
-    return structure_of(_shown_as(key, read_json(text))) if is_model else Json(text)
+    text = encode_key_json(key)
+    is_model = _get_field_rules(key.__class__) is not None
+    return (
+        get_key_structure(_match_key_part_to_json(key, read_json(text)))
+        if is_model
+        else LiteralJson(text)
+    )
 
 
-def as_written(key: Any) -> Any:
-    """Return a whole key for `structure_of`. Faust's models have objects in their external form."""
-    return _shown_as(key, read_json(write_json(key))) if isinstance(key, ModelT) else key
+def to_written_form(key: Any) -> Any:
+    """Prepare a key for `get_key_structure`; Faust models use their external form."""
+    return (
+        _match_key_part_to_json(key, read_json(write_json(key))) if isinstance(key, ModelT) else key
+    )
 
 
-def _shown_as(key: Any, shown: Any) -> Any:
-    """Return the structure of a part of a key, which the part's owner writes as ``shown``."""
-    fields, text = _fields_of(key.__class__), key_json(shown)
+def _match_key_part_to_json(key: Any, json_part: Any) -> Any:
+    """Return the structure of a key's component. ``json_part`` is the JSON that the enclosing
+    object writes for the component.
+    """
+    fields, text = _get_field_rules(key.__class__), encode_key_json(json_part)
     if fields is None:
-        is_own = _is_written(key) and key_json(key) == text
-        if not is_own and isinstance(key, tuple | list) and isinstance(shown, list):
-            items, written = cast("list[Any]", key), cast("list[Any]", shown)
-            return [*map(_shown_as, items, written)] if len(items) == len(written) else Json(text)
-        return key if is_own and _has_spellings(key) else Json(text)
-    members = {name: part for name, part in _members(key).items() if name not in fields.hidden}
-    if [*members] == ["root"] and not (isinstance(shown, dict) and "root" in shown):
-        return _shown_as(members["root"], shown)  # pydantic's RootModel
-    if not isinstance(shown, dict):  # msgspec's array_like; a tag comes first
-        parts = cast("list[Any]", shown) if isinstance(shown, list) else []
+        is_own = _is_json_encodable(key) and encode_key_json(key) == text
+        if not is_own and isinstance(key, tuple | list) and isinstance(json_part, list):
+            items, written = cast("list[Any]", key), cast("list[Any]", json_part)
+            return (
+                [*map(_match_key_part_to_json, items, written)]
+                if len(items) == len(written)
+                else LiteralJson(text)
+            )
+        return key if is_own and _has_several_encodings(key) else LiteralJson(text)
+    members = {
+        name: part for name, part in _get_key_field_values(key).items() if name not in fields.hidden
+    }
+    if [*members] == ["root"] and not (isinstance(json_part, dict) and "root" in json_part):
+        return _match_key_part_to_json(members["root"], json_part)  # pydantic's RootModel
+    if not isinstance(json_part, dict):  # msgspec's array_like; a tag comes first
+        parts = cast("list[Any]", json_part) if isinstance(json_part, list) else []
         tagged = [None] * (len(parts) - len(members)) + [*members.values()]
-        return [*map(_shown_as, tagged, parts)] or Json(text)
+        return [*map(_match_key_part_to_json, tagged, parts)] or LiteralJson(text)
     named: dict[str, Any] = {}
-    for name, part in cast("dict[str, Any]", shown).items():
+    for name, part in cast("dict[str, Any]", json_part).items():
         # A field may have an alias, and its library may write it in a way of its own.
-        names = [name] if name in members else [each for each in members if each not in shown]
+        names = [name] if name in members else [each for each in members if each not in json_part]
         found = (
-            IGNORED if name in fields.ignored else _shown_as(members[each], part) for each in names
+            IGNORED if name in fields.ignored else _match_key_part_to_json(members[each], part)
+            for each in names
         )
-        named[name] = next((at for at in found if not isinstance(at, Json)), Json(key_json(part)))
-    return Members(named)
+        named[name] = next(
+            (at for at in found if not isinstance(at, LiteralJson)),
+            LiteralJson(encode_key_json(part)),
+        )
+    return OrderedMembers(named)
 
 
-def _has_spellings(key: Any) -> bool:
-    return variety_of(key) is not Variety.ONE
+def _has_several_encodings(key: Any) -> bool:
+    return count_equal_key_encodings(key) is not KeyEncodingCount.ONE
 
 
-def _is_written(part: Any) -> bool:
+def _is_json_encodable(part: Any) -> bool:
     try:
-        key_json(part)
+        encode_key_json(part)
     except TypeError:
         return False
     return True
 
 
-def canonical(key: Any) -> bytes:
+def encode_canonical_key(key: Any) -> bytes:
     """Return JSON that is the same for all equal keys."""
-    key = structure_of(key)
-    if isinstance(key, Json):
+    key = get_key_structure(key)
+    if isinstance(key, LiteralJson):
         return key.text
-    if isinstance(key, Members | dict):
-        named = key.named if isinstance(key, Members) else cast("dict[Any, Any]", key)
+    if isinstance(key, OrderedMembers | dict):
+        named = key.named if isinstance(key, OrderedMembers) else cast("dict[Any, Any]", key)
         members = [
-            b"%b:%b" % (key_json(name_of(name)), canonical(part))
+            b"%b:%b" % (encode_key_json(format_json_key(name)), encode_canonical_key(part))
             for name, part in named.items()
             if part is not IGNORED
         ]
-        return b"{%b}" % b",".join(members if isinstance(key, Members) else sorted(members))
-    if isinstance(key, Unordered):
-        return b"[%b]" % b",".join(sorted(map(canonical, key.parts)))
+        return b"{%b}" % b",".join(members if isinstance(key, OrderedMembers) else sorted(members))
+    if isinstance(key, SetMembers):
+        return b"[%b]" % b",".join(sorted(map(encode_canonical_key, key.parts)))
     if isinstance(key, list):
-        return b"[%b]" % b",".join(map(canonical, cast("list[Any]", key)))
+        return b"[%b]" % b",".join(map(encode_canonical_key, cast("list[Any]", key)))
     if isinstance(key, datetime) and key.utcoffset() is not None:
-        return key_json(key.astimezone(UTC))
-    return _canonical_number(cast("float | Decimal", key)) if is_number(key) else key_json(key)
+        return encode_key_json(key.astimezone(UTC))
+    return (
+        _encode_canonical_number(cast("float | Decimal", key))
+        if is_canonicalizable_number(key)
+        else encode_key_json(key)
+    )
 
 
-def is_number(key: Any) -> bool:
-    """Return whether a key is a finite number whose spellings are known."""
+def is_canonicalizable_number(key: Any) -> bool:
+    """Return whether a key is a finite number whose equal JSON encodings can be listed."""
     if isinstance(key, Decimal):
         return key.is_finite() and abs(key.adjusted()) < DIGITS_MAX
     return isinstance(key, int) or (isinstance(key, float) and math.isfinite(key))
 
 
-def _canonical_number(number: float | Decimal) -> bytes:
+def _encode_canonical_number(number: float | Decimal) -> bytes:
     if number == int(number):
         return b"%d" % int(number)
     if Decimal(float(number)) == Decimal(number):
-        return key_json(float(number))
+        return encode_key_json(float(number))
     return f"{number:f}".rstrip("0").encode()
 
 
 def pack_key(key: Any) -> bytes:
-    """Return the `structure_of` a key as a row, from which another process can search for it."""
-    return write_value(_packed(as_written(key)))[0]
+    """Serialize a key's structure, so that another process can search for equal keys."""
+    return encode_typed_value(_pack_structure(to_written_form(key)))[0]
 
 
-def _packed(key: Any) -> list[Any]:
-    key = structure_of(key)
-    if isinstance(key, Members | dict):
-        named = key.named if isinstance(key, Members) else cast("dict[Any, Any]", key)
-        parts = {name_of(name): _packed(part) for name, part in named.items()}
-        return ["members" if isinstance(key, Members) else "dict", parts]
-    if isinstance(key, Unordered):
-        return ["set", [*map(_packed, key.parts)]]
+def _pack_structure(key: Any) -> list[Any]:
+    key = get_key_structure(key)
+    if isinstance(key, OrderedMembers | dict):
+        named = key.named if isinstance(key, OrderedMembers) else cast("dict[Any, Any]", key)
+        parts = {format_json_key(name): _pack_structure(part) for name, part in named.items()}
+        return ["members" if isinstance(key, OrderedMembers) else "dict", parts]
+    if isinstance(key, SetMembers):
+        return ["set", [*map(_pack_structure, key.parts)]]
     if isinstance(key, list):
-        return ["list", [*map(_packed, cast("list[Any]", key))]]
-    if isinstance(key, Json):
+        return ["list", [*map(_pack_structure, cast("list[Any]", key))]]
+    if isinstance(key, LiteralJson):
         return ["json", key.text.hex()]
     return ["ignored", None] if key is IGNORED else ["value", key]
 
 
 def unpack_key(row: bytes) -> Any:
-    """Return a stand-in with the spellings of the key that `pack_key` was given."""
-    return _unpacked(*read_value(row))
+    """Decode the result of `pack_key`. The returned object has the same JSON encodings as the
+    original key.
+    """
+    return _unpack_structure(*decode_typed_value(row))
 
 
-def _unpacked(kind: str, content: Any) -> Any:
+def _unpack_structure(kind: str, content: Any) -> Any:
     if kind in {"members", "dict"}:
-        named = {name: _unpacked(*part) for name, part in content.items()}
-        return Members(named) if kind == "members" else named
+        named = {name: _unpack_structure(*part) for name, part in content.items()}
+        return OrderedMembers(named) if kind == "members" else named
     if kind in {"list", "set"}:
-        parts = [_unpacked(*part) for part in content]
-        return parts if kind == "list" else Unordered(parts)
+        parts = [_unpack_structure(*part) for part in content]
+        return parts if kind == "list" else SetMembers(parts)
     if kind == "json":
-        return Json(bytes.fromhex(content))
+        return LiteralJson(bytes.fromhex(content))
     return IGNORED if kind == "ignored" else content

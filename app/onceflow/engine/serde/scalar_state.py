@@ -1,6 +1,6 @@
-"""The state of times, decimals, bytes and other values that are one scalar in JSON.
+"""Converts times, decimals, bytes and other single-scalar values to state and back.
 
-The scalar is the one that the row's JSON usually has, so that it needs no patch.
+The state usually equals the value's JSON in the entry, so it needs no patch.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from onceflow.columns.json_parsing import read_time
+from onceflow.columns.json_parsing import parse_iso_time
 from onceflow.engine.serde.class_layouts import declares_fields
-from onceflow.engine.serde.json_patches import Tagged
+from onceflow.engine.serde.json_patches import TaggedState
 
 
-def zone_of(value: datetime | time) -> str | None:
-    """Return the IANA name of a value's time zone, if it is one of zoneinfo or dateutil."""
+def get_zone_name(value: datetime | time) -> str | None:
+    """Return the IANA name of a value's zoneinfo or dateutil time zone, or None."""
     zone: Any = value.tzinfo
     if zone is None or zone is UTC:
         return None
@@ -34,10 +34,10 @@ def zone_of(value: datetime | time) -> str | None:
 
 
 def _write_time(value: datetime | time) -> Any:
-    text, zone = value.isoformat(), zone_of(value)
+    text, zone = value.isoformat(), get_zone_name(value)
     if text.endswith("+00:00") and value.utcoffset() == timedelta():
         text = text[:-6] + "Z"
-    return Tagged("", [zone, value.fold], text) if zone or value.fold else text
+    return TaggedState("", [zone, value.fold], text) if zone or value.fold else text
 
 
 def _write_duration(value: timedelta) -> Any:
@@ -53,7 +53,7 @@ def _read_duration(data: Any) -> timedelta:
 
 
 def _read_bytes(text: str) -> bytes:
-    """Decode base64, or Python's notation, which Faust writes."""
+    """Decode bytes from base64, or from the ``b'...'`` notation that Faust writes."""
     return literal_eval(text) if text[:2] in ("b'", 'b"') else b64decode(text, validate=True)
 
 
@@ -61,8 +61,8 @@ def _write_bytes(value: Any) -> str:
     return b64encode(value).decode()
 
 
-LEAVES: Final[dict[Any, tuple[Callable[[Any], Any], Callable[[Any], Any]]]] = {
-    datetime: (_write_time, read_time),
+SCALAR_CONVERTERS: Final[dict[Any, tuple[Callable[[Any], Any], Callable[[Any], Any]]]] = {
+    datetime: (_write_time, parse_iso_time),
     time: (_write_time, time.fromisoformat),
     date: (date.isoformat, date.fromisoformat),
     timedelta: (_write_duration, _read_duration),
@@ -74,17 +74,17 @@ LEAVES: Final[dict[Any, tuple[Callable[[Any], Any], Callable[[Any], Any]]]] = {
     complex: (str, complex),
     ZoneInfo: (str, ZoneInfo),
 }
-"""The functions that return the state of an object of each class, and that restore the object."""
+"""For each class, the functions that convert an instance to its state and back."""
 
 _TEXT_MODULES: Final = ("pathlib", "ipaddress", "pydantic.networks", "pydantic_core")
 """Modules whose paths, addresses and URLs are restored from their text."""
 _TEXT_CLASSES: Final = ("Path", "Address", "Network", "Interface", "Url", "Dsn")
 
 
-def is_text(cls: Any) -> bool:
+def is_restored_from_string(cls: Any) -> bool:
     return cls.__module__.startswith(_TEXT_MODULES) and cls.__name__.endswith(_TEXT_CLASSES)
 
 
-def is_secret(cls: Any) -> bool:
+def is_secret_class(cls: Any) -> bool:
     is_of_pydantic = any(base.__module__.startswith("pydantic.") for base in cls.__mro__)
     return is_of_pydantic and hasattr(cls, "get_secret_value") and not declares_fields(cls)

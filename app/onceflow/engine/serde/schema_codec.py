@@ -1,12 +1,12 @@
-"""Keys and values of topics that name a schema: ``value_serializer="avro"`` and its like.
+"""Serializes keys and values with Schema Registry formats: ``value_serializer="avro"`` etc.
 
 `SchemaFormat` objects in Faust's list of codecs only mark a topic. How a value is read depends on
-the schema that it names, and how values are written depends on the topic. So a topic makes a
-`SchemaPart` of its keys or values.
+the schema that it names, and how values are written depends on the topic. So each topic creates a
+`SchemaSerde` for its keys and one for its values.
 
-What a header says of a schema is put in front of the value, so that it is complete in dead letters,
-joins, and topics that it is sent on to. Keys are placed and stored without the number of their
-schema: Java's producers hash it with the key, so that a new schema moves all keys.
+A schema id from a header is prepended to the value, so that the value is self-contained in dead
+letters, joins, and topics that it is forwarded to. Keys are partitioned and stored without their
+schema id: Java's producers hash it with the key, so that a new schema moves all keys.
 """
 
 from __future__ import annotations
@@ -23,42 +23,54 @@ from faust.serializers import codecs as faust_codecs
 from faust.serializers.codecs import Codec, get_codec
 from faust.types import AppT, ModelT
 
-from onceflow.columns.external_form import ExternalForm, Fields, Syntax, declared_fields
+from onceflow.columns.external_form import (
+    OutputValueFormat,
+    PlainDataConverter,
+    SerializedFieldSet,
+    get_declared_fields,
+)
 from onceflow.columns.model_decoding import ModelReader
 from onceflow.columns.type_inspection import has_fields
-from onceflow.engine.clients.context import context_of
-from onceflow.engine.serde.json_codec import is_translated, model_options, write_json
-from onceflow.engine.serde.typed_codecs import is_model_type, model_reader
+from onceflow.engine.clients.context import get_context
+from onceflow.engine.serde.json_codec import has_custom_decoding, model_options, write_json
+from onceflow.engine.serde.typed_codecs import get_model_reader, needs_model_reader
 from onceflow.errors import ConfigError
-from onceflow.schemas.registered_schema import AVRO, JSON, PROTOBUF, UNION_TYPE, Form
-from onceflow.schemas.schema_cache import UNREADABLE, Schemas, Wish
-from onceflow.schemas.schema_generation import REQUIRED, Model, ModelField, bytes_restored
+from onceflow.schemas.registered_schema import AVRO, JSON, PROTOBUF, UNION_TYPE, SerializerInputForm
+from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, SchemaCache, SchemaWriterSpec
+from onceflow.schemas.schema_generation import (
+    REQUIRED,
+    ModelDescription,
+    ModelField,
+    create_bytes_restorer,
+)
 
 FORMATS: Final[Mapping[str, str]] = {"avro": AVRO, "protobuf": PROTOBUF, "json-schema": JSON}
-"""Serializers, and the registry's names for their kinds of schemas."""
+"""Maps serializer names to the Schema Registry's schema types."""
 
-_PLAIN: Final = Form()
+_PLAIN: Final = SerializerInputForm()
 
-_WHOLE: Final = ExternalForm(Fields.ALL, Syntax.NATIVE)
-"""A schema decides which fields are published, and how times and bytes are written."""
+_WHOLE: Final = PlainDataConverter(SerializedFieldSet.ALL, OutputValueFormat.NATIVE)
+"""Converts an object to a dict of all its fields, keeping their Python types. The schema then
+decides which fields are written, and how.
+"""
 
 
-class NamingCodec(Codec):
-    """A codec whose values name schemas, or contain such values."""
+class SchemaAwareCodec(Codec):
+    """A codec whose values carry schema ids, or contain values that do."""
 
-    def naming(self, values: Sequence[bytes | None]) -> Iterable[bytes | None]:
-        """Return all parts of some values that may name a schema."""
+    def iter_schema_payloads(self, values: Sequence[bytes | None]) -> Iterable[bytes | None]:
+        """Return the payloads within ``values`` that may carry a schema id."""
         return values
 
 
-class SchemaFormat(NamingCodec):
+class SchemaFormat(SchemaAwareCodec):
     """Marks a topic whose keys or values are written with schemas of this kind."""
 
     def __init__(self, children: Any = None, *, kind: str) -> None:
         super().__init__(children, kind=kind)
         self.kind = kind
 
-    def _refused(self) -> ConfigError:
+    def _build_misuse_error(self) -> ConfigError:
         return ConfigError(
             f"A Schema Registry serializer ({self.kind}) can only be set on a topic, as in "
             'app.topic("orders", value_serializer="avro"), and its sends must be awaited. '
@@ -69,21 +81,21 @@ class SchemaFormat(NamingCodec):
 
     def _loads(self, s: bytes) -> Any:
         del s
-        raise self._refused()
+        raise self._build_misuse_error()
 
     def _dumps(self, s: Any) -> bytes:
         del s
-        raise self._refused()
+        raise self._build_misuse_error()
 
 
 def install_schema_formats() -> None:
-    """Give Faust the names of the formats, unless the application has codecs of these names."""
+    """Register the formats with Faust, unless the app has codecs with the same names."""
     for name, kind in FORMATS.items():
         faust_codecs.codecs.setdefault(name, SchemaFormat(kind=kind))
 
 
 @contextmanager
-def json_for_schemas() -> Generator[None]:
+def use_json_for_schemas() -> Generator[None]:
     """Let topics with schemas use JSON inside the block, for apps that run without a registry."""
     known = {name: faust_codecs.codecs[name] for name in FORMATS}
     faust_codecs.codecs.update(dict.fromkeys(FORMATS, faust_codecs.codecs["json"]))
@@ -93,18 +105,22 @@ def json_for_schemas() -> Generator[None]:
         faust_codecs.codecs.update(known)
 
 
-def naming_codec(serializer: Any) -> NamingCodec | None:
-    """Return the codec of a serializer if its values name schemas."""
+def get_schema_aware_codec(serializer: Any) -> SchemaAwareCodec | None:
+    """Return a serializer's codec if it is a `SchemaAwareCodec`, else None."""
     if isinstance(serializer, str):
         # The application may have a codec of this name.
         serializer = get_codec(serializer) if serializer in FORMATS else None
-    return serializer if isinstance(serializer, NamingCodec) else None
+    return serializer if isinstance(serializer, SchemaAwareCodec) else None
 
 
-def check_passed_on(source: Any, target: Any) -> None:
-    """Check that a topic can read the values of another one, which streams pass on unchanged."""
+def check_forwarding_serializers(source: Any, target: Any) -> None:
+    """Check that values forwarded unchanged from ``source`` are readable in ``target``."""
     before, after = [each.schema.value_serializer for each in (source, target)]
-    if before == after or "raw" in {before, after} or not (_has(before) or _has(after)):
+    if (
+        before == after
+        or "raw" in {before, after}
+        or not (_uses_schemas(before) or _uses_schemas(after))
+    ):
         return
     raise ConfigError(
         f"group_by() or through() copies values unchanged from {source} to {target}, but the "
@@ -114,15 +130,17 @@ def check_passed_on(source: Any, target: Any) -> None:
     )
 
 
-def _has(serializer: Any) -> bool:
-    """Return whether a serializer uses schemas, or would outside of `json_for_schemas`."""
-    if naming_codec(serializer) is not None:
+def _uses_schemas(serializer: Any) -> bool:
+    """Return whether a serializer is a Schema Registry format. This holds even while
+    `use_json_for_schemas` replaces the format with JSON.
+    """
+    if get_schema_aware_codec(serializer) is not None:
         return True
     return serializer in FORMATS and get_codec(serializer) is faust_codecs.codecs["json"]
 
 
-class SchemaPart:
-    """The keys or the values of one topic.
+class SchemaSerde:
+    """Serializes either the keys or the values of one topic with Schema Registry schemas.
 
     Fields:
         decode: decodes a key or value for an agent.
@@ -130,80 +148,84 @@ class SchemaPart:
     """
 
     def __init__(self, app: AppT, topic: str, part: str, codec: SchemaFormat, kind: Any) -> None:
-        self._schemas: Schemas = context_of(app).schemas
+        self._schemas: SchemaCache = get_context(app).schemas
         self._codec = codec
         self._kind = kind
         self._topic = topic
         self._part = part
-        self.decode = self._decoder(app)
+        self.decode = self._build_decoder(app)
         self.write: Callable[[Any], bytes] | None = None
 
-    def _decoder(self, app: AppT) -> Callable[[bytes], Any]:
+    def _build_decoder(self, app: AppT) -> Callable[[bytes], Any]:
         kind, read = self._kind, self._schemas.read
-        if _is_message(self._codec, kind):
-            return self._read_message
+        if _is_protobuf_message(self._codec, kind):
+            return self._read_protobuf
         if kind is None:
-            make: Any = _as_it_is
-        elif is_model_type(kind):
-            make = self._made
-        elif model_of(kind) is not None and not is_translated(kind):
-            make = partial(_record_of, kind)
+            make: Any = _identity
+        elif needs_model_reader(kind):
+            make = self._create_model
+        elif describe_model_fields(kind) is not None and not has_custom_decoding(kind):
+            make = partial(_create_record, kind)
         else:
             make = partial(cast("Any", app.serializers)._prepare_payload, kind)  # noqa: SLF001 - what Faust does behind its codecs
 
-        restore = bytes_restored(kind, model_of) if self._codec.kind == JSON else None
+        restore = (
+            create_bytes_restorer(kind, describe_model_fields) if self._codec.kind == JSON else None
+        )
         if restore is not None:
-            read = partial(self._read_with_bytes, restore)
+            read = partial(self._read_and_restore_bytes_fields, restore)
 
         def decode(value: bytes) -> Any:
             try:
                 return make(read(value))
-            except UNREADABLE as error:
-                raise _unreadable(error) from error
+            except SCHEMA_READ_ERRORS as error:
+                raise _to_decode_error(error) from error
 
         return decode
 
-    def _made(self, members: Any) -> Any:
+    def _create_model(self, members: Any) -> Any:
         # Looked up here, because a topic that is only sent to needs no reader.
-        reader = cast("ModelReader", model_reader(self._kind))
-        return reader.made(members)
+        reader = cast("ModelReader", get_model_reader(self._kind))
+        return reader.build(members)
 
-    def _read_with_bytes(self, restore: Callable[[Any], Any], value: bytes) -> Any:
+    def _read_and_restore_bytes_fields(self, restore: Callable[[Any], Any], value: bytes) -> Any:
         schemas = self._schemas
         plain = schemas.read(value)
-        return restore(plain) if schemas.known_prefix(value) in schemas.with_bytes else plain
+        return (
+            restore(plain) if schemas.require_known_prefix(value) in schemas.with_bytes else plain
+        )
 
     def read_plain(self, value: bytes) -> Any:
         """Decode a value into plain Python values."""
         try:
             return self._schemas.read(value)
-        except UNREADABLE as error:
+        except SCHEMA_READ_ERRORS as error:
             message = f"{type(error).__name__}: {error}"
             raise ValueError(message) from error
 
-    def _read_message(self, value: bytes) -> Any:
-        """Read a message by the application's class; the schema must know that class."""
-        from onceflow.schemas.protobuf import parsed  # noqa: PLC0415 - an extra
+    def _read_protobuf(self, value: bytes) -> Any:
+        """Parse a Protobuf message into the declared class, which must match its schema."""
+        from onceflow.schemas.protobuf import parse_message  # noqa: PLC0415 - an extra
 
         schemas, wanted = self._schemas, self._kind.DESCRIPTOR.full_name
         try:
-            prefix = schemas.known_prefix(value)
+            prefix = schemas.require_known_prefix(value)
             if prefix not in schemas.protobufs:
                 message = f"the value is not a Protobuf message, but {self._topic} expects {wanted}"
                 raise ValueError(message)
-            found, at = schemas.protobufs[prefix].locate(value, len(prefix), wanted)
+            found, at = schemas.protobufs[prefix].locate_message(value, len(prefix), wanted)
             if found.full_name != wanted:
                 message = f"the value is a {found.full_name}, but {self._topic} expects {wanted}"
                 raise ValueError(message)
-            return parsed(self._kind, value[at:])
-        except UNREADABLE as error:
-            raise _unreadable(error) from error
+            return parse_message(self._kind, value[at:])
+        except SCHEMA_READ_ERRORS as error:
+            raise _to_decode_error(error) from error
 
     def encode(self, value: Any) -> bytes | None:
-        """Write a key or value; None and bytes stay as they are.
+        """Encode a key or value; None and bytes are returned unchanged.
 
         Raises:
-            Exception: of many kinds, if the value does not fit the schema.
+            Exception: the value does not fit the schema; the type depends on the format.
         """
         if value is None or value.__class__ is bytes:
             return value
@@ -211,55 +233,60 @@ class SchemaPart:
             return self._codec.dumps(value)
         return self.write(value)
 
-    def wish(self) -> Wish:
-        """Describe the keys or values that are written here, for the choice of their schema."""
-        is_message = _is_message(self._codec, self._kind)
-        return Wish(
+    def build_writer_spec(self) -> SchemaWriterSpec:
+        """Describe this topic's keys or values, so that a writer schema can be chosen."""
+        is_message = _is_protobuf_message(self._codec, self._kind)
+        return SchemaWriterSpec(
             self._topic,
             self._part,
             self._codec.kind,
-            None if is_message else model_of(self._kind),
+            None if is_message else describe_model_fields(self._kind),
             self._kind if is_message else None,
-            model_of,
+            describe_model_fields,
             write_json,
-            plain_of,
+            to_plain_data,
         )
 
-    async def prepared(self, value: Any) -> None:
-        """Return when a value can be written, without blocking the event loop."""
+    async def prepare_writer(self, value: Any) -> None:
+        """Resolve the writer schema in a thread, if this value needs it and it is not known yet."""
         if self.write is None and value is not None and value.__class__ is not bytes:
-            self.write = await asyncio.to_thread(self._schemas.writer, self.wish())
+            self.write = await asyncio.to_thread(
+                self._schemas.create_writer, self.build_writer_spec()
+            )
 
 
 class TopicSchemas(NamedTuple):
-    """The parts of a topic that name schemas; the others are None."""
+    """A topic's key and value serdes; each is None if that part uses no schema."""
 
-    keys: SchemaPart | None
-    values: SchemaPart | None
+    keys: SchemaSerde | None
+    values: SchemaSerde | None
 
     @classmethod
-    def of(cls, app: AppT, schema: Any, topic: str) -> TopicSchemas | None:
-        """Return the parts, or None if neither names schemas; ``schema`` is Faust's description."""
-        keys, values = naming_codec(schema.key_serializer), naming_codec(schema.value_serializer)
+    def from_faust_schema(cls, app: AppT, schema: Any, topic: str) -> TopicSchemas | None:
+        """Create the serdes for a Faust schema; None if neither part uses the registry."""
+        keys, values = (
+            get_schema_aware_codec(schema.key_serializer),
+            get_schema_aware_codec(schema.value_serializer),
+        )
         found = cls(
-            SchemaPart(app, topic, "key", keys, schema.key_type)
+            SchemaSerde(app, topic, "key", keys, schema.key_type)
             if isinstance(keys, SchemaFormat)
             else None,
-            SchemaPart(app, topic, "value", values, schema.value_type)
+            SchemaSerde(app, topic, "value", values, schema.value_type)
             if isinstance(values, SchemaFormat)
             else None,
         )
         return None if found == (None, None) else found
 
-    async def prepared(self, key: Any, value: Any) -> None:
-        """Return when both can be written; raises as `SchemaPart.prepared`."""
+    async def prepare_writers(self, key: Any, value: Any) -> None:
+        """Resolve the writer schemas that this key and value need."""
         if self.keys is not None:
-            await self.keys.prepared(key)
+            await self.keys.prepare_writer(key)
         if self.values is not None:
-            await self.values.prepared(value)
+            await self.values.prepare_writer(value)
 
 
-def _is_message(codec: SchemaFormat, kind: Any) -> bool:
+def _is_protobuf_message(codec: SchemaFormat, kind: Any) -> bool:
     if codec.kind != PROTOBUF or kind is None:
         return False
     from onceflow.schemas.protobuf import is_message_class  # noqa: PLC0415 - an extra
@@ -267,43 +294,45 @@ def _is_message(codec: SchemaFormat, kind: Any) -> bool:
     return is_message_class(kind)
 
 
-def _as_it_is(plain: Any) -> Any:
+def _identity(plain: Any) -> Any:
     return plain
 
 
-def _record_of(model: Any, plain: Any) -> Any:
+def _create_record(model: Any, plain: Any) -> Any:
     return model(**plain, __strict__=False)
 
 
-def _unreadable(error: Exception) -> ValueDecodeError:
+def _to_decode_error(error: Exception) -> ValueDecodeError:
     return ValueDecodeError(f"{type(error).__name__}: {error}")
 
 
-def plain_of(value: Any, form: Form = _PLAIN) -> Any:
-    """Return a value with mappings in place of Faust's records, converted as a format needs it."""
-    kept, converted, records = form
+def to_plain_data(value: Any, form: SerializerInputForm = _PLAIN) -> Any:
+    """Convert a value to plain dicts, lists and scalars, as ``form`` requires."""
+    unchanged, converted, records = form
     kind = value.__class__
-    if kind in kept:
+    if kind in unchanged:
         return value
     if kind is not dict and isinstance(value, ModelT):
-        value = _members_of(value, records)
+        value = _get_record_members(value, records)
     elif kind is not dict and (has_fields(kind) or hasattr(kind, "__json__")):
         value = _WHOLE(value)
     if isinstance(value, dict):
         members = cast("dict[Any, Any]", value)
         if records is not None and UNION_TYPE in members:
-            members = _typed(members, records)
+            members = _resolve_union_type(members, records)
         return {
-            name: each if each.__class__ in kept else plain_of(each, form)
+            name: each if each.__class__ in unchanged else to_plain_data(each, form)
             for name, each in members.items()
         }
     if isinstance(value, list | tuple):
-        return [plain_of(each, form) for each in cast("list[Any]", value)]
+        return [to_plain_data(each, form) for each in cast("list[Any]", value)]
     return next((to(value) for kind, to in converted if isinstance(value, kind)), value)
 
 
-def _members_of(record: ModelT, records: Mapping[str, str] | None) -> Any:
-    """Return the members of a record, with its type if a union may need it."""
+def _get_record_members(record: ModelT, records: Mapping[str, str] | None) -> Any:
+    """Return a Faust record's fields as a dict. Add the record's type name if a union in the schema
+    may need it.
+    """
     members = dict(record.to_representation())
     members.pop("__faust", None)
     if records:
@@ -312,18 +341,20 @@ def _members_of(record: ModelT, records: Mapping[str, str] | None) -> Any:
     return members
 
 
-def _typed(members: dict[Any, Any], records: Mapping[str, str]) -> dict[Any, Any]:
-    """Return a mapping whose type has the name that the schema gives it, or no name."""
+def _resolve_union_type(members: dict[Any, Any], records: Mapping[str, str]) -> dict[Any, Any]:
+    """Replace the type name in a dict with the name that the schema's union uses. Remove the type
+    name if the schema has no such type.
+    """
     known = records.get(members[UNION_TYPE])
     own = {name: each for name, each in members.items() if name != UNION_TYPE}
     return own if known is None else {**own, UNION_TYPE: known}
 
 
-def model_of(kind: Any) -> Model | None:
+def describe_model_fields(kind: Any) -> ModelDescription | None:
     """Describe a `faust.Record` or another class with fields; None for other types."""
     if has_fields(kind):
-        found = declared_fields(kind, REQUIRED).items()
-        return Model(kind.__name__, {name: ModelField(*each) for name, each in found})
+        found = get_declared_fields(kind, REQUIRED).items()
+        return ModelDescription(kind.__name__, {name: ModelField(*each) for name, each in found})
     if not isinstance(kind, type) or not issubclass(kind, Record) or kind is Record:
         return None
     hints, options = get_type_hints(kind), model_options(kind)
@@ -331,4 +362,4 @@ def model_of(kind: Any) -> Model | None:
         field.output_name: ModelField(hints[name], options.defaults.get(name, REQUIRED))
         for name, field in options.descriptors.items()
     }
-    return Model(kind.__name__, fields)
+    return ModelDescription(kind.__name__, fields)

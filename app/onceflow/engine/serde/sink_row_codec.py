@@ -1,11 +1,11 @@
-"""Rows for sinks as records of a topic.
+"""Serializes sink rows as the records of a topic.
 
-What the callbacks of windows and timers yield goes through a topic to the agent that gives it to
-the sinks. There it comes out as it went in, times, decimals and deletions included, so that the
-sinks take it as they take it from any agent: `RowCodec`. Earlier versions wrote plain JSON, which
-is read as such.
+Rows that window and timer callbacks yield travel through a topic to the agent that passes them to
+the sinks. `SinkRowCodec` restores them exactly, including times, decimals and deletions, so that
+the sinks treat them like rows from any agent. Earlier versions wrote plain JSON, which is read as
+such.
 
-In tests and `onceflow try`, records take the place of sinks: `ShownRows`.
+In tests and `onceflow try`, records replace the sinks: see `DisplayRowCodec`.
 """
 
 from __future__ import annotations
@@ -15,71 +15,78 @@ from typing import Any, cast
 
 from faust.serializers.codecs import Codec
 
-from onceflow.columns.external_form import ExternalForm, Fields, has_objects
-from onceflow.columns.json_parsing import text_or_digits
+from onceflow.columns.external_form import (
+    PlainDataConverter,
+    SerializedFieldSet,
+    may_contain_custom_objects,
+)
+from onceflow.columns.json_parsing import bytes_to_json_value
 from onceflow.columns.type_inspection import has_fields
 from onceflow.engine.serde.json_codec import write_json
-from onceflow.engine.serde.typed_json import read_value, write_value
+from onceflow.engine.serde.typed_json import decode_typed_value, encode_typed_value
 from onceflow.errors import SerializationError
-from onceflow.sinks.rows import Delete, has_several, items_of
+from onceflow.sinks.rows import Delete, is_row_collection, to_row_items
 
-_AS_IN_SINKS = ExternalForm(Fields.ALL)
+_AS_IN_SINKS = PlainDataConverter(SerializedFieldSet.ALL)
 
 _DELETE = "delete"
-"""A deletion is ``["delete", key]``, which no row is."""
+"""The tag of a deletion, which is encoded as ``["delete", key]``; rows are never lists."""
 
 
-def rows_in(value: Any) -> Sequence[Any]:
-    """Return the rows and deletions of a yield; what is none is left to the sinks to refuse."""
+def split_yielded_rows(value: Any) -> Sequence[Any]:
+    """Split a yielded value into rows and deletions; the sinks reject invalid values."""
     try:
-        return items_of(value)
+        return to_row_items(value)
     except SerializationError:
         return [value]
 
 
-def _as_list(item: Any) -> Any:
+def _encode_deletion(item: Any) -> Any:
     return [_DELETE, item.key] if isinstance(item, Delete) else item
 
 
-def _column(value: Any) -> Any:
+def _convert_column_value(value: Any) -> Any:
     """Return the value of a column, with objects in the form in which sinks write them."""
     is_nested = isinstance(value, dict | list | tuple) or has_fields(value.__class__)
-    return _AS_IN_SINKS(value) if is_nested and has_objects(value) else value
+    return _AS_IN_SINKS(value) if is_nested and may_contain_custom_objects(value) else value
 
 
-class RowCodec(Codec):
-    """Writes a row or a deletion so that it is read as it was."""
+class SinkRowCodec(Codec):
+    """Serializes a row or a deletion losslessly."""
 
     def _dumps(self, s: Any) -> bytes:
         if isinstance(s, Mapping):
-            s = {name: _column(each) for name, each in cast("Mapping[Any, Any]", s).items()}
-        return write_value(_as_list(s))[0]
+            s = {
+                name: _convert_column_value(each)
+                for name, each in cast("Mapping[Any, Any]", s).items()
+            }
+        return encode_typed_value(_encode_deletion(s))[0]
 
     def _loads(self, s: bytes) -> Any:
-        found = read_value(s)
+        found = decode_typed_value(s)
         if isinstance(found, list) and cast("list[Any]", found)[:1] == [_DELETE]:
             return Delete(found[1])
         return found
 
 
-class ShownRows(Codec):
-    """Writes what an agent yields to a sink as the JSON of its rows: one, or a list."""
+class DisplayRowCodec(Codec):
+    """Serializes a value that an agent yields to a sink as readable JSON: one row, or a list."""
 
     def _dumps(self, s: Any) -> bytes:
-        rows = [bytes_shown(_as_list(each)) for each in rows_in(s)]
-        return write_json(rows if has_several(s) else rows[0])
+        rows = [format_nested_bytes(_encode_deletion(each)) for each in split_yielded_rows(s)]
+        return write_json(rows if is_row_collection(s) else rows[0])
 
     def _loads(self, s: bytes) -> Any:
-        return read_value(s)
+        return decode_typed_value(s)
 
 
-def bytes_shown(value: Any) -> Any:
-    """Return a value with text, or digits, in the place of bytes."""
+def format_nested_bytes(value: Any) -> Any:
+    """Replace all bytes inside a value with a readable JSON representation."""
     if isinstance(value, bytes | bytearray | memoryview):
-        return text_or_digits(bytes(value))
+        return bytes_to_json_value(bytes(value))
     if isinstance(value, dict):
         members = cast("dict[Any, Any]", value).items()
-        return {name: bytes_shown(each) for name, each in members}
+        return {name: format_nested_bytes(each) for name, each in members}
     if isinstance(value, list | tuple):
-        return [bytes_shown(each) for each in cast("list[Any]", value)]
+        return [format_nested_bytes(each) for each in cast("list[Any]", value)]
     return value

@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from onceflow.engine.serde.class_layouts import ATTRIBUTE, EXTRA, layout_of
+from onceflow.engine.serde.class_layouts import ATTRIBUTE, EXTRA, get_class_layout
 
 
-class Members(dict[str, Any]):
-    """A dict that is stored in place of a class that it does not fit. Its keys are attributes."""
+class AttributeDict(dict[str, Any]):
+    """A dict with attribute access; it replaces an entry that does not fit its class."""
 
     __slots__ = ()
 
@@ -29,10 +29,11 @@ class Members(dict[str, Any]):
         self[name] = value
 
 
-class _Method:
-    """A method that only instances see, so that it never becomes the default of a field.
+class _InstanceOnlyMethod:
+    """A method that is visible on instances but not on their class.
 
-    It is hidden in a class with one of the ``rivals``, whose behaviour it would change.
+    So the method is never mistaken for the default of a field. It is also hidden if the class
+    defines one of the methods named in ``rivals``, whose behaviour it would change.
     """
 
     def __init__(self, name: str, function: Callable[..., Any], *rivals: str) -> None:
@@ -41,71 +42,77 @@ class _Method:
         self._rivals = rivals
 
     def __get__(self, row: Any, owner: Any = None) -> Any:
-        if row is None or self._name in _state(row) or _defines(row, *self._rivals):
+        if (
+            row is None
+            or self._name in _get_attribute_values(row)
+            or _defines_any_method(row, *self._rivals)
+        ):
             raise AttributeError(self._name)
         return self._function.__get__(row)
 
 
-def _defines(row: Any, *names: str) -> bool:
+def _defines_any_method(row: Any, *names: str) -> bool:
     """Return whether an object's class has one of these methods, other than from pydantic."""
     owners = (cls for cls in row.__class__.__mro__ if not cls.__module__.startswith("pydantic."))
     return any(vars(cls).get(name) is not None for cls in owners for name in names)
 
 
-def _state(row: Any) -> dict[str, Any]:
-    state = layout_of(type(row)).state_of(row)
+def _get_attribute_values(row: Any) -> dict[str, Any]:
+    state = get_class_layout(type(row)).get_state(row)
     return {name.lstrip(ATTRIBUTE + EXTRA): each for name, each in state.items()}
 
 
-def _attribute(row: Any, key: Any) -> Any:
-    """Return the name of the attribute that a key means; the key may be an alias."""
-    fields = layout_of(type(row)).fields
+def _resolve_field_alias(row: Any, key: Any) -> Any:
+    """Return the attribute name for a key, which may be a field's alias."""
+    fields = get_class_layout(type(row)).fields
     return next((name for name in fields if key not in fields and key in fields[name].aliases), key)
 
 
-def _keys(row: Any) -> list[str]:
-    layout = layout_of(type(row))
-    names = (name.lstrip(EXTRA) for name in layout.state_of(row))
+def _list_field_names(row: Any) -> list[str]:
+    layout = get_class_layout(type(row))
+    names = (name.lstrip(EXTRA) for name in layout.get_state(row))
     return [name for name in names if not name.startswith((ATTRIBUTE, "_"))]
 
 
-def _get_item(row: Any, key: Any) -> Any:
-    return _state(row)[_attribute(row, key)]
+def _get_field_by_key(row: Any, key: Any) -> Any:
+    return _get_attribute_values(row)[_resolve_field_alias(row, key)]
 
 
-def _set_item(row: Any, key: Any, value: Any) -> None:
-    setattr(row, _attribute(row, key), value)
+def _set_field_by_key(row: Any, key: Any, value: Any) -> None:
+    setattr(row, _resolve_field_alias(row, key), value)
 
 
-def _contains(row: Any, key: Any) -> bool:
-    if _defines(row, "__iter__"):
+def _has_field(row: Any, key: Any) -> bool:
+    if _defines_any_method(row, "__iter__"):
         return key in iter(row)
-    return _attribute(row, key) in _state(row)
+    return _resolve_field_alias(row, key) in _get_attribute_values(row)
 
 
-def _get(row: Any, key: Any, default: Any = None) -> Any:
-    return _state(row).get(_attribute(row, key), default)
+def _get_field_or_default(row: Any, key: Any, default: Any = None) -> Any:
+    return _get_attribute_values(row).get(_resolve_field_alias(row, key), default)
 
 
-def _pairs(row: Any) -> list[tuple[str, Any]]:
-    state = _state(row)
-    return [(name, state[name]) for name in _keys(row)]
+def _list_field_items(row: Any) -> list[tuple[str, Any]]:
+    state = _get_attribute_values(row)
+    return [(name, state[name]) for name in _list_field_names(row)]
 
 
-def allow_subscripts(cls: Any) -> None:
-    """Give a class the methods of a dict for reading and setting fields, unless it has its own."""
+def add_dict_style_access(cls: Any) -> None:
+    """Add dict-style field access to a class, unless it already supports subscripts."""
     if hasattr(cls, "__getitem__"):
         return
     methods: dict[str, Any] = {
-        "__getitem__": _get_item,
-        "__setitem__": _set_item,
-        "__contains__": _contains,
+        "__getitem__": _get_field_by_key,
+        "__setitem__": _set_field_by_key,
+        "__contains__": _has_field,
         # Python would otherwise iterate by calling `__getitem__` with 0, 1, 2 and so on.
         "__iter__": None,
-        "keys": _Method("keys", _keys, "__getattr__", "__iter__"),
-        "get": _Method("get", _get, "__getattr__"),
-        "items": _Method("items", _pairs, "__getattr__"),
+        "keys": _InstanceOnlyMethod("keys", _list_field_names, "__getattr__", "__iter__"),
+        "get": _InstanceOnlyMethod("get", _get_field_or_default, "__getattr__"),
+        "items": _InstanceOnlyMethod("items", _list_field_items, "__getattr__"),
     }
-    taken = {name for base in cls.__mro__ for name in vars(base)} | layout_of(cls).fields.keys()
+    taken = {name for base in cls.__mro__ for name in vars(base)} | get_class_layout(
+        cls
+    ).fields.keys()
     for name in methods.keys() - taken:
         setattr(cls, name, methods[name])

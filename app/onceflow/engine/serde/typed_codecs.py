@@ -1,6 +1,6 @@
-"""Types of keys and values that Faust cannot read: classes of other libraries, lists, mappings.
+"""Codecs for types that Faust cannot decode: classes of other libraries, lists and dicts.
 
-`onceflow.columns.model_decoding` says which, and reads them.
+`onceflow.columns.model_decoding` lists the supported types and decodes them.
 """
 
 from __future__ import annotations
@@ -13,32 +13,48 @@ from typing import Any
 from faust.models import Record
 from faust.types import ModelT
 
-from onceflow.columns.model_decoding import ModelReader, Origin, is_declared, plain
+from onceflow.columns.model_decoding import (
+    DataOrigin,
+    ModelReader,
+    is_structured_type,
+    to_stored_form,
+)
 from onceflow.columns.type_inspection import CLASSES_CACHED_MAX
-from onceflow.engine.serde.json_codec import begins_with_json, is_json, model_options, write_json
+from onceflow.engine.serde.json_codec import (
+    is_json_first_codec,
+    is_json_serializer,
+    model_options,
+    write_json,
+)
 
-_FAUSTS_TYPES = (None, int, float, Decimal, str, bytes)
+_FAUST_TYPES = (None, int, float, Decimal, str, bytes)
 """The types that Faust reads itself, apart from its own records."""
 
 
-def is_model_type(kind: Any) -> bool:
+def needs_model_reader(kind: Any) -> bool:
     """Return whether Faust cannot read a type, so that it needs a `ModelReader`."""
     # Schemas read Protobuf's messages.
-    is_known = hasattr(kind, "from_data") or hasattr(kind, "DESCRIPTOR") or kind in _FAUSTS_TYPES
+    is_known = hasattr(kind, "from_data") or hasattr(kind, "DESCRIPTOR") or kind in _FAUST_TYPES
     return not (is_known or isinstance(kind, str))
 
 
-def model_reader(kind: Any, origin: Origin = Origin.EXTERNAL) -> ModelReader | None:
-    """Return the reader of a type that Faust cannot read; None for those that it can.
+def get_model_reader(kind: Any, origin: DataOrigin = DataOrigin.EXTERNAL) -> ModelReader | None:
+    """Return the reader for a type; None if Faust can decode the type itself.
 
     Raises:
         ConfigError: no library can read the type.
     """
-    return _reader_of(_Identical(kind), origin) if is_model_type(kind) else None
+    return (
+        _get_cached_reader(_TypeIdentityCacheKey(kind), origin)
+        if needs_model_reader(kind)
+        else None
+    )
 
 
-class _Identical:
-    """A type as a key of a cache: metadata may be unhashable, and unions equal in any order."""
+class _TypeIdentityCacheKey:
+    """A cache key that compares types by identity. Annotations may be unhashable, and unions
+    compare equal regardless of their order.
+    """
 
     def __init__(self, kind: Any) -> None:
         self.kind = kind
@@ -47,22 +63,22 @@ class _Identical:
         return id(self.kind)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Identical) and other.kind is self.kind
+        return isinstance(other, _TypeIdentityCacheKey) and other.kind is self.kind
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def _reader_of(key: _Identical, origin: Origin) -> ModelReader:
+def _get_cached_reader(key: _TypeIdentityCacheKey, origin: DataOrigin) -> ModelReader:
     return ModelReader(key.kind, origin)
 
 
-def decoder_into(
+def build_model_decoder(
     model: ModelReader, error_class: type[Exception], loads: Callable[[bytes], Any] | None
 ) -> Callable[[bytes | None], Any]:
     """Return a decoder into a class of another library.
 
     Args:
         model: reads the class.
-        error_class: of the errors.
+        error_class: the exception class to raise for invalid data.
         loads: a codec other than JSON, which decodes into mappings or into the class.
     """
 
@@ -76,7 +92,7 @@ def decoder_into(
             if loads is None:
                 return model.read(raw)
             found = loads(raw)
-            return found if found.__class__ is model.kind else model.made(found)
+            return found if found.__class__ is model.kind else model.build(found)
         except ValueError as error:
             raise error_class(str(error)) from error
 
@@ -84,25 +100,25 @@ def decoder_into(
 
 
 def dumps_value(registry: Any, kind: Any, value: Any, serializer: Any) -> bytes | None:
-    """Encode a table's value as Faust's registry does; one of a declared type for `Origin.STORED`.
+    """Encode a table value like Faust, but convert structured types to their stored form.
 
-    Faust's JSON has no form for bytes inside of a value, and leaves out some fields of dataclasses.
+    Faust's JSON cannot represent nested bytes, and leaves out some fields of dataclasses.
     """
     if (
-        kind not in _FAUSTS_TYPES
-        and is_declared(kind)
+        kind not in _FAUST_TYPES
+        and is_structured_type(kind)
         and not (value is None or isinstance(value, bytes | ModelT))
-        and begins_with_json(serializer or registry.value_serializer)
+        and is_json_first_codec(serializer or registry.value_serializer)
     ):
-        value = plain(value)
+        value = to_stored_form(value)
     return registry.dumps_value(kind, value, serializer=serializer)
 
 
-def fast_encoder(
+def with_json_fast_path(
     serializer: Any, slow: Callable[[Any], bytes | None]
 ) -> Callable[[Any], bytes | None]:
     """Return an encoder with a fast path for bytes and for JSON of plain values."""
-    if not is_json(serializer):
+    if not is_json_serializer(serializer):
         return slow
 
     def encode(value: Any) -> bytes | None:
@@ -111,7 +127,7 @@ def fast_encoder(
             return value
         if cls is dict or cls is str or cls is int or cls is float or cls is list:
             return write_json(value)
-        if _is_stock_record(cls):
+        if _is_default_json_record(cls):
             return write_json(value.to_representation())
         return slow(value)
 
@@ -119,10 +135,10 @@ def fast_encoder(
 
 
 @cache
-def _is_stock_record(cls: type[Any]) -> bool:
+def _is_default_json_record(cls: type[Any]) -> bool:
     """Return whether the objects of a class are records that Faust writes as JSON."""
     return (
         issubclass(cls, Record)
         and cls.dumps is Record.dumps
-        and is_json(model_options(cls).serializer or "json")
+        and is_json_serializer(model_options(cls).serializer or "json")
     )

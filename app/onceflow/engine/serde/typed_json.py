@@ -1,22 +1,23 @@
-"""Table values as JSON that restores their Python types.
+"""Encodes table values as JSON that restores their Python types.
 
-JSON has no dates, sets, tuples, or numbers as keys of a mapping. Stock Faust returns such a value
-as it was written until the worker restarts, and as bare JSON from then on. Here it is the same
-before and after a restart.
+JSON has no dates, sets, tuples, or numeric dict keys. Stock Faust returns such a value as it was
+written until the worker restarts, and as bare JSON from then on. Here it is the same before and
+after a restart.
 
-The row is Faust's JSON, followed by a note of what JSON leaves out: a small JSON text, encoded in
-whitespace, which every JSON reader skips. So stock Faust can read the changelog, and its own rows,
-which have no notes, are read here. Most values need no note, and cost one comparison more.
+The row is Faust's JSON, followed by a *type hint* with the information that JSON loses: a small
+JSON text, encoded in whitespace, which every JSON reader skips. So stock Faust can read the
+changelog, and its own rows, which have no hints, are read here. Most values need no hint, and cost
+one extra comparison.
 
-Faust's models need no note, because Faust writes the name of their class with them. Without a
-declared type, other classes that are not listed here are restored as plain JSON: members of an Enum
-as their values, dataclasses as dicts.
+Faust's models need no hint, because Faust writes their class name with them. Without a declared
+type, other classes that are not listed here are restored as plain JSON: enum members as their
+values, dataclasses as dicts.
 
-Earlier releases fail on a name that they do not know, so the names in these notes are fixed. What
-they cannot express, such as a time zone or a private attribute, goes into a *state note*: a patch
-from the row's JSON to the state of the value (see `json_patches`). It is placed where no earlier
-release looks. In an object or array, it follows the opening bracket. After a scalar, it is
-whitespace at the end of the JSON text of the other note.
+Earlier releases fail on a name that they do not know, so the names in type hints are fixed.
+Anything they cannot express, such as a time zone or a private attribute, goes into a *state hint*:
+a patch from the row's JSON to the state of the value (see `json_patches`). It is placed where no
+earlier release reads. In an object or array, it follows the opening bracket. After a scalar, it is
+whitespace at the end of the type hint's JSON text.
 """
 
 from __future__ import annotations
@@ -42,39 +43,39 @@ from faust.models.base import registry
 from faust.types import ModelT
 
 from onceflow.columns.json_parsing import (
-    ExactFloat,
+    FloatWithSourceDigits,
     NestedTooDeepError,
-    packed,
+    copy_to_exact_size,
+    encode_simple_json,
+    parse_iso_time,
     read_json,
-    read_time,
-    write_plain,
 )
-from onceflow.columns.scalar_conversion import plain_scalar
-from onceflow.engine.serde.json_codec import json_of, model_options, name_of
-from onceflow.engine.serde.json_patches import SAME, Tagged, patch_of, patched
+from onceflow.columns.scalar_conversion import to_builtin_scalar
+from onceflow.engine.serde.json_codec import format_json_key, model_options, write_table_json
+from onceflow.engine.serde.json_patches import NO_PATCH, TaggedState, apply_patch, compute_patch
 from onceflow.engine.serde.object_state import (
     FACTORIES,
     UNTYPED,
-    Form,
+    TypeForm,
     UnstorableError,
-    capture,
-    form_of,
-    forms_in,
-    restore,
+    capture_state,
+    get_value_form,
+    iter_nested_type_forms,
+    restore_from_state,
 )
-from onceflow.engine.serde.scalar_state import zone_of
+from onceflow.engine.serde.scalar_state import get_zone_name
 
 _STRICT = (
     orjson.OPT_PASSTHROUGH_SUBCLASS
     | orjson.OPT_PASSTHROUGH_DATETIME
     | orjson.OPT_PASSTHROUGH_DATACLASS
 )
-"""With these options orjson refuses most values that JSON does not hold whole."""
+"""The options with which orjson rejects most values that JSON would not preserve."""
 
 _BUILT_IN = frozenset({dict, list, str, int, float, bool, type(None)})
 _NESTED = frozenset({dict, list})
 _ARE_PLAIN = frozenset({str, int, bool, type(None)}).issuperset
-"""Says of classes whether `write_plain` takes them; JSON holds their values whole."""
+"""Returns whether `encode_simple_json` encodes all the given classes losslessly."""
 _ARE_TEXT = frozenset({str}).issuperset
 _MODEL = "__faust"
 _MODEL_BYTES = b'"__faust"'
@@ -85,27 +86,31 @@ _SPELLED = {
     byte: "".join(_BLANKS[byte >> shift & 3] for shift in (6, 4, 2, 0)) for byte in range(128)
 }
 _READ = {blanks.encode(): byte for byte, blanks in _SPELLED.items()}
-"""The four whitespace characters that encode a byte of a note, and back."""
+"""Maps each group of four whitespace characters to the byte that it encodes."""
 
 BY_TYPE = b"\r\t"
-"""Begins a state note that is read with the table's declared type."""
+"""The whitespace prefix of a state hint, which holds the data that an entry's JSON omits. This
+prefix means that the table's declared type is used for decoding.
+"""
 _BY_ROW = b"\r "
-"""Begins a state note in a table without a declared type, or of Faust's models."""
+"""The whitespace prefix of a state hint that is decoded without the table's type. It is used for
+Faust models and in tables without a declared type.
+"""
 _BLANKS_AT = re.compile(rb"\s*").match
-_NOTES_CACHED = 256
-"""State notes that are kept decoded. The values of one table mostly share a few."""
+_HINTS_CACHED = 256
+"""How many decoded state hints are cached. The values of one table mostly share a few."""
 _CACHED_BYTES_MAX = 2_000
-"""The length of the longest of them, which bounds their memory."""
+"""The maximum length of a cached state hint; it limits the cache's memory."""
 
 _LEAVES: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
-    datetime: ("datetime", read_time),
+    datetime: ("datetime", parse_iso_time),
     date: ("date", date.fromisoformat),
     time: ("time", time.fromisoformat),
     Decimal: ("decimal", Decimal),
     UUID: ("uuid", UUID),
     bytes: ("bytes", literal_eval),
 }
-"""Classes that are a text in JSON: their names in notes, and how the text is read."""
+"""The name and parser of each class that JSON writes as a string. Type hints store the name."""
 
 _KEYS: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
     int: ("int", int),
@@ -114,7 +119,9 @@ _KEYS: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
     type(None): ("none", lambda _: None),
     **_LEAVES,
 }
-"""The same for a mapping's keys, which are all texts in JSON."""
+"""The name and parser of each supported class of dict keys. Type hints store the name, because JSON
+turns every key into a string.
+"""
 
 _LISTS: dict[type[Any], str] = {
     list: "list",
@@ -125,7 +132,7 @@ _LISTS: dict[type[Any], str] = {
 }
 _MAPPINGS: dict[type[Any], str] = {dict: "dict", Counter: "Counter", OrderedDict: "OrderedDict"}
 _LISTED = frozenset({*_BUILT_IN, *_LEAVES, *_LISTS, *_MAPPINGS, defaultdict, timedelta})
-"""The classes that notes restore."""
+"""The classes that type hints restore."""
 
 _KEY_READERS = dict(_KEYS.values())
 _READERS: dict[str, Callable[[Any], Any]] = {
@@ -134,39 +141,42 @@ _READERS: dict[str, Callable[[Any], Any]] = {
     **{name: lambda _, number=float(name): number for name in ("nan", "inf", "-inf")},
     "timedelta": lambda exactly: timedelta(microseconds=int(exactly)),
 }
-"""How each name in a note restores a value from JSON."""
+"""For each name in a type hint, the function that restores the value from JSON."""
 
 
-def write_value(value: Any, given: type[Any] | None = None) -> tuple[bytes, Any]:
-    """Return the row of a value in Faust's JSON, and a copy of the value or None.
+def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[bytes, Any]:
+    """Encode a table value as JSON, with the type hints needed to restore it. Return the bytes and
+    an optional copy of the value.
 
-    The copy, as `read_value` would return it, is a by-product and not always made. ``given`` is the
-    model as which the table's rows are read; without one the row decides.
+    The copy equals the result of `decode_typed_value`, and is returned only if it is a by-product.
+    ``given`` is the table's declared model; without it, the row names its own model.
 
     Raises:
-        TypeError: JSON has no form for a part of the value.
-        ValueError: two keys of a mapping are the same in JSON.
+        TypeError: a part of the value has no JSON representation.
+        ValueError: two keys of a dict are the same in JSON.
     """
     cls = value.__class__
     if cls is int:
         return b"%d" % value, None
-    if (cls is list and _ARE_PLAIN(map(type, value))) or (cls is dict and _is_flat(value)):
+    if (cls is list and _ARE_PLAIN(map(type, value))) or (
+        cls is dict and _is_flat_json_dict(value)
+    ):
         try:
-            return write_plain(value), value.copy()
+            return encode_simple_json(value), value.copy()
         except ValueError:
-            return _with_note(value, given), None
-    return _written(value, given)
+            return _write_with_hints(value, given), None
+    return _write_with_round_trip(value, given)
 
 
-def _written(value: Any, given: type[Any] | None) -> tuple[bytes, Any]:
-    """Write any value as `write_value` does; reading the row back shows whether it needs a note."""
+def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, Any]:
+    """Encode any table value. The JSON is decoded again to check whether it needs a type hint."""
     cls = value.__class__
     is_model = cls not in _BUILT_IN and isinstance(value, ModelT)
     plain = value.to_representation() if is_model else value
     try:
-        row = packed(orjson.dumps(plain, None, _STRICT))
+        row = copy_to_exact_size(orjson.dumps(plain, None, _STRICT))
     except TypeError:
-        return _with_note(value, given), None
+        return _write_with_hints(value, given), None
     if cls is str or (cls is float and value - value == 0.0):
         return row, None
     # orjson also writes tuples, UUIDs and NaN, but they are read back as something else.
@@ -176,20 +186,21 @@ def _written(value: Any, given: type[Any] | None) -> tuple[bytes, Any]:
         if models == 0 and not is_model:
             return row, copy
         is_named = is_model and (cls is given or (given is None and models == 1))
-        if is_named and not _is_changed_by_faust(value):
+        if is_named and not _is_altered_by_faust_decoding(value):
             return row, None
-    return _with_note(value, given), None
+    return _write_with_hints(value, given), None
 
 
-def _is_flat(value: dict[Any, Any]) -> bool:
+def _is_flat_json_dict(value: dict[Any, Any]) -> bool:
     is_plain = _ARE_PLAIN(map(type, value.values()))
     return is_plain and _ARE_TEXT(map(type, value)) and _MODEL not in value
 
 
-def read_value(row: bytes, given: type[Any] | None = None) -> Any:
-    """Return the value of a row; ``given`` as for `write_value`.
+def decode_typed_value(row: bytes, given: type[Any] | None = None) -> Any:
+    """Decode a row; ``given`` is the table's declared model, as for `encode_typed_value`.
 
-    Bytes that are not JSON are returned unchanged: earlier versions and stock Faust wrote them so.
+    Bytes that are not JSON are returned unchanged: earlier versions and stock Faust stored raw
+    bytes.
 
     Raises:
         NestedTooDeepError: the row cannot be read.
@@ -203,39 +214,39 @@ def read_value(row: bytes, given: type[Any] | None = None) -> Any:
         return row
     if value.__class__ is int:
         return value
-    if is_noted(row):
-        found, note = state_in(row, _BY_ROW), note_behind(row)
+    if has_type_hint(row):
+        found, hint = read_state_hint(row, _BY_ROW), read_trailing_hint(row)
         if found is not None:
-            return restore(found[0], _form_of_row(value, found[0], given))
-        if note is not None:
-            return restored(value, note)
+            return restore_from_state(found[0], _get_state_hint_form(value, found[0], given))
+        if hint is not None:
+            return apply_type_hint(value, hint)
     if value.__class__ is dict and (given is not None or _MODEL in value):
         options = model_options(given) if given else None
-        namespace = options.namespace if options else _namespace(value)
-        return _model_of(namespace, _with_models(value, is_top=True))
-    return _with_models(value) if row.find(_MODEL_BYTES) > 0 else value
+        namespace = options.namespace if options else _get_model_namespace(value)
+        return _create_model(namespace, _restore_nested_models(value, is_top=True))
+    return _restore_nested_models(value) if row.find(_MODEL_BYTES) > 0 else value
 
 
-def has_more_than_model(row: bytes) -> bool:
-    """Return whether a model's row has notes or other models, which Faust's reader ignores."""
-    return is_noted(row) or row.count(_MODEL_BYTES) > 1
+def has_hints_or_nested_models(row: bytes) -> bool:
+    """Return whether a model's row has hints or other models, which Faust's reader ignores."""
+    return has_type_hint(row) or row.count(_MODEL_BYTES) > 1
 
 
-def _with_note(value: Any, given: type[Any] | None) -> bytes:
-    """Return a row with its note, and with a state note if the value needs more than that."""
-    row = noted_row(value, given)
-    may_need_state = _MODEL_BYTES in row or _TIME in row or _MODEL_NOTE in row or given is not None
-    if not (may_need_state and _needs_state(value, _is_anything)):
+def _write_with_hints(value: Any, given: type[Any] | None) -> bytes:
+    """Return a row with its type hint, and with a state hint if the value needs one."""
+    row = write_with_type_hint(value, given)
+    may_need_state = _MODEL_BYTES in row or _TIME in row or _MODEL_HINT in row or given is not None
+    if not (may_need_state and _needs_state_hint(value, _accept_any_class)):
         return row
-    is_named = value.__class__ is given or (given is None and _names_itself(value))
+    is_named = value.__class__ is given or (given is None and _includes_class_metadata(value))
     try:
-        state = capture(value, form_of(value.__class__) if is_named else UNTYPED)
+        state = capture_state(value, get_value_form(value.__class__) if is_named else UNTYPED)
     except UnstorableError as error:
         # The model's own coercions may restore the part.
         if (
             isinstance(value, Record)
-            and _is_changed_by_faust(value)
-            and read_value(row, given) != value
+            and _is_altered_by_faust_decoding(value)
+            and decode_typed_value(row, given) != value
         ):
             raise TypeError(
                 f"A value of class {type(value).__qualname__} would not be read back as it is: "
@@ -243,54 +254,58 @@ def _with_note(value: Any, given: type[Any] | None) -> bytes:
                 "class as the type of its field. See app/docs/table-values.md."
             ) from error
         return row
-    row = with_state(row, state, _BY_ROW)
-    return row if is_noted(row) else row + b" "
+    row = add_state_hint(row, state, _BY_ROW)
+    return row if has_type_hint(row) else row + b" "
 
 
-def _names_itself(value: Any) -> bool:
+def _includes_class_metadata(value: Any) -> bool:
     return isinstance(value, Record) and model_options(value).include_metadata
 
 
-def _form_of_row(data: Any, state: Any, given: type[Any] | None) -> Form:
-    """Return the form with which `_with_note` captured a state."""
-    if state.__class__ is Tagged and state.name:
-        return UNTYPED if given is None else form_of(given)
-    return form_of(given or _model_named(_namespace(data)))
+def _get_state_hint_form(data: Any, state: Any, given: type[Any] | None) -> TypeForm:
+    """Return the converter that `_write_with_hints` used when it stored a value."""
+    if state.__class__ is TaggedState and state.name:
+        return UNTYPED if given is None else get_value_form(given)
+    return get_value_form(given or _find_model_class(_get_model_namespace(data)))
 
 
-def _is_anything(cls: Any) -> bool:
+def _accept_any_class(cls: Any) -> bool:
     del cls
     return True
 
 
-def _needs_state(value: Any, is_expected: Callable[[Any], bool]) -> bool:
-    """Return whether a note loses a part of a value: a time zone, or anything in a model."""
+def _needs_state_hint(value: Any, is_expected: Callable[[Any], bool]) -> bool:
+    """Return whether JSON and a type hint are not enough to restore a value. Examples are named
+    time zones and some contents of Faust models.
+    """
     cls = value.__class__
     if cls is datetime or cls is time:
-        return bool(value.fold or zone_of(value))
+        return bool(value.fold or get_zone_name(value))
     if isinstance(value, Record):
         members = value.asdict().values()
-        return _is_changed_by_faust(value) or any(
-            _needs_state(each, _LISTED.__contains__) for each in members
+        return _is_altered_by_faust_decoding(value) or any(
+            _needs_state_hint(each, _LISTED.__contains__) for each in members
         )
-    if not (is_expected(cls) or cls is ExactFloat or cls.__module__ == "numpy"):
+    if not (is_expected(cls) or cls is FloatWithSourceDigits or cls.__module__ == "numpy"):
         return True
     if isinstance(value, dict):
         value = [*value, *value.values()]
     is_container = isinstance(value, list | tuple | set | frozenset | deque)
-    return is_container and any(_needs_state(each, is_expected) for each in value)
+    return is_container and any(_needs_state_hint(each, is_expected) for each in value)
 
 
-def _is_changed_by_faust(value: Any) -> bool:
-    """Return whether Faust makes something else of the JSON of a model."""
-    names = _kept_by_faust(value.__class__)
+def _is_altered_by_faust_decoding(value: Any) -> bool:
+    """Return whether Faust would restore a model from its JSON with different values."""
+    names = _get_defaulted_fields(value.__class__)
     # Faust puts a field's default in the place of null.
     return names is None or (bool(names) and None in map(value.__dict__.get, names))
 
 
 @cache
-def _kept_by_faust(model: Any) -> tuple[str, ...] | None:
-    """Return the fields with defaults of a model that Faust restores; None for other models."""
+def _get_defaulted_fields(model: Any) -> tuple[str, ...] | None:
+    """Return the names of a Faust model's fields that have defaults. Return None if Faust may not
+    restore the model exactly.
+    """
     if not issubclass(model, Record):
         return ()
     options = model_options(model)
@@ -307,35 +322,39 @@ def _kept_by_faust(model: Any) -> tuple[str, ...] | None:
         )
     )
     is_tagged = any(each.tag for each in descriptors)
-    classes = (each.cls for each in forms_in(form_of(model)) if each.cls is not None)
+    classes = (
+        each.cls for each in iter_nested_type_forms(get_value_form(model)) if each.cls is not None
+    )
     has_others = not all(cls in _LISTED or issubclass(cls, Record) for cls in classes)
     if (runs_code or has_others) and not is_tagged:
         return None
     return tuple(name for name, default in options.defaults.items() if default is not None)
 
 
-def with_state(row: bytes, state: Any, kind: bytes) -> bytes:
-    """Return a row with the state note that turns its JSON into a state."""
-    note = kind + _spelled_patch(_patch_of_row(row, state))
+def add_state_hint(row: bytes, state: Any, kind: bytes) -> bytes:
+    """Add a patch, encoded as whitespace, to an entry's JSON. The patch turns the JSON into
+    ``state``, from which the exact value is restored.
+    """
+    hint = kind + _encode_patch(_compute_row_patch(row, state))
     if row[:1] in b"{[":
-        return row[:1] + note + row[1:]
-    return row + (b"" if is_noted(row) else spelled(None)) + _spelled_text(note)
+        return row[:1] + hint + row[1:]
+    return row + (b"" if has_type_hint(row) else encode_hint(None)) + _encode_as_whitespace(hint)
 
 
-def _patch_of_row(row: bytes, state: Any) -> Any:
-    """Return the patch for a row. Comparing texts is the quick way to find that none is needed."""
-    if state.__class__ is Tagged:
-        return ["t", state.name, state.detail, _patch_of_row(row, state.data)]
+def _compute_row_patch(row: bytes, state: Any) -> Any:
+    """Return the patch for a row; a fast text comparison detects that none is needed."""
+    if state.__class__ is TaggedState:
+        return ["t", state.name, state.detail, _compute_row_patch(row, state.data)]
     try:
         if orjson.dumps(state, None, _STRICT) == row:
-            return SAME
+            return NO_PATCH
     except TypeError:
         pass  # It has tags, or numbers beyond 64 bits.
-    return patch_of(read_json(row), state)
+    return compute_patch(read_json(row), state)
 
 
-def _spelled_patch(patch: Any) -> bytes:
-    if patch == SAME:
+def _encode_patch(patch: Any) -> bytes:
+    if patch == NO_PATCH:
         return b""
     try:
         text = orjson.dumps(patch)
@@ -343,125 +362,129 @@ def _spelled_patch(patch: Any) -> bytes:
         text = b""
     if not (text and text.isascii()):
         text = json.dumps(patch, separators=(",", ":")).encode()
-    return _spelled_text(text)
+    return _encode_as_whitespace(text)
 
 
-def state_in(row: bytes, kind: bytes) -> tuple[Any] | None:
-    """Return the state of a row, in a tuple; None if it has no state note of this kind."""
+def read_state_hint(row: bytes, kind: bytes) -> tuple[Any] | None:
+    """Apply the patch that is encoded in an entry's whitespace. Return the result in a 1-tuple, or
+    None if the entry has no patch of this kind.
+    """
     row = row.lstrip()
     if row[1:3] == kind and row[:1] in b"{[":
         if row[3] > _SPACE:
             return (read_json(row),)
-        note = cast("re.Match[bytes]", _BLANKS_AT(row, 1))[0]
-    elif is_noted(row) and row[:1] not in b"{[":
-        text = _read_text(row[len(row.rstrip()) :])
-        note = text[len(text.rstrip()) :]
+        hint = cast("re.Match[bytes]", _BLANKS_AT(row, 1))[0]
+    elif has_type_hint(row) and row[:1] not in b"{[":
+        text = _decode_whitespace(row[len(row.rstrip()) :])
+        hint = text[len(text.rstrip()) :]
     else:
         return None
-    if not note.startswith(kind):
+    if not hint.startswith(kind):
         return None
-    blanks = note[len(kind) :]
+    blanks = hint[len(kind) :]
     read = _cached_patch if len(blanks) <= _CACHED_BYTES_MAX else _read_patch
-    return (patched(read_json(row), read(blanks)),)
+    return (apply_patch(read_json(row), read(blanks)),)
 
 
-def count_state_notes(row: bytes) -> int:
-    """Return the number of state notes in a row, which may contain several values."""
+def count_state_hints(row: bytes) -> int:
+    """Return the number of state hints in a row, which may contain several values."""
     kinds = (BY_TYPE, _BY_ROW)
-    starts = (start for kind in kinds for start in (b"{" + kind, b"[" + kind, _spelled_text(kind)))
+    starts = (
+        start for kind in kinds for start in (b"{" + kind, b"[" + kind, _encode_as_whitespace(kind))
+    )
     return sum(map(row.count, starts))
 
 
 def _read_patch(blanks: bytes) -> Any:
-    return read_json(_read_text(blanks)) if blanks else SAME
+    return read_json(_decode_whitespace(blanks)) if blanks else NO_PATCH
 
 
-_cached_patch = lru_cache(_NOTES_CACHED)(_read_patch)
+_cached_patch = lru_cache(_HINTS_CACHED)(_read_patch)
 
 
-def noted_row(value: Any, given: type[Any] | None = None) -> bytes:
-    """Return Faust's JSON of a value with its note, but without a state note."""
-    row, note = json_of(value), note_of(value)
+def write_with_type_hint(value: Any, given: type[Any] | None = None) -> bytes:
+    """Return Faust's JSON of a value with its type hint, but without a state hint."""
+    row, hint = write_table_json(value), build_type_hint(value)
     if given is not None and isinstance(value, ModelT):
-        whole = [_model_name(value), None]
+        whole = [_format_model_name(value), None]
         if value.__class__ is not given:
-            note = note or whole
-        elif note == whole:
-            note = None
-    return row if note is None else row + spelled(note)
+            hint = hint or whole
+        elif hint == whole:
+            hint = None
+    return row if hint is None else row + encode_hint(hint)
 
 
-def spelled(note: Any) -> bytes:
-    """Encode a note as whitespace."""
-    return _spelled_text(orjson.dumps(note))
+def encode_hint(hint: Any) -> bytes:
+    """Encode a hint as whitespace."""
+    return _encode_as_whitespace(orjson.dumps(hint))
 
 
-def _spelled_text(text: bytes) -> bytes:
+def _encode_as_whitespace(text: bytes) -> bytes:
     return "".join([_SPELLED[byte] for byte in text]).encode()
 
 
-_TIME, _MODEL_NOTE = _spelled_text(b"time"), _spelled_text(b"model ")
-"""What a note contains if its value has times, or models."""
+_TIME, _MODEL_HINT = _encode_as_whitespace(b"time"), _encode_as_whitespace(b"model ")
+"""Substrings of a type hint whose value contains times or models."""
 
 
-def is_noted(row: bytes) -> bool:
+def has_type_hint(row: bytes) -> bool:
     return row[-1:] <= b" "
 
 
-def note_behind(row: bytes) -> Any:
-    """Return the note at the end of a row, or None."""
-    return _read_note(row[len(row.rstrip()) :])
+def read_trailing_hint(row: bytes) -> Any:
+    """Return the hint at the end of a row, or None."""
+    return _decode_hint(row[len(row.rstrip()) :])
 
 
-def note_before(row: bytes) -> Any:
-    """Return the note at the start of a row, or None."""
-    return None if not row or row[:1] > b" " else _read_note(row[: len(row) - len(row.lstrip())])
+def read_leading_hint(row: bytes) -> Any:
+    """Return the hint at the start of a row, or None."""
+    return None if not row or row[:1] > b" " else _decode_hint(row[: len(row) - len(row.lstrip())])
 
 
-def _read_note(blanks: bytes) -> Any:
-    """Decode a note; return None for whitespace that other programs wrote."""
+def _decode_hint(blanks: bytes) -> Any:
+    """Decode a hint; return None for whitespace that other programs wrote."""
     try:
-        return orjson.loads(_read_text(blanks))
+        return orjson.loads(_decode_whitespace(blanks))
     except orjson.JSONDecodeError:
         return None
 
 
-def _read_text(blanks: bytes) -> bytes:
+def _decode_whitespace(blanks: bytes) -> bytes:
     try:
         return bytes([_READ[blanks[at : at + 4]] for at in range(0, len(blanks), 4)])
     except KeyError:
         return b""
 
 
-def note_of(value: Any) -> Any:
-    """Return a note of everything that JSON loses of a value.
+def build_type_hint(value: Any) -> Any:
+    """Return a type hint with everything that JSON loses of a value.
 
-    It is None (nothing), a name, or a list: the name of a container, notes of its members, notes of
-    its keys.
+    It is None (nothing), a name, or a list: the name of a container, the hints of its members, and
+    the hints of its keys.
 
     Raises:
         ValueError: two keys of a mapping are the same in JSON.
     """
-    value = plain_scalar(value)
+    value = to_builtin_scalar(value)
     cls = value.__class__
     if cls is float:
         return None if math.isfinite(value) else str(value)
     if isinstance(value, ModelT):
-        return _note_of_model(value)
+        return _build_model_hint(value)
     if isinstance(value, dict):
-        return _note_of_mapping(cast("dict[Any, Any]", value))
+        return _build_mapping_hint(cast("dict[Any, Any]", value))
     if isinstance(value, timedelta):
         return f"timedelta {value // timedelta(microseconds=1)}"
     name = "tuple" if issubclass(cls, tuple) else _LISTS.get(cls)
     if name is None:
-        return _note_of_leaf(value) if cls in _LEAVES else None
-    members = _in_runs(note_of(member) for member in value)
+        return _build_scalar_hint(value) if cls in _LEAVES else None
+    members = _run_length_encode(build_type_hint(member) for member in value)
     if isinstance(value, deque) and value.maxlen is not None:
         name = f"deque {value.maxlen}"
     return None if cls is list and members is None else [name, members]
 
 
-def _note_of_leaf(value: Any) -> str:
+def _build_scalar_hint(value: Any) -> str:
     name = _LEAVES[value.__class__][0]
     # orjson writes 10 ms of a time as 100, and omits the seconds of a UTC offset.
     is_exact = not isinstance(value, datetime | time) or (
@@ -470,109 +493,121 @@ def _note_of_leaf(value: Any) -> str:
     return name if is_exact else f"{name} {value.isoformat()}"
 
 
-def _note_of_mapping(value: dict[Any, Any]) -> Any:
+def _build_mapping_hint(value: dict[Any, Any]) -> Any:
     name = _MAPPINGS.get(value.__class__, "dict")
     if isinstance(value, defaultdict):
         factory = value.default_factory
         if factory is not None and factory in FACTORIES.values():
             name = f"defaultdict {factory.__name__}"
-    members = _in_runs(note_of(member) for member in value.values())
+    members = _run_length_encode(build_type_hint(member) for member in value.values())
     keys = None
     if {*map(type, value)} - {str}:
-        if len({*map(name_of, value)}) < len(value):
+        if len({*map(format_json_key, value)}) < len(value):
             message = (
                 f"two keys of {value!r:.200} are identical when encoded as JSON, so one entry "
                 "would be lost"
             )
             raise ValueError(message)
-        keys = _in_runs(_KEYS[type(key)][0] if type(key) in _KEYS else None for key in value)
+        keys = _run_length_encode(
+            _KEYS[type(key)][0] if type(key) in _KEYS else None for key in value
+        )
     is_whole = name == "dict" and members is None and keys is None and _MODEL not in value
     return None if is_whole else [name, members, keys]
 
 
-def _note_of_model(value: ModelT) -> Any:
-    """Return a model's note; None if its own fields restore it from JSON."""
+def _build_model_hint(value: ModelT) -> Any:
+    """Return a model's type hint; None if its own fields restore it from JSON."""
     options = model_options(value)
     plain = cast("dict[str, Any]", value.to_representation())
-    members = _in_runs(note_of(member) for member in plain.values())
+    members = _run_length_encode(build_type_hint(member) for member in plain.values())
     if members is not None:
-        data = read_json(json_of(plain))
+        data = read_json(write_table_json(plain))
         with suppress(TypeError, ValueError):  # A coercion does not take the JSON of its field.
             members = None if type(value).from_data(data) == value else members
-    return None if members is None and options.include_metadata else [_model_name(value), members]
+    return (
+        None
+        if members is None and options.include_metadata
+        else [_format_model_name(value), members]
+    )
 
 
-def _model_name(value: ModelT) -> str:
+def _format_model_name(value: ModelT) -> str:
     return f"model {cast('Any', value)._options.namespace}"  # noqa: SLF001 - as above
 
 
-def _in_runs(notes: Iterable[Any]) -> list[Any] | None:
-    """Return notes run-length encoded: [count, note, count, note, ...]; None if all are None."""
-    runs = [(sum(1 for _ in run), note) for note, run in groupby(notes)]
-    return None if all(note is None for _, note in runs) else list(chain.from_iterable(runs))
+def _run_length_encode(hints: Iterable[Any]) -> list[Any] | None:
+    """Return hints run-length encoded as [count, hint, ...]; None if all are None."""
+    runs = [(sum(1 for _ in run), hint) for hint, run in groupby(hints)]
+    return None if all(hint is None for _, hint in runs) else list(chain.from_iterable(runs))
 
 
-def _each(runs: list[Any] | None) -> Iterator[Any]:
-    """Return the decoded notes of `_in_runs`, followed by None without end."""
+def _run_length_decode(runs: list[Any] | None) -> Iterator[Any]:
+    """Expand the result of `_run_length_encode`, then yield None forever."""
     runs = runs or []
-    each = (repeat(note, count) for count, note in zip(runs[::2], runs[1::2], strict=True))
+    each = (repeat(hint, count) for count, hint in zip(runs[::2], runs[1::2], strict=True))
     return chain(chain.from_iterable(each), repeat(None))
 
 
-def restored(part: Any, note: Any) -> Any:
-    """Return the original value of a part of a JSON document, by its note.
+def apply_type_hint(part: Any, hint: Any) -> Any:
+    """Return the original value of a part of a JSON document, given its type hint.
 
     Raises:
         ValueDecodeError: it was a model that the program does not have.
     """
-    if note is None:
-        return _with_models(part)
-    if isinstance(note, str):
-        name, _, exactly = note.partition(" ")
+    if hint is None:
+        return _restore_nested_models(part)
+    if isinstance(hint, str):
+        name, _, exactly = hint.partition(" ")
         return _READERS[name](exactly or part)
-    name, of_members, *of_keys = note
+    name, of_members, *of_keys = hint
     kind, _, detail = name.partition(" ")
-    members = _members(part, of_members, *of_keys)
+    members = _apply_hints_to_members(part, of_members, *of_keys)
     if kind == "model":
-        return _model_of(detail, members)
+        return _create_model(detail, members)
     if kind == "defaultdict":
         return defaultdict(FACTORIES[detail], members)
     return deque(members, int(detail)) if detail else _READERS[kind](members)
 
 
-def _with_models(part: Any, *, is_top: bool = False) -> Any:
-    """Return a part without notes, with the models that Faust names in it.
+def _restore_nested_models(part: Any, *, is_top: bool = False) -> Any:
+    """Restore the Faust models named in a part of a JSON document that has no hints.
 
     Models that the program does not have stay mappings, and so does the part itself if ``is_top``.
     """
     if part.__class__ is list:
-        return [_with_models(member) if member.__class__ in _NESTED else member for member in part]
+        return [
+            _restore_nested_models(member) if member.__class__ in _NESTED else member
+            for member in part
+        ]
     if part.__class__ is not dict:
         return part
     for name, member in part.items():
         if member.__class__ in _NESTED and name != _MODEL:
-            part[name] = _with_models(member)
-    namespace = None if is_top else _namespace(part)
-    return _model_of(namespace, part) if namespace in registry else part
+            part[name] = _restore_nested_models(member)
+    namespace = None if is_top else _get_model_namespace(part)
+    return _create_model(namespace, part) if namespace in registry else part
 
 
-def _members(part: Any, of_members: Any, of_keys: Any = None) -> Any:
+def _apply_hints_to_members(part: Any, of_members: Any, of_keys: Any = None) -> Any:
     if part.__class__ is list:
-        return [restored(member, note) for member, note in zip(part, _each(of_members))]  # noqa: B905 - notes have no end
-    notes = zip(part.items(), _each(of_members), _each(of_keys))  # noqa: B905 - as above
+        return [
+            apply_type_hint(member, hint)
+            for member, hint in zip(part, _run_length_decode(of_members))  # noqa: B905 - the hints are endless
+        ]
+    hints = zip(part.items(), _run_length_decode(of_members), _run_length_decode(of_keys))  # noqa: B905 - as above
     return {
-        (name if of_key is None else _KEY_READERS[of_key](name)): restored(member, note)
-        for (name, member), note, of_key in notes
+        (name if of_key is None else _KEY_READERS[of_key](name)): apply_type_hint(member, hint)
+        for (name, member), hint, of_key in hints
     }
 
 
-def _namespace(members: dict[Any, Any]) -> Any:
-    """Return the name that Faust gives a model in its JSON; None without one."""
+def _get_model_namespace(members: dict[Any, Any]) -> Any:
+    """Return the model namespace in a dict's ``__faust`` metadata, or None."""
     named = members.get(_MODEL)
     return named.get("ns") if isinstance(named, dict) else None
 
 
-def _model_named(namespace: Any) -> Any:
+def _find_model_class(namespace: Any) -> Any:
     """Return the class of a model; raise ValueDecodeError if the program does not have it."""
     model = registry.get(namespace)
     if model is None:
@@ -584,9 +619,9 @@ def _model_named(namespace: Any) -> Any:
     return model
 
 
-def _model_of(namespace: Any, members: dict[str, Any]) -> Any:
-    """Make a model from its JSON."""
-    model = _model_named(namespace)
+def _create_model(namespace: Any, members: dict[str, Any]) -> Any:
+    """Create a Faust model from its JSON members."""
+    model = _find_model_class(namespace)
     for field in model._options.descriptors.values():  # noqa: SLF001 - Faust's list
         if field.output_name != field.input_name and field.output_name in members:
             members[field.input_name] = members.pop(field.output_name)

@@ -15,24 +15,34 @@ from typing import Any, NamedTuple, Protocol, cast
 from faust.exceptions import ValueDecodeError
 from faust.types import AppT, ModelT, SchemaT, TopicT
 
-from onceflow.columns.external_form import ExternalForm, Fields, Syntax, has_objects
-from onceflow.columns.model_decoding import ModelReader, is_declared
+from onceflow.columns.external_form import (
+    OutputValueFormat,
+    PlainDataConverter,
+    SerializedFieldSet,
+    may_contain_custom_objects,
+)
+from onceflow.columns.model_decoding import ModelReader, is_structured_type
 from onceflow.columns.type_inspection import (
     CLASSES_CACHED_MAX,
-    attributes_of,
-    class_of,
-    fields_of,
+    collect_nested_types,
+    get_field_values,
+    get_fields,
+    get_origin_class,
     has_fields,
     is_attrs,
     is_faust_model,
     is_pydantic_model,
     is_pydantic_v1,
     is_union,
-    types_in,
 )
-from onceflow.engine.clients.context import context_of
-from onceflow.engine.serde.json_codec import begins_with_json, in_form, is_json, write_json
-from onceflow.engine.serde.typed_codecs import is_model_type, model_reader
+from onceflow.engine.clients.context import get_context
+from onceflow.engine.serde.json_codec import (
+    convert_with_external_form,
+    is_json_first_codec,
+    is_json_serializer,
+    write_json,
+)
+from onceflow.engine.serde.typed_codecs import get_model_reader, needs_model_reader
 from onceflow.errors import SerializationError
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -43,9 +53,9 @@ _JSON_SCALARS = (str, int, float, bool)
 _JSON_VALUES = (*_JSON_SCALARS, dict, list)
 
 
-def needs_writer(kind: Any) -> bool:
-    """Return whether a type says what is inside its values, unlike a bare ``dict``."""
-    return is_model_type(kind) and is_declared(kind)
+def needs_topic_value_encoder(kind: Any) -> bool:
+    """Return whether a type declares its fields or items. A bare ``dict`` does not."""
+    return needs_model_reader(kind) and is_structured_type(kind)
 
 
 class _JoinTopic(Protocol):
@@ -54,7 +64,7 @@ class _JoinTopic(Protocol):
     given: Mapping[str, TopicT]
 
 
-def topics_read(app: AppT) -> Iterator[Any]:
+def iter_input_topics(app: AppT) -> Iterator[Any]:
     """Yield the topics of agents, which are known before they run, and of running streams."""
     for topic in (*[agent.channel for agent in app.agents.values()], *app.topics):
         if hasattr(topic, "given"):  # the inputs of a join
@@ -63,23 +73,25 @@ def topics_read(app: AppT) -> Iterator[Any]:
             yield topic
 
 
-def schema_as_read(app: AppT, topic: str) -> SchemaT | None:
+def find_reader_schema(app: AppT, topic: str) -> SchemaT | None:
     """Return the schema with which the application reads a topic into a declared type."""
-    schemas = (each.schema for each in topics_read(app) if topic in each.topics)
-    return next((each for each in schemas if needs_writer(each.value_type)), None)
+    schemas = (each.schema for each in iter_input_topics(app) if topic in each.topics)
+    return next((each for each in schemas if needs_topic_value_encoder(each.value_type)), None)
 
 
-def schema_for_sends(app: AppT, schema: SchemaT, topic: str) -> SchemaT:
-    """Return the schema that encodes values: for a topic given only by name, the declared one."""
+def get_schema_for_sends(app: AppT, schema: SchemaT, topic: str) -> SchemaT:
+    """Return the Faust schema with which to send to a topic. If the topic is given only by name,
+    use the schema that the app declares for it elsewhere.
+    """
     if schema.value_type is not None or schema.value_serializer:
         return schema
-    described = context_of(app).described.get(topic)
-    found = schema_as_read(app, topic) or (described.schema if described else schema)
-    return found if needs_writer(found.value_type) else schema
+    described = get_context(app).described.get(topic)
+    found = find_reader_schema(app, topic) or (described.schema if described else schema)
+    return found if needs_topic_value_encoder(found.value_type) else schema
 
 
-class _Reader(NamedTuple):
-    """How the application reads a topic.
+class _ReaderType(NamedTuple):
+    """The type with which the application itself reads a topic.
 
     Fields:
         classes: the classes with fields and the secrets in the declared type.
@@ -91,9 +103,9 @@ class _Reader(NamedTuple):
     has_untyped: bool
 
     @classmethod
-    def of(cls, kind: Any) -> _Reader:
-        classes = map(class_of, types_in(kind, has_fields))
-        has_untyped = any(map(_is_untyped, types_in(kind, is_faust_model)))
+    def from_type(cls, kind: Any) -> _ReaderType:
+        classes = map(get_origin_class, collect_nested_types(kind, has_fields))
+        has_untyped = any(map(_is_untyped, collect_nested_types(kind, is_faust_model)))
         checked = (each for each in classes if has_fields(each) or _is_secret(each))
         return cls(kind, tuple(checked), has_untyped)
 
@@ -108,7 +120,7 @@ def _is_untyped(kind: Any) -> bool:
     return kind in (Any, object, dict, list, tuple, set, frozenset) or is_faust_model(kind)
 
 
-class ValueWriter:
+class TopicValueEncoder:
     """Encodes the values of one topic.
 
     Args:
@@ -128,15 +140,15 @@ class ValueWriter:
         self._app = app
         self._topic = topic
         self._serializer = serializer or app.serializers.value_serializer
-        self._is_json = is_json(self._serializer)
-        self._needs_json = begins_with_json(self._serializer)
+        self._is_json = is_json_serializer(self._serializer)
+        self._needs_json = is_json_first_codec(self._serializer)
         self._decoder_of = decoder_of
         self._decode: Callable[[bytes | None], Any] | None = None
-        self._reader: _Reader | None = None
+        self._reader: _ReaderType | None = None
         self._readers_seen = -1
 
     def encode(self, value: Any) -> bytes | None:
-        """Return the bytes of a value.
+        """Encode a value.
 
         Raises:
             SerializationError: the application would read another value from the topic.
@@ -144,71 +156,76 @@ class ValueWriter:
         """
         if value is None or isinstance(value, (bytes, ModelT)):
             return self._dumps(value)
-        reader = self._own_reader()
+        reader = self._find_type_read_by_app()
         if reader is None:
             dropped: set[str] = set()
-            encoded = self._written(value, ExternalForm(Fields.PUBLIC, Syntax.JSON, dropped))
+            encoded = self._encode_in_form(
+                value,
+                PlainDataConverter(SerializedFieldSet.PUBLIC, OutputValueFormat.JSON, dropped),
+            )
             if dropped:
-                self._warn(dropped)
+                self._warn_of_omitted_fields(dropped)
             return encoded
-        encoded = self._written(value, _WHOLE)
-        if reader.classes and _has_instance(value, reader.classes):
+        encoded = self._encode_in_form(value, _WHOLE)
+        if reader.classes and _contains_instance_of(value, reader.classes):
             decode = self._decode = self._decode or self._decoder_of(reader.kind)
-            self._check(reader, value, lambda: decode(encoded))
+            self._check_round_trip(reader, value, lambda: decode(encoded))
         return encoded
 
-    def checked(self, encode: Callable[[Any], bytes | None], value: Any) -> bytes | None:
-        """Return the bytes that a Schema Registry format writes; raises as `encode`."""
-        reader = self._own_reader()
-        if reader is not None and _has_instance(value, reader.classes):
-            model = cast("ModelReader", model_reader(reader.kind))
-            self._check(reader, value, lambda: model.made(_WHOLE_NATIVE(value)))
+    def encode_verified(self, encode: Callable[[Any], bytes | None], value: Any) -> bytes | None:
+        """Encode a value in a Schema Registry format, after checking that the app can read it back.
+        Raises the same errors as `encode`.
+        """
+        reader = self._find_type_read_by_app()
+        if reader is not None and _contains_instance_of(value, reader.classes):
+            model = cast("ModelReader", get_model_reader(reader.kind))
+            self._check_round_trip(reader, value, lambda: model.build(_WHOLE_NATIVE(value)))
         return encode(value)
 
     def _dumps(self, value: Any) -> bytes | None:
         return self._app.serializers.dumps_value(None, value, serializer=self._serializer)
 
-    def _written(self, value: Any, form: ExternalForm) -> bytes | None:
+    def _encode_in_form(self, value: Any, form: PlainDataConverter) -> bytes | None:
         if self._is_json:
             members = value if value.__class__ in _JSON_VALUES else form(value)
-            return write_json(members, partial(in_form, form))
+            return write_json(members, partial(convert_with_external_form, form))
         if self._needs_json:
             return self._dumps(form(value))
         try:
             return self._dumps(value)  # The codec may know the class, as pickle does.
         except TypeError:
-            if not has_objects(value):
+            if not may_contain_custom_objects(value):
                 raise
         return self._dumps(form(value))
 
-    def _own_reader(self) -> _Reader | None:
+    def _find_type_read_by_app(self) -> _ReaderType | None:
         app = self._app
         if self._reader is None and self._readers_seen != len(app.agents) + len(app.topics):
             self._readers_seen = len(app.agents) + len(app.topics)
-            schema = schema_as_read(app, self._topic)
-            self._reader = None if schema is None else _Reader.of(schema.value_type)
+            schema = find_reader_schema(app, self._topic)
+            self._reader = None if schema is None else _ReaderType.from_type(schema.value_type)
         return self._reader
 
-    def _check(self, reader: _Reader, sent: Any, read: Callable[[], Any]) -> None:
+    def _check_round_trip(self, reader: _ReaderType, sent: Any, read: Callable[[], Any]) -> None:
         try:
-            place = _difference(reader, sent, read(), type(sent).__name__)
+            place = _find_round_trip_difference(reader, sent, read(), type(sent).__name__)
             problem = None if place is None else f"{place} would arrive with another value"
         except (ValueDecodeError, ValueError) as error:
-            # pydantic's messages go on to quote the input, which may be confidential.
+            # pydantic's messages also quote the input, which may be confidential.
             problem = f"it could not be deserialized ({str(error).partition(' [type=')[0]})"
         if problem is not None:
-            refused = SerializationError(
+            rejection = SerializationError(
                 f"This application reads {self._topic} itself, and a {type(sent).__name__} does "
                 f"not survive serialization: {problem}. Nothing was sent. Typical causes are "
                 "serialization_alias, exclude=True, SecretStr, private attributes, a subclass of "
                 "the declared class, and validators or converters that change their own result. "
                 "Declare the topic with a class that reads what it writes, or send a dict or bytes."
             )
-            refused.is_lasting = True
-            raise refused
+            rejection.is_lasting = True
+            raise rejection
 
-    def _warn(self, dropped: set[str]) -> None:
-        warned = context_of(self._app).unpublished.setdefault(self._topic, set())
+    def _warn_of_omitted_fields(self, dropped: set[str]) -> None:
+        warned = get_context(self._app).unpublished.setdefault(self._topic, set())
         if not dropped <= warned:
             log.warning(
                 LogEvent.PRIVATE_FIELDS_OMITTED,
@@ -220,38 +237,45 @@ class ValueWriter:
             warned.update(dropped)
 
 
-_WHOLE = ExternalForm(Fields.ALL)
-_WHOLE_NATIVE = ExternalForm(Fields.ALL, Syntax.NATIVE)
+_WHOLE = PlainDataConverter(SerializedFieldSet.ALL)
+_WHOLE_NATIVE = PlainDataConverter(SerializedFieldSet.ALL, OutputValueFormat.NATIVE)
 
 
-def _has_instance(value: Any, classes: tuple[type[Any], ...]) -> bool:
+def _contains_instance_of(value: Any, classes: tuple[type[Any], ...]) -> bool:
     """Return whether a value is or contains an object of the declared classes."""
     if isinstance(value, classes):
         return True
     if isinstance(value, Mapping):
         value = [*cast("Mapping[Any, Any]", value).values()]
     is_listed = isinstance(value, list | tuple | set | frozenset | deque)
-    return is_listed and any(_has_instance(each, classes) for each in cast("list[Any]", value))
+    return is_listed and any(
+        _contains_instance_of(each, classes) for each in cast("list[Any]", value)
+    )
 
 
-def _difference(
-    reader: _Reader, sent: Any, got: Any, place: str, *, is_declared_json: bool = False
+def _find_round_trip_difference(
+    reader: _ReaderType, sent: Any, got: Any, place: str, *, is_declared_json: bool = False
 ) -> str | None:
     """Return the first place where a decoded value differs from the value that was sent.
 
-    Three conversions are no difference, because the declared type asks for them: a JSON value that
-    becomes its field's type, a value in an untyped place that arrives in its JSON form, and one
-    such as a `UUID` in a field that is declared with JSON's types (``is_declared_json``).
+    Three conversions do not count as differences, because the declared type requires them: a JSON
+    value that becomes its field's type, a value in an untyped place that arrives in its JSON form,
+    and one such as a `UUID` in a field that is declared with JSON's types (``is_declared_json``).
     """
     if sent.__class__ in _JSON_SCALARS and sent == got:
         return None
-    parts = _parts(sent, got)
+    parts = _pair_sent_and_received_parts(sent, got)
     if parts is not None:
-        of_json, unread = _json_fields(sent.__class__), _unread_fields(sent.__class__)
+        of_json, unread = (
+            _get_json_typed_fields(sent.__class__),
+            _get_write_only_fields(sent.__class__),
+        )
         found = (
             f"{place}.{at}"
-            if at in unread and one != other and _json_of(one) != _json_of(other)
-            else _difference(
+            if at in unread
+            and one != other
+            and _to_comparable_json(one) != _to_comparable_json(other)
+            else _find_round_trip_difference(
                 reader,
                 one,
                 other,
@@ -260,7 +284,7 @@ def _difference(
             )
             for at, one, other in parts
         )
-        return next(filter(None, found), None) or _lost_private(sent, got, place)
+        return next(filter(None, found), None) or _find_lost_private_attr(sent, got, place)
     if sent == got:
         return None
     is_same_class = sent.__class__ is got.__class__
@@ -269,11 +293,13 @@ def _difference(
     if is_converted and not is_same_class and got is not None:
         return None
     is_untyped = is_same_class or (reader.has_untyped and got.__class__ in _JSON_VALUES)
-    is_same = is_untyped and not has_secret and _json_of(sent) == _json_of(got)
+    is_same = (
+        is_untyped and not has_secret and _to_comparable_json(sent) == _to_comparable_json(got)
+    )
     return None if is_same else place
 
 
-def _json_of(value: Any) -> bytes:
+def _to_comparable_json(value: Any) -> bytes:
     try:
         return write_json(_WHOLE(value))
     except TypeError:
@@ -281,7 +307,7 @@ def _json_of(value: Any) -> bytes:
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def _unread_fields(cls: Any) -> frozenset[str]:
+def _get_write_only_fields(cls: Any) -> frozenset[str]:
     """Return the fields that pydantic omits, or writes under another name than it reads.
 
     Such a field may arrive with its default, which must not be taken for a conversion.
@@ -295,10 +321,10 @@ def _unread_fields(cls: Any) -> frozenset[str]:
     )
 
 
-def _lost_private(sent: Any, got: Any, place: str) -> str | None:
-    """Return a private attribute of a pydantic model that was set, and arrives as its default.
+def _find_lost_private_attr(sent: Any, got: Any, place: str) -> str | None:
+    """Return the path of a pydantic private attribute whose value is lost in transit.
 
-    Those that a factory or the class's own code fills in belong to each object, and may differ.
+    Attributes set by a factory or by the class's own code are per instance, and may differ.
     """
     if not hasattr(sent, "__pydantic_private__") or not sent.__pydantic_private__:
         return None
@@ -313,29 +339,29 @@ def _lost_private(sent: Any, got: Any, place: str) -> str | None:
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def _json_fields(cls: Any) -> frozenset[str]:
-    """Return the fields with only JSON's types, of a class that does not validate its objects."""
+def _get_json_typed_fields(cls: Any) -> frozenset[str]:
+    """Return the fields of a non-validating class that are declared with JSON types."""
     if not has_fields(cls) or is_pydantic_model(cls) or is_pydantic_v1(cls):
         return frozenset()
     try:
-        fields = fields_of(cls)
+        fields = get_fields(cls)
     except NameError:
         return frozenset()
     return frozenset(field.attribute for field in fields if _is_json_type(field.annotation))
 
 
 def _is_json_type(kind: Any) -> bool:
-    parts = (each for each in types_in(kind, has_fields) if not is_union(each))
-    return all(class_of(each) in (*_JSON_VALUES, type(None)) for each in parts)
+    parts = (each for each in collect_nested_types(kind, has_fields) if not is_union(each))
+    return all(get_origin_class(each) in (*_JSON_VALUES, type(None)) for each in parts)
 
 
-def _parts(sent: Any, got: Any) -> list[tuple[Any, Any, Any]] | None:
-    """Return the corresponding parts of two values of one shape, each pair with its name."""
+def _pair_sent_and_received_parts(sent: Any, got: Any) -> list[tuple[Any, Any, Any]] | None:
+    """Return (name, sent, received) for each part of two values; None if shapes differ."""
     if isinstance(sent, list | tuple | deque) and isinstance(got, list | tuple | deque):
         sent, got = (dict(enumerate(cast("list[Any]", each))) for each in (sent, got))
-    elif sent.__class__ is got.__class__ and (attributes := attributes_of(sent)) is not None:
-        others = attributes_of(got) or {}
-        ignored = _not_compared(sent.__class__)
+    elif sent.__class__ is got.__class__ and (attributes := get_field_values(sent)) is not None:
+        others = get_field_values(got) or {}
+        ignored = _get_uncompared_fields(sent.__class__)
         return [(n, v, others.get(n)) for n, v in attributes.items() if n not in ignored]
     if not (isinstance(sent, dict) and isinstance(got, dict)):
         return None
@@ -345,7 +371,7 @@ def _parts(sent: Any, got: Any) -> list[tuple[Any, Any, Any]] | None:
     return [(name, each, theirs[name]) for name, each in ours.items()]
 
 
-def _not_compared(cls: Any) -> list[str]:
+def _get_uncompared_fields(cls: Any) -> list[str]:
     if dataclasses.is_dataclass(cls):
         return [field.name for field in dataclasses.fields(cls) if not field.compare]
     return [field.name for field in cls.__attrs_attrs__ if not field.eq] if is_attrs(cls) else []

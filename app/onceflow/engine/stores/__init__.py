@@ -1,1 +1,1 @@
-"""Stores of tasks, and the tables over them: cells, codecs, changelogs, seals."""
+"""Tasks' state stores and the tables on top of them: cells, codecs, changelogs and sealing."""

@@ -7,7 +7,7 @@ preceding records, and depend on where commits fall.
 
 from __future__ import annotations
 
-from onceflow.engine.execution.event import AheadEvent, TimingEvent
+from onceflow.engine.execution.event import AheadEvent, TimestampExtractorEvent
 from onceflow.errors import ConfigError
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -15,17 +15,20 @@ from onceflow.observe.logs import EventLogger
 log = EventLogger(__name__)
 
 
-class AheadReads:
-    """The topics for whose records one table is read ahead, and those that write it."""
+class AsyncCallTableReadGuard:
+    """Prevents stale table reads in async I/O (``ahead=``) functions.
+
+    Such a function must not read a table that the records of its own topic write.
+    """
 
     def __init__(self, table: str) -> None:
         self._table = table
         self._reading: set[str] = set()
         self._writing: set[str] = set()
 
-    def read(self, event: AheadEvent) -> None:
-        """Admit a read by the function that was called for an event, or raise `ConfigError`."""
-        if isinstance(event, TimingEvent):
+    def check_read(self, event: AheadEvent) -> None:
+        """Raise `ConfigError` if an ``ahead=`` or ``time=`` function may not read the table."""
+        if isinstance(event, TimestampExtractorEvent):
             raise ConfigError(
                 f"The time= function reads table {self._table}, which is not allowed: a record's "
                 "event time would depend on when it is read, and could change after a crash. "
@@ -34,7 +37,7 @@ class AheadReads:
             )
         topic = event.batch.partition.topic
         if topic in self._writing:
-            raise self._stale(topic)
+            raise self._build_stale_read_error(topic)
         if topic not in self._reading:
             self._reading.add(topic)
             log.warning(
@@ -46,13 +49,16 @@ class AheadReads:
                 "with lookup()",
             )
 
-    def written(self, topic: str) -> None:
-        """Admit the writes for records of a topic, or raise `ConfigError`."""
+    def check_write(self, topic: str) -> None:
+        """Record that the records of a topic write this table.
+
+        Raise `ConfigError` if the topic's async I/O (``ahead=``) function reads the table.
+        """
         self._writing.add(topic)
         if topic in self._reading:
-            raise self._stale(topic)
+            raise self._build_stale_read_error(topic)
 
-    def _stale(self, topic: str) -> ConfigError:
+    def _build_stale_read_error(self, topic: str) -> ConfigError:
         return ConfigError(
             f"The ahead= function reads table {self._table} for records of {topic}, and these "
             "records also write that table. The function runs before the preceding records are "

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from onceflow.errors import TransactionAborted, invariant
 from onceflow.kafka.errors import ProducerFull
-from onceflow.state.task_store import Changes
+from onceflow.state.task_store import TableChanges
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.timestamp_propagation import TimestampRules
@@ -20,13 +20,13 @@ if TYPE_CHECKING:
 
 
 class SealedRows:
-    """What one table partition contributes to an epoch, as columns.
+    """The changes of one table partition in an epoch, as columns.
 
     Fields:
         store_keys, values: rows for the store, None for a deleted one.
         deleted_ranges: store keys ``[start, stop)`` to delete before the rows are written.
         changelog_keys: keys of the changelog records.
-        changelog_values: values of the changelog records; None if they are ``values``.
+        changelog_values: values of the changelog records; None if they equal ``values``.
     """
 
     __slots__ = ("changelog_keys", "changelog_values", "deleted_ranges", "store_keys", "values")
@@ -55,7 +55,7 @@ class SealedRows:
 
 
 class Sealable(Protocol):
-    """State that is sealed with an epoch: `table.Table` and `aggregate.WindowedAggregate`."""
+    """A table or columnar aggregate whose changes are committed with each epoch."""
 
     @property
     def name(self) -> str:
@@ -72,8 +72,8 @@ class Sealable(Protocol):
         ...
 
 
-class Sealed:
-    """What one epoch changes in the stores.
+class SealedEpoch:
+    """The changes that one epoch makes to the state stores.
 
     Fields:
         changes: per (table, partition number) the rows to apply.
@@ -85,13 +85,13 @@ class Sealed:
     __slots__ = ("changes", "is_committed", "positions", "records")
 
     def __init__(self) -> None:
-        self.changes: dict[tuple[str, int], Changes] = {}
+        self.changes: dict[tuple[str, int], TableChanges] = {}
         self.positions: dict[tuple[str, int], int] = {}
         self.records: dict[str, int] = {}
         self.is_committed = False
 
-    def placed(self) -> None:
-        """Add the changelog positions to the changes, after the commit."""
+    def attach_positions(self) -> None:
+        """Add the committed changelog offsets to the changes. Call this after the commit."""
         unplaced = sorted(self.changes.keys() - self.positions.keys())
         invariant(
             not unplaced,
@@ -105,72 +105,75 @@ class Sealed:
         self.is_committed = True
 
 
-async def seal(sources: Iterable[Sealable], transaction: TransactionalProducer) -> Sealed:
+async def seal_epoch(
+    sources: Iterable[Sealable], transaction: TransactionalProducer
+) -> SealedEpoch:
     """Produce the changelog records of all changes into the open transaction.
 
     Raises:
-        TransactionAborted: the producer's queue did not drain; the epoch is aborted and replayed.
+        TransactionAborted: the producer's queue did not drain; the epoch is aborted and
+            reprocessed.
         SerializationError: a row is too large for Kafka; the epoch is aborted.
     """
-    sealed = Sealed()
+    sealed = SealedEpoch()
     for source in sources:
         for number, rows in source.seal().items():
             where = (source.name, number)
-            sealed.changes[where] = Changes(
+            sealed.changes[where] = TableChanges(
                 list(zip(rows.store_keys, rows.values, strict=True)), tuple(rows.deleted_ranges)
             )
             sealed.records[source.changelog_topic_name] = sealed.records.get(
                 source.changelog_topic_name, 0
             ) + len(rows)
-            await _produce(source.changelog_topic_name, where, rows, sealed, transaction)
+            await _produce_changelog(source.changelog_topic_name, where, rows, sealed, transaction)
     return sealed
 
 
-async def _produce(
+async def _produce_changelog(
     topic: str,
     where: tuple[str, int],
     rows: SealedRows,
-    sealed: Sealed,
+    sealed: SealedEpoch,
     transaction: TransactionalProducer,
 ) -> None:
     last = len(rows) - 1
     keys, values = rows.changelog_keys, rows.produced_values()
-    await produce_all(transaction, topic, where[1], keys[:last], values[:last])
+    await produce_records_with_retry(transaction, topic, where[1], keys[:last], values[:last])
 
-    def delivered(error: Any, message: Any) -> None:
-        # Without an offset it may not have arrived, and the transaction will not commit.
+    def on_delivery(error: Any, message: Any) -> None:
+        # A record without an offset may not have arrived, and the transaction will not commit.
         if error is None and message.offset() is not None:
             sealed.positions[where] = message.offset() + 1
 
-    await produce_one(
-        transaction, topic, values[last], keys[last], partition=where[1], on_delivery=delivered
+    await produce_record_with_retry(
+        transaction, topic, values[last], keys[last], partition=where[1], on_delivery=on_delivery
     )
 
 
-async def produce_one(
+async def produce_record_with_retry(
     transaction: TransactionalProducer,
     topic: str,
     value: bytes | None,
     key: bytes | None,
     **options: Any,
 ) -> None:
-    """Produce a record, serving the producer's queue when it is full.
+    """Produce a record, polling the producer while its queue is full.
 
     Raises:
-        TransactionAborted: the queue did not drain within the bound: the broker is away.
+        TransactionAborted: the queue did not drain in time, because the broker is unavailable.
     """
-    for _ in range(_ROUNDS):
+    for _ in range(_QUEUE_RETRIES):
         try:
             transaction.produce(topic, value, key, **options)
         except ProducerFull:
             transaction.poll()
-            await asyncio.sleep(_ROUND_S)
+            await asyncio.sleep(_QUEUE_RETRY_S)
         else:
             return
-    raise _no_room(1, topic)
+    raise _build_queue_full_error(1, topic)
 
 
-async def produce_all(
+async def produce_records_with_retry(
     transaction: TransactionalProducer,
     topic: str,
     number: int | None,
@@ -178,23 +181,23 @@ async def produce_all(
     values: Sequence[bytes | None],
     timestamps_ms: Sequence[int] | None = None,
 ) -> None:
-    """Produce columns, serving the producer's queue when it is full.
+    """Produce columns of records, polling the producer while its queue is full.
 
     Raises:
-        TransactionAborted: the queue did not drain within the bound: the broker is away.
+        TransactionAborted: the queue did not drain in time, because the broker is unavailable.
     """
     done = 0
-    for _ in range(_ROUNDS):
+    for _ in range(_QUEUE_RETRIES):
         times_ms = () if timestamps_ms is None else (timestamps_ms[done:],)
         done += transaction.produce_many(topic, number, keys[done:], values[done:], *times_ms)
         if done == len(keys):
             return
         transaction.poll()
-        await asyncio.sleep(_ROUND_S)
-    raise _no_room(len(keys) - done, topic)
+        await asyncio.sleep(_QUEUE_RETRY_S)
+    raise _build_queue_full_error(len(keys) - done, topic)
 
 
-async def produce_results(
+async def produce_timestamped_results(
     transaction: TransactionalProducer,
     rules: TimestampRules,
     topic: str,
@@ -203,24 +206,27 @@ async def produce_results(
     values: Sequence[bytes | None],
     times_ms: Sequence[int] | None,
 ) -> None:
-    """As `produce_all`, with event times, which travel in a header where the rules say so."""
+    """Produce result records with their event times, waiting while the queue is full.
+
+    ``rules`` decide whether an event time goes into a header or into the Kafka timestamp.
+    """
     extremes_ms = (min(times_ms), max(times_ms)) if times_ms else ()
-    if times_ms is None or not any(rules.result_header(topic, each) for each in extremes_ms):
-        await produce_all(transaction, topic, number, keys, values, times_ms)
+    if times_ms is None or not any(rules.build_result_headers(topic, each) for each in extremes_ms):
+        await produce_records_with_retry(transaction, topic, number, keys, values, times_ms)
         return
     for key, value, at_ms in zip(keys, values, times_ms, strict=True):
-        headers = rules.result_header(topic, at_ms)
+        headers = rules.build_result_headers(topic, at_ms)
         timed = {"headers": headers} if headers else {"timestamp_ms": at_ms}
-        await produce_one(transaction, topic, value, key, partition=number, **timed)
+        await produce_record_with_retry(transaction, topic, value, key, partition=number, **timed)
 
 
-def _no_room(records: int, topic: str) -> TransactionAborted:
+def _build_queue_full_error(records: int, topic: str) -> TransactionAborted:
     return TransactionAborted(
         f"{records} records for {topic} could not be added to the producer's queue within "
-        f"{_ROUNDS * _ROUND_S:.0f} s, because the brokers are not accepting records. The "
-        "transaction is aborted and its input is reprocessed; no data is lost."
+        f"{_QUEUE_RETRIES * _QUEUE_RETRY_S:.0f} s, because the brokers are not accepting records. "
+        "The transaction is aborted and its input is reprocessed; no data is lost."
     )
 
 
-_ROUNDS = 1000
-_ROUND_S = 0.01
+_QUEUE_RETRIES = 1000
+_QUEUE_RETRY_S = 0.01

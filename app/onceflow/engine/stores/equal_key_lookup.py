@@ -3,7 +3,7 @@
 An entry keeps the spelling of the key that created it, as in a `dict`. Its bytes are therefore
 those that Faust and earlier releases write and look for. If a key has no entry under its own
 spelling, the sorted store keys are searched like a trie: each part of the key is tried in the
-spellings with which some store key goes on. That takes a few seeks and no index.
+spellings with which some store key continues. That takes a few seeks and no index.
 """
 
 from __future__ import annotations
@@ -19,83 +19,104 @@ from itertools import islice
 from json import JSONDecoder
 from typing import Any, Final, cast
 
-from onceflow.engine.serde.json_codec import name_of
+from onceflow.engine.serde.json_codec import format_json_key
 from onceflow.engine.serde.key_identity import (
     DIGITS_MAX,
     IGNORED,
-    Json,
-    Members,
-    Unordered,
-    Variety,
-    as_written,
-    is_number,
-    key_json,
-    structure_of,
+    KeyEncodingCount,
+    LiteralJson,
+    OrderedMembers,
+    SetMembers,
+    encode_key_json,
+    get_key_structure,
+    is_canonicalizable_number,
+    to_written_form,
 )
 from onceflow.state.set_rows import set_prefix
 from onceflow.state.task_store import TaskStore
 
 Seek = Callable[[bytes, bytes], bytes | None]
-"""Returns the first store key from a start up to below a stop; None if there is none."""
+"""Returns the first store key in ``[start, stop)``, or None if there is none."""
 
 END: Final = b"\xff"
-"""Sorts behind all JSON."""
+"""A byte that sorts after any JSON text."""
 
 _ZONES: Final = [timezone(timedelta(minutes=each)) for each in range(-12 * 60, 14 * 60 + 1, 15)]
-"""The UTC offsets that time zones have."""
+"""All UTC offsets that time zones use, in steps of 15 minutes."""
 
 _MAY_BE_INTEGER: Final = re.compile(rb'\.0\b|\de\+?\d|true|false|"-?\d[\d.E+-]*"')
 """Matches the JSON of a float, boolean or decimal that may be equal to an integer."""
 
 _SPELLINGS_CACHED: Final = 256
-"""Instants and decimals whose spellings are kept: about 2 MB. Keys often share an hour."""
+"""The number of datetimes and decimals whose alternative JSON encodings are cached.
+
+The cache takes about 2 MB. It helps because keys often share a timestamp, such as a full hour.
+"""
 
 _KEYS_SURVEYED: Final = 256
-"""Store keys that one search for an integer looks through: about 0.2 ms."""
+"""The number of stored keys that each lookup of an integer key checks for floats, booleans and
+decimals. The check takes about 0.2 ms.
+"""
 
 
-def equal_keys(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
-    """Yield ``head`` followed by each spelling of a key with which a store key begins."""
-    for text in _spelled(as_written(key), head, seek):
+def iter_equal_keys(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
+    """Yield the stored encodings of keys that are equal to ``key``.
+
+    Each result consists of ``head`` and one JSON encoding of the key, and is a prefix of a store
+    key.
+    """
+    for text in _iter_key_spellings(to_written_form(key), head, seek):
         if seek(text, text + END) is not None:
             yield text
 
 
-def _spelled(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
+def _iter_key_spellings(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
     if key is IGNORED:
-        return _any_value(head, seek)
-    key = structure_of(key)
-    if isinstance(key, Members):
-        named = [(b"%b:" % key_json(name), part) for name, part in key.named.items()]
-        return (text + b"}" for text in _in_order(named, head + b"{", seek))
+        return _iter_stored_values(head, seek)
+    key = get_key_structure(key)
+    if isinstance(key, OrderedMembers):
+        named = [(b"%b:" % encode_key_json(name), part) for name, part in key.named.items()]
+        return (text + b"}" for text in _iter_ordered_member_spellings(named, head + b"{", seek))
     if isinstance(key, dict):
         members = cast("dict[Any, Any]", key).items()
-        named = [(b"%b:" % key_json(name_of(name)), part) for name, part in members]
-        return (text + b"}" for text in _in_any_order(named, head + b"{", seek))
-    if isinstance(key, Unordered | list):
-        parts = key.parts if isinstance(key, Unordered) else cast("list[Any]", key)
-        follow = _in_any_order if isinstance(key, Unordered) else _in_order
+        named = [(b"%b:" % encode_key_json(format_json_key(name)), part) for name, part in members]
+        return (text + b"}" for text in _iter_unordered_member_spellings(named, head + b"{", seek))
+    if isinstance(key, SetMembers | list):
+        parts = key.parts if isinstance(key, SetMembers) else cast("list[Any]", key)
+        follow = (
+            _iter_unordered_member_spellings
+            if isinstance(key, SetMembers)
+            else _iter_ordered_member_spellings
+        )
         return (text + b"]" for text in follow([(b"", each) for each in parts], head + b"[", seek))
-    return _scalars(key, head, seek)
+    return _iter_scalar_spellings(key, head, seek)
 
 
-def _scalars(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
-    if is_number(key):
-        return _numbers(key, head, seek)
+def _iter_scalar_spellings(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
+    if is_canonicalizable_number(key):
+        return _iter_number_spellings(key, head, seek)
     if isinstance(key, datetime) and key.utcoffset() is not None:
-        return _instants(key, head, seek)
-    return iter([head + (key.text if isinstance(key, Json) else key_json(key))])
+        return _iter_datetime_spellings(key, head, seek)
+    return iter([head + (key.text if isinstance(key, LiteralJson) else encode_key_json(key))])
 
 
-def _in_order(members: Sequence[tuple[bytes, Any]], head: bytes, seek: Seek) -> Iterator[bytes]:
+def _iter_ordered_member_spellings(
+    members: Sequence[tuple[bytes, Any]], head: bytes, seek: Seek
+) -> Iterator[bytes]:
     texts, comma = [head], b""
     for name, part in members:
-        texts = [text for before in texts for text in _spelled(part, before + comma + name, seek)]
+        texts = [
+            text
+            for before in texts
+            for text in _iter_key_spellings(part, before + comma + name, seek)
+        ]
         comma = b","
     return iter(texts)
 
 
-def _in_any_order(members: list[tuple[bytes, Any]], head: bytes, seek: Seek) -> Iterator[bytes]:
+def _iter_unordered_member_spellings(
+    members: list[tuple[bytes, Any]], head: bytes, seek: Seek
+) -> Iterator[bytes]:
     paths = [(head, members)]
     while paths:
         before, left = paths.pop()
@@ -103,13 +124,13 @@ def _in_any_order(members: list[tuple[bytes, Any]], head: bytes, seek: Seek) -> 
             yield before
         behind = b"," if len(left) > 1 else b""
         for index, (name, part) in enumerate(left):
-            texts = (text + behind for text in _spelled(part, before + name, seek))
+            texts = (text + behind for text in _iter_key_spellings(part, before + name, seek))
             rest = left[:index] + left[index + 1 :]
             paths += [(text, rest) for text in texts if seek(text, text + END) is not None]
 
 
-def _stored_among(texts: Iterable[bytes], head: bytes, seek: Seek) -> Iterator[bytes]:
-    """Yield ``head`` with those texts with which a store key goes on."""
+def _filter_stored_prefixes(texts: Iterable[bytes], head: bytes, seek: Seek) -> Iterator[bytes]:
+    """Yield ``head + text`` for each text where the result is the prefix of a stored key."""
     wanted = sorted({head + text for text in texts})
     stop = max((text + END for text in wanted), default=b"")
     found: bytes | None = b""
@@ -122,29 +143,29 @@ def _stored_among(texts: Iterable[bytes], head: bytes, seek: Seek) -> Iterator[b
             yield text
 
 
-def _numbers(number: float | Decimal, head: bytes, seek: Seek) -> Iterator[bytes]:
+def _iter_number_spellings(number: float | Decimal, head: bytes, seek: Seek) -> Iterator[bytes]:
     if seek(head, head + END) is None:
         return
     exact, equal = Decimal(number), list[Any]([int(number), bool(number), 0.0, -0.0])
     with suppress(OverflowError):
         equal.append(float(number))
-    texts = [key_json(each) for each in equal if Decimal(each) == exact]
-    yield from _stored_among(texts, head, seek)
+    texts = [encode_key_json(each) for each in equal if Decimal(each) == exact]
+    yield from _filter_stored_prefixes(texts, head, seek)
     if seek(head + b'"-', head + b'":') is not None:
-        yield from _stored_among(_all_decimals(exact), head, seek)
+        yield from _filter_stored_prefixes(_cached_decimal_spellings(exact), head, seek)
 
 
 @lru_cache(_SPELLINGS_CACHED)
-def _all_decimals(number: Decimal) -> tuple[bytes, ...]:
-    return tuple(_decimals(number))
+def _cached_decimal_spellings(number: Decimal) -> tuple[bytes, ...]:
+    return tuple(_iter_decimal_spellings(number))
 
 
-def _decimals(number: Decimal) -> Iterator[bytes]:
+def _iter_decimal_spellings(number: Decimal) -> Iterator[bytes]:
     """Yield the JSON of the decimals that are equal to a number."""
     sign, digits, exponent = cast("tuple[int, tuple[int, ...], int]", number.as_tuple())
     if not number:
         for each in range(-DIGITS_MAX, DIGITS_MAX):
-            yield from (key_json(Decimal((sign, (0,), each))) for sign in (0, 1))
+            yield from (encode_key_json(Decimal((sign, (0,), each))) for sign in (0, 1))
         return
     while digits[-1] == 0:
         digits, exponent = digits[:-1], exponent + 1
@@ -152,23 +173,27 @@ def _decimals(number: Decimal) -> Iterator[bytes]:
         yield f'"{Decimal((sign, digits + (0,) * zeros, exponent - zeros))}"'.encode()
 
 
-def _instants(instant: datetime, head: bytes, seek: Seek) -> Iterator[bytes]:
+def _iter_datetime_spellings(instant: datetime, head: bytes, seek: Seek) -> Iterator[bytes]:
     try:
-        first, last = (key_json(instant.astimezone(each)) for each in (_ZONES[0], _ZONES[-1]))
+        first, last = (
+            encode_key_json(instant.astimezone(each)) for each in (_ZONES[0], _ZONES[-1])
+        )
     except OverflowError:  # datetime.min and datetime.max
-        return iter([head + key_json(instant)])
+        return iter([head + encode_key_json(instant)])
     if seek(head + first, head + last + END) is None:
         return iter(())
-    return _stored_among((key_json(instant), *_in_all_zones(instant.astimezone(UTC))), head, seek)
+    return _filter_stored_prefixes(
+        (encode_key_json(instant), *_encode_in_all_time_zones(instant.astimezone(UTC))), head, seek
+    )
 
 
 @lru_cache(_SPELLINGS_CACHED)
-def _in_all_zones(instant: datetime) -> tuple[bytes, ...]:
-    return tuple(key_json(instant.astimezone(zone)) for zone in _ZONES)
+def _encode_in_all_time_zones(instant: datetime) -> tuple[bytes, ...]:
+    return tuple(encode_key_json(instant.astimezone(zone)) for zone in _ZONES)
 
 
-def _any_value(head: bytes, seek: Seek) -> Iterator[bytes]:
-    """Yield ``head`` with each JSON value that follows it in a store key."""
+def _iter_stored_values(head: bytes, seek: Seek) -> Iterator[bytes]:
+    """Yield ``head`` followed by each JSON value that continues it in a store key."""
     found = seek(head, head + END)
     while found is not None:
         rest = found[len(head) :].decode(errors="surrogateescape")
@@ -181,34 +206,36 @@ def _any_value(head: bytes, seek: Seek) -> Iterator[bytes]:
         found = seek(head + rest[: end + 1].encode(errors="surrogateescape") + END, head + END)
 
 
-def equal_prefixes(key: Any, bounds: bytes, seek: Seek) -> Iterator[bytes]:
-    """Yield the prefixes of the sets of a window whose keys are spellings of a key."""
+def iter_equal_set_prefixes(key: Any, bounds: bytes, seek: Seek) -> Iterator[bytes]:
+    """Yield the store key prefixes of the sets in one window whose key equals ``key``."""
     start = len(set_prefix(b"", bounds))
     found = seek(bounds, bounds + END)
-    while found is not None:  # Each length of a key has a head of its own.
+    while found is not None:  # Each key length has its own prefix.
         head = found[:start]
-        for prefix in equal_keys(key, head, seek):
+        for prefix in iter_equal_keys(key, head, seek):
             if prefix == set_prefix(prefix[start:], bounds):
                 yield prefix
         found = seek(head + END, bounds + END)
 
 
-def is_alike(text: bytes, other: bytes) -> bool:
-    """Return whether two spellings have the same quotes; a quoted number may be a mere text."""
+def has_same_quoting(text: bytes, other: bytes) -> bool:
+    """Return whether two JSON texts contain the same number of quotes.
+
+    If they do not, a quoted number in one of them may be a string rather than a decimal.
+    """
     return text.count(b'"') == other.count(b'"')
 
 
-def seek_in(store: TaskStore, table: str) -> Seek:
-    """Return the search in the committed keys of a table."""
+def committed_key_seeker(store: TaskStore, table: str) -> Seek:
+    """Return a `Seek` function over the committed keys of a table."""
     return lambda start, stop: next(store.scan_keys(table, start, stop), None)
 
 
-class StoreKeys:
-    """The store keys of a table's partition in their order: those of its store and of its cells.
+class SortedKeyView:
+    """A sorted view of a table partition's keys, both stored and cached.
 
-    Keys with integers are common, and rarely stand beside floats or decimals that are equal to
-    them. They are searched for only until one pass over the store, made in small steps, has shown
-    that it has no such keys.
+    Integer keys are common, and a table rarely also has equal float or decimal keys. So the search
+    for those spellings stops once an incremental pass over the store has found none.
     """
 
     def __init__(
@@ -218,38 +245,44 @@ class StoreKeys:
         self._cells, self._head_bytes = cells, head_bytes
         self._sorted: list[bytes] = []
         self._newest: tuple[bytes, object] | None = None
-        """The last cell that was sorted in; if it is gone, the cells were forgotten."""
+        """The last cell added to ``_sorted``. If it is gone, the cell cache was cleared."""
         self._is_mixed = False
-        self._surveyed: bytes | None = b""
-        """Where the pass over the store goes on; None after its end."""
+        self._survey_position: bytes | None = b""
+        """The key at which the pass over the store continues; None once it is complete."""
 
-    def may_have(self, variety: Variety) -> bool:
-        """Return whether a key may be stored in another spelling than its own."""
-        if variety is not Variety.INTEGERS:
-            self._is_mixed |= variety is Variety.MANY
-            return variety is Variety.MANY
-        if self._surveyed is not None and not self._is_mixed:
-            keys = [*islice(self._store.scan_keys(self._table, self._surveyed), _KEYS_SURVEYED)]
+    def may_have_other_spelling(self, variety: KeyEncodingCount) -> bool:
+        """Return whether an equal key may be stored with a different JSON encoding."""
+        if variety is not KeyEncodingCount.INTEGERS:
+            self._is_mixed |= variety is KeyEncodingCount.MANY
+            return variety is KeyEncodingCount.MANY
+        if self._survey_position is not None and not self._is_mixed:
+            keys = [
+                *islice(self._store.scan_keys(self._table, self._survey_position), _KEYS_SURVEYED)
+            ]
             texts = b" ".join([key[self._head_bytes :] for key in keys])
             self._is_mixed = _MAY_BE_INTEGER.search(texts) is not None
-            self._surveyed = keys[-1] if len(keys) == _KEYS_SURVEYED else None
-        return self._is_mixed or self._surveyed is not None
+            self._survey_position = keys[-1] if len(keys) == _KEYS_SURVEYED else None
+        return self._is_mixed or self._survey_position is not None
 
-    def note_cached(self, store_key: bytes) -> None:
-        """Survey the key of a row that gets a cell, which can outlive the row in the store."""
-        if self._surveyed is not None and not self._is_mixed:
+    def record_cached_key(self, store_key: bytes) -> None:
+        """Check whether a newly cached key may be another encoding of an integer.
+
+        The pass over the store could miss this key, because a cached entry can outlive its stored
+        row.
+        """
+        if self._survey_position is not None and not self._is_mixed:
             self._is_mixed = _MAY_BE_INTEGER.search(store_key[self._head_bytes :]) is not None
 
     def seek(self, start: bytes, stop: bytes) -> bytes | None:
         """Return the first key in a range."""
-        self._sort_cells()
+        self._update_sorted_cached_keys()
         index = bisect_left(self._sorted, start)
         if index < len(self._sorted) and self._sorted[index] < stop:
             first = self._sorted[index]
             return next(self._store.scan_keys(self._table, start, first), first)
         return next(self._store.scan_keys(self._table, start, stop), None)
 
-    def _sort_cells(self) -> None:
+    def _update_sorted_cached_keys(self) -> None:
         cells, newest = cast("dict[bytes, object]", self._cells), self._newest
         if newest is None or cells.get(newest[0]) is not newest[1]:
             self._sorted = sorted(cells)

@@ -1,10 +1,10 @@
-"""Rows that become due by a clock: one contract for partitions of tables and columnar aggregates.
+"""Finds and deletes expired rows, in the same way for tables and columnar aggregates.
 
-Due rows lie before one store key, the *horizon* of a clock. So an epoch without anything due
-finds that out with one look at the store, whatever number of keys there is. Each epoch deletes the
-oldest rows up to a bound; the next ones go on, also after a restart or on another worker, because
-the store's order is all they need. The changelog gets a tombstone per row; the store deletes one
-range, so that the next search need not step over deleted rows.
+All due rows sort before one store key, the *horizon* of a watermark. So one store lookup shows that
+nothing is due, however many keys there are. Each epoch deletes a limited number of the oldest rows,
+and later epochs continue, also after a restart or on another worker, because they need only the
+store's order. The changelog gets a tombstone per row. The store deletes one range, so that the next
+scan need not step over deleted rows.
 """
 
 from __future__ import annotations
@@ -18,59 +18,64 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import orjson
 
-from onceflow.decisions.event_time.grace_period import judging_ms
-from onceflow.decisions.event_time.watermarks import latest_known
+from onceflow.decisions.event_time.grace_period import lateness_watermark_ms
+from onceflow.decisions.event_time.watermarks import max_ignoring_none
 from onceflow.environment import env
 from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.bounded_run import Dues
+    from onceflow.decisions.event_time.bounded_run import DueTimeRange
     from onceflow.engine.stores.epoch_seal import SealedRows
     from onceflow.state.task_store import TaskStore
 
 
-class Clock(Enum):
-    """The clock by which rows of a table are due."""
+class TimeSource(Enum):
+    """The time source that decides when a table's entries are due."""
 
     TASK = "event time of all that the task reads"
     PARTITION = "the newest record that was written into the partition"
     WALL = "the time of day"
 
 
-class ByClock:
-    """A partition in which something becomes due by a clock."""
+class ExpiringPartition:
+    """A table partition whose entries become due as time advances."""
 
     __slots__ = ()
 
-    expiry: Expiry
+    expiry: ExpiryScanner
 
     @abstractmethod
-    def judge_by(self, clock_ms: int | None) -> None:
-        """Treat records as late for windows that are closed at a clock; None if it is unknown."""
+    def set_watermark(self, watermark_ms: int | None) -> None:
+        """Set the watermark that decides which records are late; None if it is unknown."""
 
     @abstractmethod
-    def horizon(self, clock_ms: int | None) -> bytes:
-        """Return the store key before which all rows are due at a clock."""
+    def horizon_key(self, watermark_ms: int | None) -> bytes:
+        """Return the store key below which all rows are due at a watermark."""
 
     @abstractmethod
-    def waits_since(self, moment_ms: int) -> bool:
-        """Return whether a stored row that began by this moment waits for the clock."""
+    def has_pending_rows(self, timestamp_ms: int) -> bool:
+        """Return whether a row that starts at or before ``timestamp_ms`` is still stored."""
 
     @abstractmethod
-    def dues(self, moment_ms: int) -> Dues | None:
-        """Return when the rows of records up to a moment are due; None if there are none."""
+    def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
+        """Return the first and last due time of the stored rows, or None if there are none. Only
+        rows from records up to ``timestamp_ms`` count.
+        """
 
-    def is_due(self, clock_ms: int | None) -> bool:
-        """Return whether a stored row is due at a clock."""
-        return self.expiry.has_before(self.horizon(clock_ms))
+    def has_due_rows(self, watermark_ms: int | None) -> bool:
+        """Return whether any stored row is due at a watermark."""
+        return self.expiry.has_rows_before(self.horizon_key(watermark_ms))
 
-    def nothing_due(self, clock_ms: int | None) -> None:
-        """Begin searches behind the horizon of a clock, because nothing is stored before it."""
-        self.expiry.nothing_before(self.horizon(clock_ms))
+    def mark_nothing_due(self, watermark_ms: int | None) -> None:
+        """Record that no row is due at a watermark.
+
+        Later scans then skip the keys that would be due at this watermark.
+        """
+        self.expiry.skip_scans_to(self.horizon_key(watermark_ms))
 
 
-class Clocked(Protocol):
-    """A table or columnar aggregate, whose partitions may follow the clocks of their tasks."""
+class EventTimeTable(Protocol):
+    """A table or columnar aggregate whose entries may become due by their task's watermark."""
 
     name: str
 
@@ -81,29 +86,31 @@ class Clocked(Protocol):
 
     @property
     def follows_clock(self) -> bool:
-        """Whether its rows become due by the clock of their task."""
+        """Whether its entries become due by their task's watermark."""
         ...
 
     @property
-    def parts(self) -> Mapping[int, ByClock]:
+    def parts(self) -> Mapping[int, ExpiringPartition]:
         """The partitions that are open here, by number."""
         ...
 
     def closes_windows(self) -> bool:
-        """Return whether a callback or an output gets the due rows."""
+        """Return whether due rows are passed to a callback or an output."""
         ...
 
 
 _RANGE_ROWS_MIN = 16
-"""Fewer rows are deleted one by one: a range delete slows reads a little until it is compacted."""
+"""The minimum number of rows for a range delete. Fewer rows are deleted one by one, because a range
+delete slows reads a little until it is compacted.
+"""
 
 
 class ExpiredRows:
     """Store keys that an epoch deletes because their windows expired.
 
     Fields:
-        keys: in ascending order.
-        stop: end of the key range that holds nothing else, or b"" if there is no such range.
+        keys: the store keys, in ascending order.
+        stop: the end of a key range that holds only these keys, or b"" if there is no such range.
     """
 
     __slots__ = ("keys", "stop")
@@ -118,7 +125,7 @@ class ExpiredRows:
         self.stop = b""
 
     def add_to(self, rows: SealedRows, changelog_key: Callable[[bytes], bytes]) -> None:
-        """Add their tombstones to an epoch's rows, and a range or single deletes for the store."""
+        """Add changelog tombstones and store deletes for these keys to an epoch's rows."""
         produced = rows.produced_values()
         rows.changelog_values = [*produced, *([None] * len(self.keys))]
         rows.changelog_keys = [*rows.changelog_keys, *map(changelog_key, self.keys)]
@@ -129,12 +136,12 @@ class ExpiredRows:
             rows.values = [*rows.values, *([None] * len(self.keys))]
 
 
-class Expiry:
-    """Finds expired rows of one table partition.
+class ExpiryScanner:
+    """Finds the expired rows of one table partition.
 
     Fields:
-        floor: no row is stored before this key, so searches begin here. Advanced by `settle`.
-        backlog: whether the last search reached its bound, so that the next epoch must go on.
+        floor: no row is stored before this key, so searches begin here. Advanced by `on_commit`.
+        backlog: whether the last search reached its limit, so that the next epoch must continue.
     """
 
     __slots__ = ("_found_up_to", "backlog", "floor", "store", "table")
@@ -146,8 +153,8 @@ class Expiry:
         self.backlog = False
         self._found_up_to = b""
 
-    def oldest(self, horizon: bytes) -> list[tuple[bytes, bytes]]:
-        """Return the oldest rows before ``horizon``, up to a bound, for deletion.
+    def scan_expired(self, horizon: bytes) -> list[tuple[bytes, bytes]]:
+        """Return the oldest rows below ``horizon`` for deletion, up to the per-epoch limit.
 
         Rows that are written below ``floor`` must be deleted in the same epoch.
         """
@@ -160,64 +167,72 @@ class Expiry:
         self._found_up_to = rows[-1][0] + b"\x00" if self.backlog else horizon
         return rows
 
-    def has_before(self, horizon: bytes) -> bool:
+    def has_rows_before(self, horizon: bytes) -> bool:
         """Return whether a row is stored before ``horizon``."""
         if horizon <= self.floor:
             return False
         return next(self.store.scan(self.table, self.floor or None, horizon), None) is not None
 
-    def nothing_before(self, horizon: bytes) -> None:
-        """Begin searches at ``horizon``: nothing is stored before it, and nothing will be."""
+    def skip_scans_to(self, horizon: bytes) -> None:
+        """Start later scans at ``horizon``, because no row is or will be stored below it."""
         self.floor = max(self.floor, horizon)
 
-    def stop_at(self, store_key: bytes) -> None:
-        """Leave the rows from this key on to the next epoch.
+    def resume_at(self, store_key: bytes) -> None:
+        """Leave the rows from this key onwards to the next epoch.
 
-        The key may be that of a row that the epoch wrote, behind others that were not read yet.
+        The key may be that of a row that the epoch wrote, located after rows that were not read
+        yet.
 
-        Example: an epoch has searched up to 12:00, and commits the clock 11:50. The next one writes
-        a window that ends at 11:55. If searches began at 12:00 from now on, it would never close.
+        Example: an epoch has searched up to 12:00, and commits the watermark 11:50. The next one
+        writes a window that ends at 11:55. If searches began at 12:00 from now on, it would never
+        close.
         """
         self._found_up_to = min(self._found_up_to, store_key)
         self.floor = min(self.floor, store_key)
         self.backlog = True
 
-    def pass_on(self, store_key: bytes) -> None:
-        """Begin searches at this key after the epoch's commit, which deletes all rows before it."""
+    def advance_on_commit(self, store_key: bytes) -> None:
+        """Make scans start at this key once the epoch commits. The epoch deletes all rows before
+        the key.
+        """
         self._found_up_to = max(self._found_up_to, store_key)
 
-    def find_again(self, store_key: bytes) -> None:
-        """Let the next epoch find a row that was written where the last search has been."""
+    def rewind_to(self, store_key: bytes) -> None:
+        """Make the next epoch find a row that was written into a range that is already scanned."""
         if store_key < max(self.floor, self._found_up_to):
-            self.stop_at(store_key)
+            self.resume_at(store_key)
 
-    def settle(self) -> None:
+    def on_commit(self) -> None:
         """Advance ``floor``, because the rows that were found are deleted."""
         self.floor = max(self.floor, self._found_up_to)
 
-    def drop(self) -> None:
-        """Search again, because the rows that were found are still there."""
+    def on_abort(self) -> None:
+        """Make the next epoch scan the same range again. After the abort, the expired rows are
+        still stored.
+        """
         self.backlog = self.backlog or self._found_up_to > self.floor
         self._found_up_to = b""
 
 
-class _Row(NamedTuple):
-    """The row in which `StoredGrace` is kept, the last one in the store.
+class _ClosedWindowsRow(NamedTuple):
+    """The stored form of `ClosedWindowsRecord`, which is the last row in the store.
 
-    The task's clock alone does not tell what a program with a shorter grace had closed, or one that
-    read other topics.
+    The task's watermark alone does not show which windows an earlier application version closed if
+    it had a shorter grace period or read other topics.
 
     Fields:
-        grace_ms: of the program that wrote it; only earlier versions need it.
-        closed_ms: windows that ended by then are closed. None if none are.
+        grace_ms: the grace period of the writer; only earlier onceflow versions need it.
+        closed_ms: windows that end by this time are closed; None if none are.
     """
 
     grace_ms: int
     closed_ms: int | None = None
 
 
-class StoredGrace:
-    """Up to when windows are closed in one partition, for a program with one grace."""
+class ClosedWindowsRecord:
+    """Persists the time up to which a partition's windows are closed. They then stay closed even if
+    the grace period changes.
+    """
 
     def __init__(self, store: TaskStore, table: str, store_key: bytes, grace_ms: int) -> None:
         self._store = store
@@ -225,44 +240,44 @@ class StoredGrace:
         self._key = store_key
         self._grace_ms = grace_ms
         self._closed_ms: int | None = None
-        """The present epoch closes the windows that ended by then."""
+        """The time up to which the current epoch closes windows."""
         self._is_stored = False
 
-    def _stored(self) -> _Row | None:
+    def _read_row(self) -> _ClosedWindowsRow | None:
         row = self._store.get(self._table, self._key)
-        return None if row is None else _Row(*orjson.loads(row))
+        return None if row is None else _ClosedWindowsRow(*orjson.loads(row))
 
     @cached_property
     def _closed_before_ms(self) -> int | None:
-        """Windows that ended by then were closed when the program began; its clock closes more."""
-        stored = self._stored()
+        """The time up to which windows were already closed when the partition was opened."""
+        stored = self._read_row()
         return None if stored is None else stored.closed_ms
 
-    def judging_ms(self, clock_ms: int | None) -> int | None:
-        """Return the clock by which records are late, when that of the task is ``clock_ms``."""
-        return judging_ms(self._closed_before_ms, self._grace_ms, clock_ms)
+    def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
+        """Return the watermark that decides which records are late, given the task's watermark."""
+        return lateness_watermark_ms(self._closed_before_ms, self._grace_ms, watermark_ms)
 
-    def closed(self, clock_ms: int) -> None:
-        """Record that the epoch closes windows that are due at this clock."""
-        self._closed_ms = clock_ms - self._grace_ms
+    def record_closed(self, watermark_ms: int) -> None:
+        """Record that this epoch closes the windows that are due at this watermark."""
+        self._closed_ms = watermark_ms - self._grace_ms
         self._is_stored = False
 
     @property
     def is_new(self) -> bool:
-        """Whether something was closed that may not be stored yet."""
+        """Whether there is closing progress that may not be stored yet."""
         return self._closed_ms is not None and not self._is_stored
 
-    def drop(self) -> None:
-        """Forget what the epoch closed."""
+    def on_abort(self) -> None:
+        """Discard the closing progress of the aborted epoch."""
         self._closed_ms = None
 
     def add_to(self, rows: SealedRows, changelog_key: bytes) -> None:
-        """Add the row to an epoch's changes, unless it is stored already."""
+        """Add the row with the closing time to an epoch's changes, unless it is up to date."""
         if self._is_stored:
             return
-        stored = self._stored()
+        stored = self._read_row()
         known_ms = None if stored is None else stored.closed_ms
-        row = _Row(self._grace_ms, latest_known(known_ms, self._closed_ms))
+        row = _ClosedWindowsRow(self._grace_ms, max_ignoring_none(known_ms, self._closed_ms))
         self._is_stored = stored == row
         if not self._is_stored:
             rows.add(self._key, changelog_key, orjson.dumps([*row]))

@@ -4,11 +4,11 @@ One read_committed reader follows all partitions of these changelogs. Each table
 column family per partition, so that each partition has its own position. The store is trusted as
 task stores are: by app, cluster, topic id, age and position.
 
-This worker's own partitions are followed too, and its committed epochs are written here at the same
-moment as into the task's store. So a partition that moves to another worker never appears older
-than before. Reads skip partitions that are open here.
+This worker's own partitions are followed too, and its committed epochs are written to the replica
+together with the task's store. So a partition that moves to another worker never appears older than
+before. Reads skip partitions that are open here.
 
-INV-STATE-1 holds because only committed records are read and only committed epochs are fed. Reading
+INV-STATE-1 holds because only committed records are read and only committed epochs are fed. Polling
 blocks and runs on a thread; stores are used on the event loop only.
 """
 
@@ -27,29 +27,29 @@ from onceflow.environment import env
 from onceflow.errors import invariant
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import (
     REPLICA_POLL_RECORDS,
     REPLICA_POLL_S,
-    REPLICA_ROWS_REMEMBERED_MAX,
+    REPLICA_ROWS_CACHED_MAX,
     STORE_HEARTBEAT_S,
 )
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.state.restore import KeyLayout, RestoreLoader
-from onceflow.state.task_store import Changes, StoreIdentity, TaskStore
+from onceflow.state.task_store import StoreIdentity, TableChanges, TaskStore
 
 if TYPE_CHECKING:
     from faust.types import AppT
 
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.stores.store_manager import Stores
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.stores.store_manager import StoreManager
 
 log = EventLogger(__name__)
 
 
 class ReplicaSpec(NamedTuple):
-    """A GlobalTable's name, its changelog, and how store keys are made of changelog keys."""
+    """A global table's name, changelog topic and key layout."""
 
     name: str
     topic: str
@@ -57,7 +57,7 @@ class ReplicaSpec(NamedTuple):
     layout: KeyLayout
 
 
-class Replica:
+class GlobalTableReplica:
     """The replica of one GlobalTable: a column family and a loader per partition."""
 
     def __init__(self, spec: ReplicaSpec, store: TaskStore) -> None:
@@ -65,9 +65,9 @@ class Replica:
         self.store = store
         self.numbers = range(spec.partition_count)
         self.loaders = {n: RestoreLoader(store, str(n), spec.layout) for n in self.numbers}
-        self._remembered: dict[bytes, tuple[int, bytes] | None] = {}
+        self._read_cache: dict[bytes, tuple[int, bytes] | None] = {}
 
-    def report_rebuilds(self) -> None:
+    def log_rebuilt_partitions(self) -> None:
         """Log which partitions start empty, and why."""
         for number, reason in self.store.rebuild_reasons.items():
             log.warning(
@@ -84,20 +84,20 @@ class Replica:
         return self.store.changelog_position(str(number)) or 0
 
     def get(self, store_key: bytes, skipped: Container[int]) -> bytes | None:
-        """Return the row of the first partition that has the key, except those ``skipped``."""
+        """Return a key's row from the first partition that has it, ignoring ``skipped``."""
         try:
-            known = self._remembered[store_key]
+            known = self._read_cache[store_key]
         except KeyError:
-            known = self._find(store_key, skipped)
-            if len(self._remembered) >= REPLICA_ROWS_REMEMBERED_MAX:
-                self._remembered.clear()
-            self._remembered[store_key] = known
+            known = self._find_in_store(store_key, skipped)
+            if len(self._read_cache) >= REPLICA_ROWS_CACHED_MAX:
+                self._read_cache.clear()
+            self._read_cache[store_key] = known
         if known is None:
             return None
         number, row = known
         return row if number not in skipped else None
 
-    def _find(self, store_key: bytes, skipped: Container[int]) -> tuple[int, bytes] | None:
+    def _find_in_store(self, store_key: bytes, skipped: Container[int]) -> tuple[int, bytes] | None:
         for number in self.numbers:
             if number not in skipped:
                 row = self.store.get(str(number), store_key)
@@ -123,20 +123,24 @@ class Replica:
         found = (next(self.store.scan_keys(each, start, stop), None) for each in families)
         return min(filter(None, found), default=None)
 
-    def load(self, run: Run, now_ms: int) -> Iterator[int]:
-        """Write a run's records beyond the partition's position, in pieces."""
+    def load_changelog_records(self, run: RecordRun, now_ms: int) -> Iterator[int]:
+        """Write polled changelog records to the store, yielding after each chunk. Records that the
+        store already has are skipped.
+        """
         loader = self.loaders[run.number]
         # Looked up for each piece: an epoch of this worker may be fed in between.
         while (start := bisect_left(run.offsets, self.position(run.number))) < len(run.offsets):
-            pieces = loader.load_pieces(
+            pieces = loader.load_in_chunks(
                 run.keys[start:], run.values[start:], run.offsets[start:], now_ms=now_ms
             )
             position = next(pieces)
-            self.forget_reads()
+            self.clear_read_cache()
             yield position
 
-    def feed(self, number: int, before: int, change: Changes, now_ms: int) -> None:
-        """Write what an epoch of this worker committed to its own partition.
+    def apply_local_commit(
+        self, number: int, before: int, change: TableChanges, now_ms: int
+    ) -> None:
+        """Apply the changes that this worker committed to one of its own partitions.
 
         ``before`` is the task store's position before the epoch. If the replica is behind it,
         nothing is written: the reader will bring the same records.
@@ -148,34 +152,37 @@ class Replica:
         )
         if before <= self.position(number) <= (position or 0):
             self.store.replay(str(number), change, now_ms=now_ms)
-            self.forget_reads()
+            self.clear_read_cache()
 
-    def forget_reads(self) -> None:
-        """Clear cached reads: rows changed, or partitions were opened or closed here."""
-        self._remembered.clear()
+    def clear_read_cache(self) -> None:
+        """Clear cached reads, after rows changed or local partitions were opened or closed."""
+        self._read_cache.clear()
 
 
-class Replicas:
+class GlobalReplicaManager:
     """All replicas of a worker, by table name, and the reader that they share."""
 
     def __init__(
-        self, stores: Stores, clients: Clients, fail: Callable[[BaseException | None], None]
+        self,
+        stores: StoreManager,
+        clients: KafkaClients,
+        fail: Callable[[BaseException | None], None],
     ) -> None:
-        """Follow nothing yet; ``fail`` ends the worker if following ends."""
+        """Create the manager. ``fail`` is called to end the worker if the tailing task stops."""
         self._stores = stores
         self._clients = clients
         self._fail = fail
-        self.by_table: dict[str, Replica] = {}
-        self._by_topic: dict[str, Replica] = {}
+        self.by_table: dict[str, GlobalTableReplica] = {}
+        self._by_topic: dict[str, GlobalTableReplica] = {}
         self._reader: ChangelogReader | None = None
         self._thread: Executor | None = None
-        self._tail: asyncio.Task[None] | None = None
+        self._tail_task: asyncio.Task[None] | None = None
         self._progress = asyncio.Event()
         self._stored_to: dict[Partition, int] = {}
         """Offsets up to which the stores are written; the reader may be ahead."""
-        self._noted_s = 0.0
+        self._heartbeat_s = 0.0
         self.complete_ms: int | None = None
-        """When the replicas last had all that was committed; None before that."""
+        """When the replicas were last fully caught up; None if they never were."""
 
     @property
     def partitions(self) -> list[Partition]:
@@ -187,70 +194,72 @@ class Replicas:
         ]
 
     async def start(self, specs: list[ReplicaSpec]) -> None:
-        """Open the stores and begin to follow. Idempotent."""
-        if self._tail is not None or not specs:
+        """Open the stores and start tailing the changelogs. Idempotent."""
+        if self._tail_task is not None or not specs:
             return
-        identity = await self._stores.identify()
+        identity = await self._stores.fetch_identity()
         for spec in specs:
-            replica = Replica(spec, self._open(spec, identity))
+            replica = GlobalTableReplica(spec, self._open_store(spec, identity))
             self.by_table[spec.name] = self._by_topic[spec.topic] = replica
-            replica.report_rebuilds()
-        marks = await self._clients.admin.watermarks(self.partitions)
+            replica.log_rebuilt_partitions()
+        offset_ranges = await self._clients.admin.fetch_watermarks(self.partitions)
         positions: dict[Partition, int] = {}
-        for partition, mark in marks.items():
+        for partition, mark in offset_ranges.items():
             replica, number = self._by_topic[partition.topic], str(partition.number)
-            if not replica.store.check_position(number, mark.high):
-                replica.report_rebuilds()
+            if not replica.store.validate_position_or_clear(number, mark.high):
+                replica.log_rebuilt_partitions()
             position = replica.store.changelog_position(number)
             positions[partition] = LOG_START if position is None else position
         self._thread = env.executor(1, "onceflow-replicas")
-        reader: ChangelogReader = await self._on_thread(self._clients.open_reader, positions)
+        reader: ChangelogReader = await self._run_on_thread(self._clients.open_reader, positions)
         self._reader = reader
-        self._tail = asyncio.ensure_future(self._follow(reader))
-        self._tail.add_done_callback(self._ended)
+        self._tail_task = asyncio.ensure_future(self._tail_changelogs(reader))
+        self._tail_task.add_done_callback(self._on_tail_done)
 
-    def _open(self, spec: ReplicaSpec, identity: StoreIdentity) -> TaskStore:
+    def _open_store(self, spec: ReplicaSpec, identity: StoreIdentity) -> TaskStore:
         topic_id = identity.changelog_topic_ids[spec.name]
         numbers = [str(number) for number in range(spec.partition_count)]
-        return self._stores.open(
+        return self._stores.open_store(
             f"global-{spec.name}",
             identity._replace(changelog_topic_ids=dict.fromkeys(numbers, topic_id)),
             numbers,
         )
 
-    async def _on_thread(self, call: Any, *args: Any) -> Any:
+    async def _run_on_thread(self, call: Any, *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self._thread, call, *args)
 
-    async def _follow(self, reader: ChangelogReader) -> None:
-        """Loop root: read and write; retry while brokers are away."""
-        poll = partial(self._on_thread, reader.poll, REPLICA_POLL_RECORDS, REPLICA_POLL_S)
+    async def _tail_changelogs(self, reader: ChangelogReader) -> None:
+        """Copy changelog records into the stores forever, retrying while brokers are down."""
+        poll = partial(self._run_on_thread, reader.poll, REPLICA_POLL_RECORDS, REPLICA_POLL_S)
         while True:
-            for run in await self._clients.answered(poll):
-                for _ in self._by_topic[run.topic].load(run, wall_ms()):
+            for run in await self._clients.retry_transient(poll):
+                for _ in self._by_topic[run.topic].load_changelog_records(run, wall_ms()):
                     await asyncio.sleep(0)
             self._stored_to = {each: reader.position(each) for each in self.partitions}
-            self._note_caught_up(reader)
+            self._record_caught_up(reader)
             self._progress.set()
 
-    def _ended(self, tail: asyncio.Task[None]) -> None:
-        """End the worker if following ended by itself: takeovers would wait for ever."""
+    def _on_tail_done(self, tail: asyncio.Task[None]) -> None:
+        """Fail the worker if tailing ends unexpectedly, since takeovers would wait forever."""
         if not tail.cancelled():
             self._fail(tail.exception())
 
-    def _note_caught_up(self, reader: ChangelogReader) -> None:
-        """Mark complete stores about once an hour, so that they stay trusted."""
-        if reader.remaining():
+    def _record_caught_up(self, reader: ChangelogReader) -> None:
+        """Record in the stores that they are caught up, about once an hour. A store without a
+        recent record of this is discarded when it is next opened.
+        """
+        if reader.count_remaining():
             return
         now_ms = self.complete_ms = wall_ms()
-        if env.monotonic() - self._noted_s < STORE_HEARTBEAT_S:
+        if env.monotonic() - self._heartbeat_s < STORE_HEARTBEAT_S:
             return
-        self._noted_s = env.monotonic()
+        self._heartbeat_s = env.monotonic()
         for replica in self.by_table.values():
             for loader in replica.loaders.values():
-                loader.caught_up(now_ms=now_ms)
+                loader.mark_caught_up(now_ms=now_ms)
 
-    async def caught_up(self) -> None:
-        """Wait until the replicas have what is in the changelogs at this moment.
+    async def wait_until_caught_up(self) -> None:
+        """Wait until the replicas contain everything that is currently in the changelogs.
 
         Waits for the high watermarks, so for open transactions as well, at most until their
         timeout.
@@ -258,37 +267,39 @@ class Replicas:
         if self._reader is None:
             return
         for replica in self.by_table.values():
-            replica.forget_reads()
-        ends = await self._clients.admin.end_offsets(self.partitions)
-        shown_s = env.monotonic()
+            replica.clear_read_cache()
+        ends = await self._clients.admin.fetch_end_offsets(self.partitions)
+        logged_s = env.monotonic()
         while left := sum(max(0, end - self._stored_to.get(p, 0)) for p, end in ends.items()):
-            if env.monotonic() - shown_s > _PROGRESS_S:
-                shown_s = env.monotonic()
+            if env.monotonic() - logged_s > _PROGRESS_S:
+                logged_s = env.monotonic()
                 log.info(LogEvent.REPLICA_FOLLOWING, remaining=left)
             self._progress.clear()
             await self._progress.wait()
             self._stores.restored += 1
 
-    def feed(self, table: str, number: int, before: int, change: Changes) -> None:
-        """Write what an epoch of this worker committed, if ``table`` is a GlobalTable."""
+    def apply_local_commit(
+        self, table: str, number: int, before: int, change: TableChanges
+    ) -> None:
+        """Apply this worker's committed changes to the replica, if ``table`` is a global table."""
         replica = self.by_table.get(table)
         if replica is not None:
-            replica.feed(number, before, change, wall_ms())
+            replica.apply_local_commit(number, before, change, wall_ms())
 
-    def partitions_changed(self) -> None:
+    def on_partitions_changed(self) -> None:
         """Clear cached reads, because partitions were opened or closed here."""
         for replica in self.by_table.values():
-            replica.forget_reads()
+            replica.clear_read_cache()
 
     async def stop(self) -> None:
-        """End the reader and close the stores."""
-        if self._tail is not None:
-            self._tail.cancel()
-            await asyncio.gather(self._tail, return_exceptions=True)
-            self._tail = None
+        """Stop the reader and close the stores."""
+        if self._tail_task is not None:
+            self._tail_task.cancel()
+            await asyncio.gather(self._tail_task, return_exceptions=True)
+            self._tail_task = None
         if self._thread is not None:
             if self._reader is not None:
-                await self._on_thread(self._reader.close)
+                await self._run_on_thread(self._reader.close)
             self._thread.shutdown()
         for replica in self.by_table.values():
             replica.store.close()
@@ -296,10 +307,10 @@ class Replicas:
         self._by_topic.clear()
 
 
-def replicas_of(app: AppT) -> Replicas:
-    """Return the replicas of an app whose broker is ``onceflow://``."""
-    return components_of(app)[Replicas]
+def get_replica_manager(app: AppT) -> GlobalReplicaManager:
+    """Return the replica manager of an app whose broker is ``onceflow://``."""
+    return components_of(app)[GlobalReplicaManager]
 
 
 _PROGRESS_S = 1.0
-"""How often catching up is logged."""
+"""The interval between progress logs while replicas catch up."""

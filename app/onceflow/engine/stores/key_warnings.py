@@ -1,16 +1,17 @@
 """Warns if reads and writes of a table use different keys or partitions, so that values seem lost.
 
 - Records of several partitions write one key, such as ``totals["all"]``: each partition has a value
-  of its own, which counts only a part of the records (`SplitKeys`).
-- A record looks up a key whose row is in another partition, which it does not see (`StrayReads`).
-- An agent goes through a table and gets a part of its rows (`StrayReads`).
-- The producer of a topic puts keys where neither Java's nor ours does, so that what belongs
-  together lies in two partitions (`warn_of_placement`).
-- A program has keys of another type than the stored rows: without a ``key_type`` a topic has keys
-  of bytes, with one they are text or numbers (`warn_of_changed_keys`).
+  of its own, which counts only a part of the records (`SplitKeyDetector`).
+- A record looks up a key whose row is in another partition, which it does not see
+  (`MisroutedReadDetector`).
+- An agent iterates over a table and sees only some of its entries (`MisroutedReadDetector`).
+- The producer of a topic partitions keys differently from Java's partitioner and ours, so related
+  records end up in two partitions (`warn_if_keys_in_wrong_partition`).
+- The application's keys differ in type from the stored keys: a topic's keys are bytes without a
+  ``key_type``, and strings or numbers with one (`warn_if_key_type_changed`).
 
-Only the first such key or reading of a table is logged. Look-ups take no longer: keys that were not
-found leave a cell behind, and the latest of these are searched for after the epoch.
+Only the first such key or scan is logged per table. Lookups are not slowed down: a missed key
+leaves a cell behind, and the most recent of these cells are checked after the epoch.
 """
 
 from __future__ import annotations
@@ -20,29 +21,30 @@ from itertools import islice
 from typing import Any, Final
 
 from onceflow.engine.stores.epoch_seal import SealedRows
-from onceflow.engine.stores.table_partition import ABSENT, TablePartition
+from onceflow.engine.stores.table_cell import ABSENT
+from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.kafka.partitioner import partition_for, partitions_for
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import WATCHED_KEYS_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.schemas.registered_schema import without_prefix
-from onceflow.state.keys import GRACE_KEY, record_key, to_changelog
-from onceflow.state.set_rows import BYTES_SHOWN
+from onceflow.schemas.registered_schema import strip_schema_prefix
+from onceflow.state.keys import GRACE_KEY, to_changelog_key, to_record_key
+from onceflow.state.set_rows import BYTES_REPR_PREFIXES
 
 log = EventLogger(__name__)
 
-_OF_EACH_PARTITION = to_changelog(GRACE_KEY)
+_PER_PARTITION_KEY = to_changelog_key(GRACE_KEY)
 
 
-class SplitKeys:
-    """Watches one table until a key was logged."""
+class SplitKeyDetector:
+    """Warns once per table if several partitions write the same key."""
 
     def __init__(self, table: str) -> None:
         self._table = table
         self._writers: dict[bytes, int] | None = {}
 
-    def watch(
+    def warn_if_key_is_split(
         self, sealed: Mapping[int, SealedRows], text_of: Callable[[bytes], bytes] = bytes
     ) -> None:
         """Check the rows that an epoch changes, by partition."""
@@ -55,11 +57,11 @@ class SplitKeys:
             for key, value in zip(rows.changelog_keys, rows.produced_values(), strict=True):
                 if value is None:
                     writers.pop(key, None)
-                elif writers.setdefault(key, number) != number and key != _OF_EACH_PARTITION:
-                    self._tell(text_of(key), writers[key], number)
+                elif writers.setdefault(key, number) != number and key != _PER_PARTITION_KEY:
+                    self._warn_split_key(text_of(key), writers[key], number)
                     return
 
-    def _tell(self, key: bytes, first: int, second: int) -> None:
+    def _warn_split_key(self, key: bytes, first: int, second: int) -> None:
         self._writers = None
         log.warning(
             LogEvent.TABLE_KEY_SPLIT,
@@ -75,45 +77,49 @@ class SplitKeys:
         )
 
 
-OTHER_PRODUCER: Final = (
+PARTITIONER_ADVICE: Final = (
     "configure the topic's producer with partitioner=murmur2_random, which is not the default in "
     "librdkafka (Python, Go, C#, Node)"
 )
 
-_ON_PURPOSE: Final = (
+_REPARTITION_ADVICE: Final = (
     ". If the producer chooses partitions itself, or partitions were added after these records "
     "were written, repartition the stream with group_by()"
 )
 
-KEYS_PLACED: Final = 64
-"""With two partitions, so many keys lie right by chance once in 10^19 topics."""
+PLACEMENT_SAMPLE_SIZE: Final = 64
+"""The number of record keys sampled to detect a producer with another partitioner. With two
+partitions, the check misses such a producer once in 10^19 topics.
+"""
 
 
-def belongs_elsewhere(run: Run, count: int, first: int | None = None) -> Iterator[tuple[int, int]]:
-    """Yield the records of a run whose keys belong to other ones of a topic's partitions.
+def iter_misplaced_records(
+    run: RecordRun, count: int, first: int | None = None
+) -> Iterator[tuple[int, int]]:
+    """Yield the records of a run whose keys hash to a different partition.
 
-    Where keys name a schema, it may count or not, as producers differ in this.
+    A key with a Schema Registry prefix may be hashed with or without it, because producers differ.
 
     Yields:
-        the index of the record in the run, and its partition.
+        the record's index in the run, and the partition that its key hashes to.
     """
     keyed = [(index, key) for index, key in enumerate(run.keys[:first]) if key is not None]
     chosen = partitions_for([key for _, key in keyed], count)
     for (index, key), number in zip(keyed, chosen, strict=True):
-        if number != run.number and partition_for(without_prefix(key), count) != run.number:
+        if number != run.number and partition_for(strip_schema_prefix(key), count) != run.number:
             yield index, number
 
 
-def misplaced(run: Run, count: int) -> tuple[str, int] | None:
-    """Return a key that belongs to another of a topic's ``count`` partitions, and to which one."""
-    for index, chosen in belongs_elsewhere(run, count, KEYS_PLACED):
+def find_misplaced_key(run: RecordRun, count: int) -> tuple[str, int] | None:
+    """Return a sampled key that hashes to a different partition, with that partition; or None."""
+    for index, chosen in iter_misplaced_records(run, count, PLACEMENT_SAMPLE_SIZE):
         return (run.keys[index] or b"").decode(errors="backslashreplace"), chosen
     return None
 
 
-def warn_of_placement(run: Run, count: int) -> None:
-    """Look at the first records of a topic that are processed with state."""
-    found = misplaced(run, count)
+def warn_if_keys_in_wrong_partition(run: RecordRun, count: int) -> None:
+    """Warn if the first records of a topic are not in the partitions that their keys hash to."""
+    found = find_misplaced_key(run, count)
     if found is not None:
         key, belongs_to = found
         log.warning(
@@ -124,40 +130,45 @@ def warn_of_placement(run: Run, count: int) -> None:
             belongs_to=belongs_to,
             meaning="joins, tables that follow a topic and records sent by onceflow place this "
             "key in the partition belongs_to, so they will not match these records",
-            action=OTHER_PRODUCER + _ON_PURPOSE,
+            action=PARTITIONER_ADVICE + _REPARTITION_ADVICE,
         )
 
 
 _SEARCHES_MAX: Final = 64
-"""Reads of stores per table and epoch; each takes some microseconds."""
+"""The maximum number of store reads per table and epoch to search for missed keys. Each read takes
+a few microseconds.
+"""
 
 _CELLS_MAX: Final = 8
-"""Cells per partition and epoch that are checked for keys that were not found."""
+"""The maximum number of recent lookups per partition and epoch that are checked for a missed key.
+"""
 
 _ROWS_COMPARED: Final = 16
-"""So many rows lie where their keys put them by chance only once in 65,000 tables."""
+"""The number of rows sampled to check that a table is partitioned by its keys. The check passes by
+chance for at most 1 in 65,000 tables.
+"""
 
-_OTHER_KEY: Final = (
+_LOOKUP_ADVICE: Final = (
     "use app.GlobalTable, which replicates all entries to every worker, or repartition the stream "
     "with group_by() on the key that is looked up"
 )
 
 
-class StrayReads:
-    """Watches one table until a reading that lacks rows of other partitions was logged."""
+class MisroutedReadDetector:
+    """Warns once per table about reads that miss entries held by other partitions."""
 
     def __init__(self) -> None:
-        self._is_told = self._is_partial_told = False
+        self._has_warned_lookup = self._has_warned_scan = False
         self._is_keyed_by_records = True
-        """Whether rows lie where their keys put records, as far as it is known."""
+        """Whether entries are in the partitions that their keys hash to, as far as is known."""
         self._seen: dict[int, int] = {}
-        """How many cells each partition had when they were looked at."""
+        """The number of cells that each partition had at the last check."""
 
-    def goes_through(self, part: TablePartition, count: int) -> None:
-        """Note that an agent reads all rows of its partition, of ``count``."""
-        if self._is_partial_told or count == 1:
+    def warn_partial_scan(self, part: TablePartition, count: int) -> None:
+        """Warn once that an agent iterates over only one of ``count`` partitions."""
+        if self._has_warned_scan or count == 1:
             return
-        self._is_partial_told = True
+        self._has_warned_scan = True
         log.warning(
             LogEvent.TABLE_ROWS_ELSEWHERE,
             table=part.codec.name,
@@ -170,7 +181,7 @@ class StrayReads:
             "partitions that the worker owns",
         )
 
-    def look(
+    def check_missed_keys(
         self,
         parts: Mapping[int, TablePartition],
         count: int,
@@ -180,26 +191,28 @@ class StrayReads:
 
         Args:
             parts: the table's partitions here, just before their changes are settled.
-            count: how many partitions the table has.
-            missed: returns the store keys that were looked up in vain in a partition; None takes
-                them from its cells.
+            count: the table's partition count.
+            missed: returns the store keys that were looked up and not found in a partition; None
+                takes them from its cells.
         """
-        if self._is_told:
+        if self._has_warned_lookup:
             return
-        of_part = missed or self._latest
+        of_part = missed or self._iter_recent_misses
         keys = ((part, key) for part in parts.values() for key in of_part(part))
         unfound: tuple[TablePartition, bytes] | None = None
         for part, store_key in islice(keys, _SEARCHES_MAX // max(1, len(parts)) + 1):
             for number, other in parts.items():
                 if other is not part and other.store.get(part.codec.name, store_key) is not None:
-                    self._tell(count, part, _key_in(part, store_key), number)
+                    self._warn_misrouted_read(
+                        count, part, _extract_record_key(part, store_key), number
+                    )
                     return
             unfound = part, store_key
         if unfound is not None and self._is_keyed_by_records:
-            self._look_at_workers(parts, count, *unfound)
+            self._warn_if_key_on_other_worker(parts, count, *unfound)
 
-    def _latest(self, part: TablePartition) -> Iterator[bytes]:
-        """Yield the keys of new cells that were looked up in vain; of many only the latest."""
+    def _iter_recent_misses(self, part: TablePartition) -> Iterator[bytes]:
+        """Yield the most recent keys that were looked up and not found since the last check."""
         count, seen = len(part.by_store_key), self._seen.get(part.number, 0)
         self._seen[part.number] = count
         new = count - seen if count >= seen else count
@@ -207,28 +220,30 @@ class StrayReads:
             if cell.fresh and cell.value is ABSENT and not cell.dirty:
                 yield cell.store_key
 
-    def _look_at_workers(
+    def _warn_if_key_on_other_worker(
         self,
         parts: Mapping[int, TablePartition],
         count: int,
         part: TablePartition,
         store_key: bytes,
     ) -> None:
-        """Log a key whose row, if there is one, is on another worker."""
-        key = _key_in(part, store_key)
+        """Warn if a missed key hashes to a partition on another worker."""
+        key = _extract_record_key(part, store_key)
         chosen = partition_for(key, count)
         if chosen is None or chosen in parts:
             return
         rows = list(islice(part.store.scan(part.codec.name, part.rows_from), _ROWS_COMPARED))
         if len(rows) < _ROWS_COMPARED:
             return
-        places = {partition_for(_key_in(part, each), count) for each, _ in rows}
+        places = {partition_for(_extract_record_key(part, each), count) for each, _ in rows}
         self._is_keyed_by_records = places == {part.number}
         if self._is_keyed_by_records:
-            self._tell(count, part, key, chosen)
+            self._warn_misrouted_read(count, part, key, chosen)
 
-    def _tell(self, count: int, part: TablePartition, key: bytes, found: int) -> None:
-        self._is_told = True
+    def _warn_misrouted_read(
+        self, count: int, part: TablePartition, key: bytes, found: int
+    ) -> None:
+        self._has_warned_lookup = True
         is_chosen = partition_for(key, count) == part.number
         log.warning(
             LogEvent.TABLE_KEY_ELSEWHERE,
@@ -238,36 +253,36 @@ class StrayReads:
             row_in_partition=found,
             meaning="an agent sees only the entries in the partition of its current record, so "
             "the lookup did not find this key",
-            action=OTHER_PRODUCER if is_chosen else _OTHER_KEY,
+            action=PARTITIONER_ADVICE if is_chosen else _LOOKUP_ADVICE,
         )
 
 
-def _key_in(part: TablePartition, store_key: bytes) -> bytes:
-    """Return the key in a store key as records have it."""
-    return record_key(store_key[len(part.rows_from or b"") :])
+def _extract_record_key(part: TablePartition, store_key: bytes) -> bytes:
+    """Convert a store key to the corresponding record key."""
+    return to_record_key(store_key[len(part.rows_from or b"") :])
 
 
 _TEXT, _BEHIND_TEXT = b'"', b"#"
-"""The beginning of text as JSON, and a key that sorts after all text."""
+"""The key range of JSON strings: the opening quote, and the byte after it."""
 
-_COMPOSED: Final = (b"[", b"{", b"null")
-"""Beginnings of keys that no topic has: a program uses them on purpose, or they are notes."""
+_COMPOSITE_PREFIXES: Final = (b"[", b"{", b"null")
+"""Prefixes of keys that cannot come from a topic: deliberate composite keys, or metadata."""
 
 
-def warn_of_changed_keys(part: TablePartition, rows: SealedRows, bounds_bytes: int) -> bool:
-    """Compare the first rows that a program writes into a partition with those that are stored.
+def warn_if_key_type_changed(part: TablePartition, rows: SealedRows, bounds_bytes: int) -> bool:
+    """Warn if the first keys written to a partition have a different type than the stored keys.
 
     Returns:
         whether it has warned.
     """
     table, store = part.codec.name, part.store
-    before_notes = GRACE_KEY[:-1] if bounds_bytes else None
-    found = [store.first_key(table), store.last_key(table, before_notes)]
+    before_metadata = GRACE_KEY[:-1] if bounds_bytes else None
+    found = [store.first_key(table), store.last_key(table, before_metadata)]
     if not bounds_bytes:
         found += islice(store.scan_keys(table, _TEXT, _BEHIND_TEXT), 1)
-    stored = _by_type([each[bounds_bytes:] for each in found if each is not None])
+    stored = _sample_keys_by_type([each[bounds_bytes:] for each in found if each is not None])
     pairs = zip(rows.store_keys, rows.values, strict=True)
-    written = _by_type([key[bounds_bytes:] for key, row in pairs if row is not None])
+    written = _sample_keys_by_type([key[bounds_bytes:] for key, row in pairs if row is not None])
     if len(stored) != 1 or len(written) != 1 or stored.keys() == written.keys():
         return False
     [before], [now] = stored.values(), written.values()
@@ -284,10 +299,10 @@ def warn_of_changed_keys(part: TablePartition, rows: SealedRows, bounds_bytes: i
     return True
 
 
-def _by_type(keys: list[bytes]) -> dict[bool, bytes]:
-    """Return a key that is text, and one that is not, as far as there are any."""
+def _sample_keys_by_type(keys: list[bytes]) -> dict[bool, bytes]:
+    """Return at most one string key and one other key, indexed by whether the key is a string."""
     return {
-        key.startswith(_TEXT) and not key.startswith(BYTES_SHOWN): key
+        key.startswith(_TEXT) and not key.startswith(BYTES_REPR_PREFIXES): key
         for key in keys
-        if not key.startswith(_COMPOSED)
+        if not key.startswith(_COMPOSITE_PREFIXES)
     }

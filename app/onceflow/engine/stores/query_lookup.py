@@ -1,4 +1,4 @@
-"""``await table.lookup(key)``: asks for a row from views, timers and tasks, whoever has it."""
+"""``await table.lookup(key)``: interactive queries from views, timers and tasks, to any worker."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ class Found:
         return self.rows[0].value if self.rows else None
 
 
-class Wanted(NamedTuple):
-    """The arguments of a look-up."""
+class LookupRequest(NamedTuple):
+    """The arguments of a `lookup` call."""
 
     key: Any
     read: str
@@ -74,34 +74,34 @@ class LookupClient:
     """
 
     loop: EngineLoop
-    look_up: Callable[[Lookups, Wanted], Awaitable[Found]]
+    look_up: Callable[[LookupMixin, LookupRequest], Awaitable[Found]]
 
-    async def fetch(self, source: Lookups, wanted: Wanted) -> Found:
+    async def fetch(self, source: LookupMixin, request: LookupRequest) -> Found:
         """Return the rows of a table or aggregate that a query asks for."""
-        if self.loop.is_elsewhere:
-            return await self.loop.run(self.look_up, source, wanted)
-        return await self.look_up(source, wanted)
+        if self.loop.is_other_thread:
+            return await self.loop.run(self.look_up, source, request)
+        return await self.look_up(source, request)
 
 
-class _Queryable(Protocol):
-    """The attributes that `Lookups` requires of the table or aggregate that it is mixed into."""
+class _LookupMixinHost(Protocol):
+    """The attributes that `LookupMixin` requires of the table or aggregate it is mixed into."""
 
     name: str
     app: AppT
 
 
-class LookupsOfTable:
-    """Adds `Lookups.lookup` to what stands for a table with windows."""
+class WrapperLookupMixin:
+    """Exposes a table's `lookup` on its window wrapper."""
 
     table: Any
 
     @property
     def lookup(self) -> Callable[..., Awaitable[Found]]:
-        """The table's `Lookups.lookup`."""
+        """The table's `LookupMixin.lookup`."""
         return self.table.lookup
 
 
-class Lookups:
+class LookupMixin:
     """Adds `lookup` to tables and aggregates."""
 
     async def lookup(
@@ -154,7 +154,7 @@ class Lookups:
                 return found.value if found else 0
             ```
         """
-        source = cast("_Queryable", self)
+        source = cast("_LookupMixinHost", self)
         if current_record() is not None:
             raise OutsideRecord(
                 f"{source.name}.lookup() was called while processing a record. Interactive queries "
@@ -163,4 +163,4 @@ class Lookups:
                 "GlobalTable."
             )
         client = components_of(source.app)[LookupClient]
-        return await client.fetch(self, Wanted(key, read, window, at, after, wait))
+        return await client.fetch(self, LookupRequest(key, read, window, at, after, wait))

@@ -1,15 +1,15 @@
-"""The name that a data directory gives its worker in the consumer group.
+"""The static member id (``group.instance.id``) that a data directory gives its worker.
 
-A group keeps the partitions of a member that it knows by name (``group.instance.id``) for a while,
-and gives them back at once when the next process of that name joins; nobody else notices. So the
-name lies beside the state of these partitions, as a file that its worker locks. Workers that share
-a directory have a name each.
+A consumer group holds a static member's partitions for a while, and returns them without a
+rebalance when the next process with that id joins. So the id is stored next to the state of these
+partitions, in a file that its worker locks. Workers that share a directory each have their own id.
 
-A name must not have two living members: Kafka fences the first when a second one joins. So a file
-knows where it was made, and a copy of the directory makes a name of its own.
+Two live members must not share an id, because Kafka fences the first when the second joins. So the
+file records where it was created, and a copy of the directory generates a new id.
 
-A group does not look at what a member reads that is back: it gets what the last process had, even
-if the topics have more partitions now. So the file has both, also for a name by the settings.
+The group ignores the subscription of a returning member: it gets the previous process's assignment,
+even if the topics now have more partitions. So the file also records the topics and their partition
+counts, even for an id from the settings.
 """
 
 from __future__ import annotations
@@ -24,103 +24,104 @@ from msgspec import Struct
 
 from onceflow.environment import env, token_hex
 
-_GIVEN = "given-"
-_MADE = "worker-"
+_CONFIGURED_PREFIX = "given-"
+_GENERATED_PREFIX = "worker-"
 
 
-class _Note(Struct):
-    """Contents of a name's file.
+class _MemberIdFile(Struct):
+    """The contents of a member id file.
 
     Attributes:
-        made: application, host and inode for which the name was made; "" for one by the settings.
-        topics: what the group knows that the member reads, with the number of partitions: nothing
-            before it first joins; None while that changes.
+        made: the application, host and inode for which the id was generated; "" for an id from the
+            settings.
+        topics: the subscription that the group knows, with partition counts. Empty before the first
+            join, and None while it changes.
     """
 
     made: str
     topics: dict[str, int] | None
 
 
-class LastingName:
-    """A worker's name, held until ``release``."""
+class StaticMemberId:
+    """A worker's static member id, locked until ``release``."""
 
     def __init__(self, directory: Path, app: str) -> None:
         self._directory = directory / "names"
         self._app = app
         self._file = -1
-        self._note = _Note("", {})
+        self._contents = _MemberIdFile("", {})
 
-    def take(self, given: str | None) -> str | None:
-        """Return the worker's name: ``given``, or one of the directory's that nobody holds.
+    def acquire(self, configured_id: str | None) -> str | None:
+        """Lock and return a member id: ``configured_id``, or an unused one from the directory.
 
-        A directory that cannot keep names gives none, and the worker does without.
+        If the directory cannot store ids, return ``configured_id``, which may be None.
         """
         with suppress(OSError):
             self._directory.mkdir(parents=True, exist_ok=True)
-            if given is not None:
-                self._hold(self._directory / f"{_GIVEN}{given}")
-                return given
-            for path in sorted(self._directory.glob(f"{_MADE}*")):
-                if self._hold(path):
+            if configured_id is not None:
+                self._try_lock_id_file(self._directory / f"{_CONFIGURED_PREFIX}{configured_id}")
+                return configured_id
+            for path in sorted(self._directory.glob(f"{_GENERATED_PREFIX}*")):
+                if self._try_lock_id_file(path):
                     return path.name
             while True:
-                path = self._directory / f"{_MADE}{token_hex(4)}"
-                if self._hold(path):
+                path = self._directory / f"{_GENERATED_PREFIX}{token_hex(4)}"
+                if self._try_lock_id_file(path):
                     return path.name
-        return given
+        return configured_id
 
-    def _hold(self, path: Path) -> bool:
-        """Lock a name's file; return whether the name is ours to use."""
+    def _try_lock_id_file(self, path: Path) -> bool:
+        """Lock an id's file, and return whether this worker may use the id."""
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         is_ours = False
         try:
             env.lock_file(file)
             made = f"{self._app} {env.hostname()} {os.fstat(file).st_ino}"
-            fresh = _Note("" if path.name.startswith(_GIVEN) else made, {})
-            self._note = _read(file) or fresh
-            is_ours = self._note.made == fresh.made
-        except BlockingIOError:  # a living worker has it
+            fresh = _MemberIdFile("" if path.name.startswith(_CONFIGURED_PREFIX) else made, {})
+            self._contents = _read_member_id_file(file) or fresh
+            is_ours = self._contents.made == fresh.made
+        except BlockingIOError:  # a running worker holds the lock
             pass
         finally:
             if is_ours:
                 self._file = file
-                self._record(self._note.topics)
+                self._write_subscription(self._contents.topics)
             else:
                 os.close(file)
         return is_ours
 
-    def begins_to_read(self, topics: Mapping[str, int]) -> bool:
-        """Record a new subscription; return whether the last process of this name had another."""
-        before = self._note.topics
+    def begin_subscription(self, topics: Mapping[str, int]) -> bool:
+        """Record a new subscription. Return whether it differs from the previous process's."""
+        before = self._contents.topics
         if before == topics:
             return False
-        self._record(None)
+        self._write_subscription(None)
         return before != {}
 
-    def reads(self, topics: Mapping[str, int]) -> None:
-        """Record that the group has assigned partitions by this subscription."""
-        if self._note.topics != topics:
-            self._record({**topics})
+    def confirm_subscription(self, topics: Mapping[str, int]) -> None:
+        """Record that the group has assigned partitions for this subscription."""
+        if self._contents.topics != topics:
+            self._write_subscription({**topics})
 
-    def _record(self, topics: dict[str, int] | None) -> None:
-        self._note.topics = topics
+    def _write_subscription(self, topics: dict[str, int] | None) -> None:
+        self._contents.topics = topics
         if self._file >= 0:
             # A full disk costs a rebalance at the next start.
             with suppress(OSError):
                 # Padded, so that one write replaces all of it.
-                text = msgspec.json.encode(self._note)
+                text = msgspec.json.encode(self._contents)
                 os.pwrite(self._file, text.ljust(os.fstat(self._file).st_size), 0)
 
     def release(self) -> None:
-        """Let the next worker of the directory have the name. Idempotent."""
+        """Unlock the id, so that the directory's next worker can use it. Idempotent."""
         if self._file >= 0:
             os.close(self._file)
             self._file = -1
 
 
-def _read(file: int) -> _Note | None:
-    """Return what a name's file says; None if it is new, or the machine broke down."""
+def _read_member_id_file(file: int) -> _MemberIdFile | None:
+    """Return the contents of an id file, or None if it is new or was corrupted by a crash."""
     try:
-        return msgspec.json.decode(os.pread(file, os.fstat(file).st_size, 0), type=_Note)
+        return msgspec.json.decode(os.pread(file, os.fstat(file).st_size, 0), type=_MemberIdFile)
     except msgspec.DecodeError:
         return None

@@ -3,16 +3,16 @@
 A store is used only if it was filled from the present changelogs, so the ids of cluster and topics
 are read first.
 
-Before any state is used, the changelogs are checked: those that other programs made may delete rows
-by age (stock Faust makes those of windowed tables with ``compact,delete``) or compact set
-operations, and a restore cannot notice what is gone. Topics that certainly lose state are refused;
-for those that may lose it later, the command that mends them is logged.
+Before any state is used, the changelogs are checked: those that other programs created may delete
+rows by age (stock Faust creates those of windowed tables with ``compact,delete``) or compact set
+operations, and a restore cannot notice what is gone. Topics that certainly lose state are rejected;
+for those that may lose it later, the command that fixes them is logged.
 
-*Lives* beside the stores show which workers died and may have left a transaction open. A committed
-marker names the worker that wrote it, but a worker that is killed in its first transaction has
-committed none. Then the next worker would wait half a minute for Kafka to end that transaction. So
-each worker makes a file before its first transaction, and holds a lock on the file, which ends with
-the process.
+*Liveness files* next to the stores show which workers died and may have left a transaction open. A
+committed marker names the worker that wrote it, but a worker that is killed in its first
+transaction has committed none. Then the next worker would wait half a minute for Kafka to end that
+transaction. So each worker creates a file before its first transaction, and holds a lock on the
+file, which ends with the process.
 """
 
 from __future__ import annotations
@@ -27,25 +27,33 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from onceflow.engine.clients.components import components_of
-from onceflow.engine.clients.context import Context, wall_ms
-from onceflow.engine.clients.topic_creation import Declarations, cuts_off, loses_rows
-from onceflow.engine.stores.static_member_id import LastingName
+from onceflow.engine.clients.context import WorkerContext, wall_ms
+from onceflow.engine.clients.topic_creation import (
+    TopicCreator,
+    can_retention_delete_live_keys,
+    has_finite_retention,
+)
+from onceflow.engine.stores.static_member_id import StaticMemberId
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, TopologyError
 from onceflow.ids import Incarnation
 from onceflow.observe import catalogue
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.state.database import MemoryBudget
+from onceflow.state.database import StoreMemoryBudget
 from onceflow.state.directory import StoreDirectory
-from onceflow.state.open_file_budget import files_needed, files_per_store, raise_limit
+from onceflow.state.open_file_budget import (
+    files_per_store,
+    min_open_file_limit,
+    raise_open_file_limit,
+)
 from onceflow.state.restore import KeyLayout
 from onceflow.state.task_store import StoreIdentity, TaskStore
 
 if TYPE_CHECKING:
     from faust.types import AppT
 
-    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.clients.kafka_clients import KafkaClients
 
 log = EventLogger(__name__)
 
@@ -64,23 +72,23 @@ class ChangelogOwner(Protocol):
         ...
 
 
-class Stores:
-    """The stores of one application."""
+class StoreManager:
+    """Opens and validates the state stores of one application."""
 
     def __init__(
         self,
-        context: Context,
-        clients: Clients,
-        declarations: Declarations,
+        context: WorkerContext,
+        clients: KafkaClients,
+        topic_creator: TopicCreator,
         sources: Callable[[], Sequence[ChangelogOwner]],
     ) -> None:
-        """Open no store yet; ``declarations`` get the settings of the changelogs."""
+        """Create the manager. ``topic_creator`` later receives the changelogs' settings."""
         self.restored = 0
         self._context = context
         self._sources = sources
         self._clients = clients
-        self._declarations = declarations
-        self._budget: MemoryBudget | None = None
+        self._topic_creator = topic_creator
+        self._budget: StoreMemoryBudget | None = None
         self._identity: StoreIdentity | None = None
         self._delete_retention_ms = DELETE_RETENTION_MS
         self._stores_max = 1
@@ -89,53 +97,57 @@ class Stores:
 
     @property
     def directory(self) -> Path:
-        """Directory of the stores, beside Faust's own tables, which are never changed."""
+        """The stores' directory. It is next to Faust's own tables, which are never changed."""
         return Path(self._context.app.conf.appdir) / "onceflow"
 
     @cached_property
-    def lives(self) -> Lives:
-        """The workers that used this directory, and died."""
-        return Lives(self.directory, self._context.app.conf.id)
+    def liveness_files(self) -> WorkerLivenessFiles:
+        """The liveness files of the workers that have used this directory."""
+        return WorkerLivenessFiles(self.directory, self._context.app.conf.id)
 
     @cached_property
-    def lasting_name(self) -> LastingName:
-        """The worker's name in the consumer group."""
-        return LastingName(self.directory, self._context.app.conf.id)
+    def static_member_id(self) -> StaticMemberId:
+        """The worker's static member id in the consumer group."""
+        return StaticMemberId(self.directory, self._context.app.conf.id)
 
-    async def identify(self) -> StoreIdentity:
-        """Return the cluster and the changelog topics that the state belongs to; read once.
+    async def fetch_identity(self) -> StoreIdentity:
+        """Return the ids of the cluster and changelog topics, fetching them only once.
 
         Raises:
-            TopologyError: a changelog is configured to lose state; see `check_changelogs`.
+            TopologyError: a changelog is configured to lose state; see
+                `validate_changelog_configs`.
         """
         if self._identity is not None:
             return self._identity
         sources = self._sources()
         names = {t.name: t.changelog_topic_name for t in sources}
         admin = self._clients.admin
-        topics = await admin.topics(set(names.values()))
-        configs = await self._clients.features.topic_configs(topics)
-        self._declarations.note_bounds(configs)
-        self._delete_retention_ms = check_changelogs(
+        topics = await admin.describe_topics(set(names.values()))
+        configs = await self._clients.features.fetch_topic_configs(topics)
+        self._topic_creator.cache_topic_limits(configs)
+        self._delete_retention_ms = validate_changelog_configs(
             sources, configs, self._clients.config.bootstrap_servers
         )
-        # Tables with as many partitions share their stores.
+        # Tables with the same partition count share their stores.
         counts = [topic.partition_count for topic in topics.values()]
         self._stores_max = sum(set(counts))
         self._families_max = sum(counts) + self._stores_max
         self._identity = StoreIdentity(
             app=self._context.app.conf.id,
-            cluster_id=await admin.cluster_id(),
+            cluster_id=await admin.fetch_cluster_id(),
             changelog_topic_ids={t: topics[topic].topic_id for t, topic in names.items()},
         )
         return self._identity
 
-    async def check_beginnings(self, cut: Mapping[str, str]) -> None:
-        """Refuse to restore from changelogs whose beginning was deleted, by the names of tables."""
-        configs = await self._clients.admin.topic_configs(cut.values())
-        for table, topic in cut.items():
-            if loses_rows(configs.get(topic, {})):
-                command = _command(
+    async def check_truncated_changelogs(self, truncated: Mapping[str, str]) -> None:
+        """Raise `DataAtRisk` if Kafka's retention may have deleted table entries.
+
+        ``truncated`` maps table names to the changelog topics whose oldest records are gone.
+        """
+        configs = await self._clients.admin.fetch_topic_configs(truncated.values())
+        for table, topic in truncated.items():
+            if can_retention_delete_live_keys(configs.get(topic, {})):
+                command = _format_alter_command(
                     self._clients.config.bootstrap_servers, topic, "cleanup.policy=compact"
                 )
                 raise DataAtRisk(
@@ -147,10 +159,10 @@ class Stores:
                     "reset MODULE:APP --to earliest --execute'. See app/docs/troubleshooting.md."
                 )
 
-    def open(self, name: str, identity: StoreIdentity, tables: list[str]) -> TaskStore:
+    def open_store(self, name: str, identity: StoreIdentity, tables: list[str]) -> TaskStore:
         """Open the store of this name within the memory budget of the process."""
         if self._budget is None:
-            self._budget = MemoryBudget(
+            self._budget = StoreMemoryBudget(
                 int(self._context.settings.state_memory_bytes),
                 self._files_per_store(),
                 self._families_max,
@@ -167,7 +179,7 @@ class Stores:
 
     def _files_per_store(self) -> int:
         """Return how many table files a store may keep open; too few make look-ups slow."""
-        allowed, needed = raise_limit(), files_needed(self._stores_max)
+        allowed, needed = raise_open_file_limit(), min_open_file_limit(self._stores_max)
         if allowed < needed:
             log.warning(
                 LogEvent.OPEN_FILES_FEW,
@@ -178,12 +190,12 @@ class Stores:
             )
         return files_per_store(allowed, self._stores_max)
 
-    def remove(self) -> None:
+    def delete_all_stores(self) -> None:
         """Delete all stores; the state is restored from the changelogs."""
         for path in sorted(self.directory.glob("*-*")):
             StoreDirectory(path).remove()
 
-    def measure(self, index_bytes: int) -> None:
+    def update_metrics(self, index_bytes: int) -> None:
         """Measure memory and free disk space; warn when the stores' indexes outgrow the cache."""
         if self.directory.exists():
             free_bytes = shutil.disk_usage(self.directory).free
@@ -203,22 +215,23 @@ class Stores:
                 )
 
 
-def stores_of(app: AppT) -> Stores:
-    """Return the stores of an app whose broker is ``onceflow://``."""
-    return components_of(app)[Stores]
+def get_store_manager(app: AppT) -> StoreManager:
+    """Return the store manager of an app whose broker is ``onceflow://``."""
+    return components_of(app)[StoreManager]
 
 
 DELETE_RETENTION_MS = 86_400_000
-"""Kafka's default ``delete.retention.ms``. A store is trusted for half of it: later, tombstones may
-be gone from the changelog, and deleted keys would come back."""
+"""Kafka's default ``delete.retention.ms``. A store is trusted for half that time. After that,
+tombstones may be gone from the changelog, and deleted keys would reappear.
+"""
 
-_OPERATIONS = frozenset({KeyLayout.SETS, KeyLayout.WINDOWED_SETS})
+_SET_LAYOUTS = frozenset({KeyLayout.SETS, KeyLayout.WINDOWED_SETS})
 
 
-def check_changelogs(
+def validate_changelog_configs(
     sources: Iterable[Any], configs: Mapping[str, Mapping[str, str]], bootstrap: str
 ) -> int:
-    """Check the configuration of all changelogs; returns the shortest ``delete.retention.ms``.
+    """Validate all changelog configs, and return the shortest ``delete.retention.ms``.
 
     ``bootstrap`` names the brokers in the commands that messages suggest.
 
@@ -230,11 +243,11 @@ def check_changelogs(
         topic = source.changelog_topic_name
         config = configs.get(topic, {})
         policies = set(config.get("cleanup.policy", "compact").split(","))
-        if source.layout in _OPERATIONS:
-            _check_operations(source.name, topic, policies, config, bootstrap)
+        if source.layout in _SET_LAYOUTS:
+            _check_set_changelog(source.name, topic, policies, config, bootstrap)
             continue
         retentions_ms.append(int(config.get("delete.retention.ms", DELETE_RETENTION_MS)))
-        if loses_rows(config):
+        if can_retention_delete_live_keys(config):
             log.warning(
                 LogEvent.CHANGELOG_CONFIG,
                 table=source.name,
@@ -243,15 +256,17 @@ def check_changelogs(
                 retention_ms=config.get("retention.ms"),
                 meaning="retention deletes entries that were not updated recently from the "
                 "changelog, although the table still has them; the next restore would lose them",
-                action=_command(bootstrap, topic, "cleanup.policy=compact"),
+                action=_format_alter_command(bootstrap, topic, "cleanup.policy=compact"),
             )
     return min(retentions_ms, default=DELETE_RETENTION_MS)
 
 
-def _check_operations(
+def _check_set_changelog(
     table: str, topic: str, policies: set[str], config: Mapping[str, str], bootstrap: str
 ) -> None:
-    keep = _command(bootstrap, topic, "cleanup.policy=delete,retention.ms=-1,retention.bytes=-1")
+    keep = _format_alter_command(
+        bootstrap, topic, "cleanup.policy=delete,retention.ms=-1,retention.bytes=-1"
+    )
     if "compact" in policies:
         raise TopologyError(
             f"The changelog {topic} of the set table {table} is compacted, but a set table needs "
@@ -259,7 +274,7 @@ def _check_operations(
             f"and workers will not run with this setting. Change it with '{keep}'. If the topic "
             "has been compacted for a long time, also rebuild the sets from their input."
         )
-    if cuts_off(config):
+    if has_finite_retention(config):
         log.warning(
             LogEvent.CHANGELOG_CONFIG,
             table=table,
@@ -272,64 +287,64 @@ def _check_operations(
         )
 
 
-def _command(bootstrap: str, topic: str, config: str) -> str:
+def _format_alter_command(bootstrap: str, topic: str, config: str) -> str:
     return (
         f"kafka-configs.sh --bootstrap-server {bootstrap} --alter --entity-type topics "
         f"--entity-name {topic} --add-config {config}"
     )
 
 
-_BEGINNING = "."
-"""Begins the name of a file that is not locked yet."""
+_TEMP_PREFIX = "."
+"""The name prefix of a liveness file that is not locked yet."""
 
 
-class Lives:
-    """The workers of one application that started in a data directory."""
+class WorkerLivenessFiles:
+    """Lock files that show which workers of an application have died in a data directory."""
 
     def __init__(self, directory: Path, app: str) -> None:
         self._directory = directory / "lives"
         self._app = app
         self._own: tuple[Path, int] | None = None
 
-    def begin(self, own: Incarnation) -> None:
-        """Record this worker; call it before its first transaction with partitions."""
+    def register(self, own: Incarnation) -> None:
+        """Create this worker's file. Call this before its first transaction with partitions."""
         if self._own is None:
-            with suppress(OSError):  # without a note its successor waits, and nothing is lost
-                self._own = self._noted(own)
+            with suppress(OSError):  # without the file its successor waits, and nothing is lost
+                self._own = self._create_locked_file(own)
 
-    def _noted(self, own: Incarnation) -> tuple[Path, int]:
+    def _create_locked_file(self, own: Incarnation) -> tuple[Path, int]:
         self._directory.mkdir(parents=True, exist_ok=True)
-        path, beginning = self._directory / own, self._directory / f"{_BEGINNING}{own}"
-        file = os.open(beginning, os.O_CREAT | os.O_WRONLY)
+        path, temp_path = self._directory / own, self._directory / f"{_TEMP_PREFIX}{own}"
+        file = os.open(temp_path, os.O_CREAT | os.O_WRONLY)
         try:
             env.lock_file(file)
             os.write(file, self._app.encode())
-            beginning.rename(path)
+            temp_path.rename(path)
         except OSError:
             os.close(file)
             raise
         return path, file
 
-    def end(self) -> None:
-        """Record that this worker has no open transaction, and will have none."""
+    def unregister(self) -> None:
+        """Remove this worker's file, once it has no open transaction and will start none."""
         if self._own is not None:
-            self.forget([Incarnation(self._own[0].name)])
+            self.remove_files([Incarnation(self._own[0].name)])
             self.release()
 
     def release(self) -> None:
-        """Let this worker count as dead, so that its successor fences it."""
+        """Unlock this worker's file, so that its successor treats it as dead and fences it."""
         if self._own is not None:
             os.close(self._own[1])
             self._own = None
 
-    def dead(self) -> frozenset[Incarnation]:
-        """Return the workers that died; `forget` them once they are fenced."""
+    def find_dead_workers(self) -> frozenset[Incarnation]:
+        """Return the workers that have died. Call `remove_files` once they are fenced."""
         if not self._directory.is_dir():
             return frozenset()
         return frozenset(
             Incarnation(path.name)
             for path in self._directory.iterdir()
-            if not path.name.startswith(_BEGINNING) and self._is_dead(path)
+            if not path.name.startswith(_TEMP_PREFIX) and self._is_dead(path)
         )
 
     def _is_dead(self, path: Path) -> bool:
@@ -345,8 +360,8 @@ class Lives:
         finally:
             os.close(file)
 
-    def forget(self, incarnations: Iterable[Incarnation]) -> None:
-        """Forget workers that need not be fenced any more."""
+    def remove_files(self, incarnations: Iterable[Incarnation]) -> None:
+        """Remove the files of workers that no longer need fencing."""
         for incarnation in incarnations:
             with suppress(OSError):
                 (self._directory / incarnation).unlink(missing_ok=True)

@@ -1,10 +1,10 @@
-"""What all tables have in common: partitions whose writes belong to commit epochs.
+"""The base class of all tables: partitions whose writes belong to commit epochs.
 
-A write needs a current record: it gives the partition, and shows whether its attempt was aborted.
-Outside of records, tables show committed state only. Changelog names, keys and values are Faust's,
-so that programs can move from Faust to onceflow and back with their state.
+A write needs a current record, which determines the partition and shows whether the attempt was
+aborted. Outside of records, tables show committed state only. Changelog names, keys and values are
+Faust's, so that programs can move from Faust to onceflow and back with their state.
 
-What a table keeps, and when that is due, is its `TableKind`. Each kind is a module of its own,
+A table's `TableKind` defines the stored data and when it is due. Each kind is a module of its own,
 which imports this one; `table.Table` has the methods by which users choose one.
 """
 
@@ -23,35 +23,36 @@ from faust import Table as FaustTable
 from faust.types import AppT, TopicT
 from mode.utils.times import want_seconds
 
-from onceflow.engine.clients.context import Context, context_of
+from onceflow.engine.clients.context import WorkerContext, get_context
 from onceflow.engine.execution.effect_admission import TABLE_WRITE, admit_effect
 from onceflow.engine.execution.engine_loop import WrongThread, from_any_thread
 from onceflow.engine.execution.event import (
     AheadEvent,
     RecordEvent,
-    present_ref,
-    refuse_ahead,
+    check_effect_allowed,
+    get_current_ref,
 )
 from onceflow.engine.execution.gate import gate_of
 from onceflow.engine.output.sender import sender_of
-from onceflow.engine.serde.json_codec import is_json
-from onceflow.engine.serde.schema_codec import naming_codec
-from onceflow.engine.serde.topic_codecs import Codecs
-from onceflow.engine.stores.async_io_reads import AheadReads
+from onceflow.engine.serde.json_codec import is_json_serializer
+from onceflow.engine.serde.schema_codec import get_schema_aware_codec
+from onceflow.engine.serde.topic_codecs import TopicCodecs
+from onceflow.engine.stores.async_io_reads import AsyncCallTableReadGuard
 from onceflow.engine.stores.epoch_seal import SealedRows
-from onceflow.engine.stores.expiry import Clock
+from onceflow.engine.stores.expiry import TimeSource
 from onceflow.engine.stores.key_warnings import (
-    SplitKeys,
-    StrayReads,
-    warn_of_changed_keys,
-    warn_of_placement,
+    MisroutedReadDetector,
+    SplitKeyDetector,
+    warn_if_key_type_changed,
+    warn_if_keys_in_wrong_partition,
 )
-from onceflow.engine.stores.store_manager import stores_of
-from onceflow.engine.stores.table_codec import PlainCodec
+from onceflow.engine.stores.store_manager import get_store_manager
+from onceflow.engine.stores.table_cell import ABSENT
+from onceflow.engine.stores.table_codec import PlainTableCodec
 from onceflow.engine.stores.table_kind_check import has_other_kind
-from onceflow.engine.stores.table_partition import ABSENT, TablePartition, savepoint_of
+from onceflow.engine.stores.table_partition import TablePartition, create_savepoint
 from onceflow.engine.stores.window_type import WindowType
-from onceflow.engine.topology.agent_inspection import Mentioned, mentioned_by
+from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_objects_used_by
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OutsideRecord, TopologyError
 from onceflow.state.keys import BOUNDS_BYTES
@@ -63,7 +64,7 @@ if TYPE_CHECKING:
 
 
 class TableMapping(FaustTable):
-    """Python's mapping over partitions."""
+    """The mapping interface of a table, implemented over its partitions."""
 
     parts: dict[int, TablePartition]
 
@@ -81,7 +82,7 @@ class TableMapping(FaustTable):
             part = self.part_for_read()
         except WrongThread as wrong:
             return wrong.loop.call(self.found, key)
-        return part.value(key) if part is not None else self.committed(key)
+        return part.get_value(key) if part is not None else self.committed(key)
 
     def __getitem__(self, key: Any) -> Any:
         value = self.found(key)
@@ -93,13 +94,13 @@ class TableMapping(FaustTable):
         except WrongThread as wrong:
             wrong.loop.call(self.__setitem__, key, value)
             return
-        part.write(part.cell(key), value)
+        part.write(part.cell_to_write(key), value)
 
     @from_any_thread
     def __delitem__(self, key: Any) -> None:
         part = self.part_for_write()
-        cell = part.cell(key)
-        value = cell.value if cell.fresh else part.read(cell)
+        cell = part.cell_to_write(key)
+        value = cell.value if cell.fresh else part.decode_cell(cell)
         if value is ABSENT:
             raise KeyError(key)
         part.delete(cell)
@@ -109,29 +110,29 @@ class TableMapping(FaustTable):
 
     def committed(self, key: Any) -> Any:
         """Return the committed value of ``key`` in this worker's partitions, or ABSENT."""
-        found = (part.committed(key) for part in self.parts.values())
+        found = (part.read_committed(key) for part in self.parts.values())
         return next((value for value in found if value is not ABSENT), ABSENT)
 
-    def _pairs(self) -> Iterator[tuple[Any, Any]]:
+    def _iter_items(self) -> Iterator[tuple[Any, Any]]:
         part = self.part_for_read()
         if part is not None:
             yield from part.items()
             return
         for part in list(self.parts.values()):
-            yield from part.pairs(part.committed_rows())
+            yield from part.iter_pairs(part.iter_committed_rows())
 
-    def _entries(self) -> Iterator[tuple[Any, Any]]:
+    def _iter_items_any_thread(self) -> Iterator[tuple[Any, Any]]:
         try:
             self.part_for_read()
         except WrongThread as wrong:
-            return iter(wrong.loop.call(lambda: list(self._pairs())))
-        return self._pairs()
+            return iter(wrong.loop.call(lambda: list(self._iter_items())))
+        return self._iter_items()
 
     def __iter__(self) -> Iterator[Any]:
-        return (key for key, _ in self._entries())
+        return (key for key, _ in self._iter_items_any_thread())
 
     def __len__(self) -> int:
-        return sum(1 for _ in self._entries())
+        return sum(1 for _ in self._iter_items_any_thread())
 
     def get(self, key: Any, default: Any = ABSENT) -> Any:
         """Return the value of a key, or a default if the key is missing.
@@ -157,8 +158,8 @@ class TableMapping(FaustTable):
             *default: The result for a missing key. Without it, a missing key raises `KeyError`.
         """
         part = self.part_for_write()
-        cell = part.cell(key)
-        value = cell.value if cell.fresh else part.read(cell)
+        cell = part.cell_to_write(key)
+        value = cell.value if cell.fresh else part.decode_cell(cell)
         if value is ABSENT:
             if default:
                 return default[0]
@@ -193,15 +194,15 @@ class TableMapping(FaustTable):
         """Delete all keys in the partition of the current record."""
         part = self.part_for_write()
         for key, _ in list(part.items()):
-            part.delete(part.cell(key))
+            part.delete(part.cell_to_write(key))
 
     def keys(self) -> KeysView[Any]:
         """Return an unordered list of keys. Like `items`, this scans the state store."""
-        return cast("KeysView[Any]", [key for key, _ in self._entries()])
+        return cast("KeysView[Any]", [key for key, _ in self._iter_items_any_thread()])
 
     def values(self) -> ValuesView[Any]:
         """Return an unordered list of values. Like `items`, this scans the state store."""
-        return cast("ValuesView[Any]", [value for _, value in self._entries()])
+        return cast("ValuesView[Any]", [value for _, value in self._iter_items_any_thread()])
 
     def items(self) -> ItemsView[Any, Any]:
         """Return an unordered list of `(key, value)` pairs by scanning the state store.
@@ -209,16 +210,16 @@ class TableMapping(FaustTable):
         In an agent, the list covers the partition of the current record. Elsewhere it covers the
         committed entries of this worker's partitions. A global table lists all partitions.
         """
-        return cast("ItemsView[Any, Any]", list(self._entries()))
+        return cast("ItemsView[Any, Any]", list(self._iter_items_any_thread()))
 
     def copy(self) -> dict[Any, Any]:
         """Return the entries of `items` as a dict."""
-        return dict(self._entries())
+        return dict(self._iter_items_any_thread())
 
 
-def given_ms(table: str, **given: Any) -> int:
-    """Return an argument that is a length of time, in milliseconds."""
-    [(name, value)] = given.items()
+def parse_duration_ms(table: str, **argument: Any) -> int:
+    """Convert a duration, passed as a single keyword argument, to milliseconds."""
+    [(name, value)] = argument.items()
     try:
         return round(want_seconds(value) * 1000)
     except (TypeError, ValueError, OverflowError) as error:
@@ -228,8 +229,8 @@ def given_ms(table: str, **given: Any) -> int:
         ) from error
 
 
-def check_merge(table: str, merge: Any) -> None:
-    """Refuse a ``merge=`` that cannot merge values."""
+def check_merge_is_callable(table: str, merge: Any) -> None:
+    """Raise `ConfigError` unless ``merge=`` is callable."""
     if not callable(merge):
         raise ConfigError(
             f"Table {table}: merge={merge!r} is not a function. No records were processed. Pass a "
@@ -237,7 +238,7 @@ def check_merge(table: str, merge: Any) -> None:
         )
 
 
-def late_topic(app: AppT, late: Any, table: str) -> str:
+def resolve_late_topic(app: AppT, late: Any, table: str) -> str:
     """Return the name of the topic that was given as ``late=``."""
     try:
         return (app.topic(late) if isinstance(late, str) else late).get_topic_name()
@@ -248,8 +249,8 @@ def late_topic(app: AppT, late: Any, table: str) -> str:
         ) from error
 
 
-def check_joined(context: Context, name: str, topic: str) -> None:
-    """Refuse a topic that a worker begins to read after the others of its tasks."""
+def check_topic_subscribed_at_start(context: WorkerContext, name: str, topic: str) -> None:
+    """Raise `ConfigError` if the worker subscribed to a topic after its tasks had started."""
     if topic in context.joined_topics:
         raise ConfigError(
             f"{name} has a grace period and is written for records of {topic}, but the worker "
@@ -262,39 +263,37 @@ def check_joined(context: Context, name: str, topic: str) -> None:
 
 
 _KEYS_FROM = {KeyLayout.PLAIN: 0, KeyLayout.WINDOWED: BOUNDS_BYTES}
-"""Where in a store key the record's key begins."""
+"""The offset of the record key within a store key, by key layout."""
 
 
-class Grace(Protocol):
-    """Says which rows are over for good at a clock of event time, as in
-    `decisions.event_time.grace_period`.
-    """
+class GracePolicy(Protocol):
+    """A rule for when entries close permanently; see `decisions.event_time.grace_period`."""
 
     @property
     def grace_ms(self) -> int:
-        """How long after its end, in event time, a row takes records."""
+        """How long after its end, in event time, a window still accepts records."""
         ...
 
 
 class TableKind(NamedTuple):
-    """What a kind of table has of its own. The defaults are those of a table with plain values.
+    """The behaviour that differs between kinds of table. The defaults describe a plain table.
 
     Fields:
-        part: makes a partition from the table's codec, a number and a store.
-        codec: makes the codec of the table's rows from that of plain values.
-        layout: how store keys come from changelog keys.
-        clock: the clock by which rows become due; None if they stay.
-        grace: which windows are over at a clock; None if there are none.
-        due: finds the due rows of a partition: a class of `closing.Due`.
-        text_of: returns the part of a changelog key by which people know it.
+        part: creates a partition from the table's codec, a partition number and a store.
+        codec: creates the table's row codec from the plain codec.
+        layout: the mapping from changelog keys to store keys.
+        time_source: the time source by which rows become due; None if they never do.
+        grace: decides which windows are closed at a watermark; None if none ever close.
+        due: the `DueRows` subclass that finds a partition's due rows.
+        text_of: extracts the user's key from a changelog key, for log messages.
         window_type: describes the windows to queries and operational tools.
     """
 
     part: Callable[[Any, int, Any], TablePartition] = TablePartition
-    codec: Callable[[PlainCodec], Any] | None = None
+    codec: Callable[[PlainTableCodec], Any] | None = None
     layout: KeyLayout = KeyLayout.PLAIN
-    clock: Clock | None = None
-    grace: Grace | None = None
+    time_source: TimeSource | None = None
+    grace: GracePolicy | None = None
     due: Callable[[Any, Any, int], Any] | None = None
     text_of: Callable[[bytes], bytes] = bytes
     window_type: WindowType = WindowType()
@@ -304,41 +303,43 @@ class StoredTable(TableMapping):
     """A Faust table whose writes belong to epochs.
 
     Attributes:
-        kind: what the table keeps, and when that is due.
+        kind: the kind of table, which defines its data and when that is due.
         windows: the windows in which a record counts; None if the table has none.
-        key_index_table: of a windowed table with ``key_index=True``, the table of its keys.
-        tested: the partition that records without an offset write, under `agent.test_context`.
+        key_index_table: the key index of a windowed table with ``key_index=True``.
+        test_partition: the partition that records without an offset write, under
+            `agent.test_context`.
         split_keys: warns of keys that several partitions write; None if they may do so.
-        stray_reads: warns of keys that were looked up in another partition than their row's.
+        misrouted_reads: warns of lookups that miss an entry held by another partition.
         late: the topic of records that are late for windows; None if they are only counted.
         callback: name of the callback for windows or timers.
-        alike: topics that are made with as many partitions as the table has.
+        alike: topics that are created with as many partitions as the table has.
         rows: the topic of the rows that the callback yields for sinks; None if it has no sinks.
-        turn: of rows due at the same moment, tables with a smaller one go first.
-        followed: the topics whose changes the table keeps.
-        follower: name of the agent that writes these changes, as no other agent may.
-        codecs_of_changes: returns the codecs of these changes.
-        bring: writes a batch of changes into a partition.
-        followed_keys: the class of their keys; None if it is unknown.
-        is_sought: whether joins look for rows in the partition that their keys choose.
-        fed_by: the topics whose records change the table, if it knows better than the code shows.
-        alone_in: the join whose records without a partner these timers pass on.
+        firing_rank: among entries with the same due time, tables with a lower rank fire first.
+        materialized_topics: the topics from which the table is materialized.
+        follower: the name of the agent that materializes the table; no other agent may write it.
+        get_source_codecs: returns the codecs of the materialized topics.
+        apply_changes: writes a batch of changes into a partition.
+        materialized_key_type: the key type of the materialized topics; None if it is unknown.
+        is_foreign_key_target: whether a foreign-key join expects entries in the partitions that
+            their keys hash to.
+        fed_by: the topics whose records change the table, overriding code analysis; or None.
+        unmatched_join: the join whose unmatched records these timers emit.
     """
 
     kind = TableKind()
-    tested: TablePartition | None = None
+    test_partition: TablePartition | None = None
     callback = "on_window_close"
     alike: frozenset[str] = frozenset()
     rows: TopicT | None = None
-    turn = 0
-    followed: frozenset[str] = frozenset()
-    codecs_of_changes: Callable[[], Codecs]
-    bring: Callable[[Any, RecordBatch], None]
-    followed_keys: Any = None
-    is_sought = False
+    firing_rank = 0
+    materialized_topics: frozenset[str] = frozenset()
+    get_source_codecs: Callable[[], TopicCodecs]
+    apply_changes: Callable[[Any, RecordBatch], None]
+    materialized_key_type: Any = None
+    is_foreign_key_target = False
     follower: str | None = None
     fed_by: frozenset[str] | None = None
-    alone_in: StoredTable | None = None
+    unmatched_join: StoredTable | None = None
 
     def __init__(self, app: AppT, *, late: Any = None, **options: Any) -> None:
         name = options.get("name")
@@ -358,25 +359,25 @@ class StoredTable(TableMapping):
             )
         super().__init__(app, **options)
         self.parts = {}
-        self.context, self.gate = context_of(app), gate_of(app)
-        self.sender, self._stores = sender_of(app), stores_of(app)
-        self._verified: set[str] = set()
-        self._unseen: set[int] = set()
+        self.context, self.gate = get_context(app), gate_of(app)
+        self.sender, self._stores = sender_of(app), get_store_manager(app)
+        self._verified_topics: set[str] = set()
+        self._unchecked_partitions: set[int] = set()
         """The partitions whose keys were not yet compared with those that are stored."""
         self.windows: HoppingWindows | None = None
         self.key_index_table: StoredTable | None = None
-        self.split_keys: SplitKeys | None = SplitKeys(self.name)
-        self.stray_reads = StrayReads()
-        self._ahead_reads = AheadReads(self.name)
-        self.late: str | None = None if late is None else late_topic(app, late, str(name))
+        self.split_keys: SplitKeyDetector | None = SplitKeyDetector(self.name)
+        self.misrouted_reads = MisroutedReadDetector()
+        self._async_read_guard = AsyncCallTableReadGuard(self.name)
+        self.late: str | None = None if late is None else resolve_late_topic(app, late, str(name))
 
-    def become(self, kind: TableKind) -> None:
-        """Make this a table of another kind."""
+    def set_kind(self, kind: TableKind) -> None:
+        """Change the table's kind."""
         self.kind = kind
         self.context.has_event_time |= self.follows_clock
 
-    def check_declared(self) -> None:
-        """Check what can be known only when the whole application is declared."""
+    def validate_declaration(self) -> None:
+        """Validate the options that can be checked only after the whole application is declared."""
         callback = self.callback_function
         if self.rows is None and (isgeneratorfunction(callback) or isasyncgenfunction(callback)):
             raise ConfigError(
@@ -385,17 +386,17 @@ class StoredTable(TableMapping):
             )
         described = self if self.schema is None else self.schema
         serializers = described.key_serializer, described.value_serializer, self.value_serializer
-        if any(map(naming_codec, serializers)):
+        if any(map(get_schema_aware_codec, serializers)):
             raise ConfigError(
                 f"Table {self.name}: its schema= or its value class specifies a Schema Registry "
                 "serializer. Tables do not support these serializers, because a new schema must "
                 "not change the stored keys. No records were processed. Set the serializer on "
                 "topics only. See app/docs/schema-registry.md."
             )
-        if self.followed and self.layout is not KeyLayout.PLAIN:
+        if self.materialized_topics and self.layout is not KeyLayout.PLAIN:
             raise ConfigError(
-                f"Table {self.name} follows {', '.join(sorted(self.followed))}, but a windowed "
-                "table or set table cannot be materialized from a topic. No records were "
+                f"Table {self.name} follows {', '.join(sorted(self.materialized_topics))}, but a "
+                "windowed table or set table cannot be materialized from a topic. No records were "
                 "processed. Follow the topic with a plain table, or write this table from an agent."
             )
         if self.late is not None and not self.follows_clock:
@@ -410,7 +411,7 @@ class StoredTable(TableMapping):
         Raises:
             ConfigError: a worker has them open.
         """
-        self._stores.remove()
+        self._stores.delete_all_stores()
 
     # -- life cycle: the engine opens, restores and closes; Faust's own hooks have nothing to do --
 
@@ -420,51 +421,51 @@ class StoredTable(TableMapping):
         return self
 
     async def on_start(self) -> None:
-        """Make the changelog topic."""
+        """Create the changelog topic."""
         await self.changelog_topic.maybe_declare()
 
     def _should_expire_keys(self) -> bool:
-        """Keep Faust's wall-clock cleaner off: expiry is part of the epochs."""
+        """Disable Faust's wall-clock cleaner, because epochs handle expiry."""
         return False
 
     @property
     def layout(self) -> KeyLayout:
-        """How store keys come from changelog keys."""
+        """The mapping from changelog keys to store keys."""
         return self.kind.layout
 
     @property
     def partition_count(self) -> int:
         """Number of partitions of the changelog."""
-        return self.sender.declarations.partitions(str(self.changelog_topic_name))
+        return self.sender.topic_creator.planned_partition_count(str(self.changelog_topic_name))
 
-    def _pairs(self) -> Iterator[tuple[Any, Any]]:
+    def _iter_items(self) -> Iterator[tuple[Any, Any]]:
         part = self.part_for_read()
         if part is not None:
-            self.stray_reads.goes_through(part, self.partition_count)
-        return super()._pairs()
+            self.misrouted_reads.warn_partial_scan(part, self.partition_count)
+        return super()._iter_items()
 
-    def codec(self) -> Any:
+    def create_codec(self) -> Any:
         """Return the codec of this table's keys and values."""
         if self.kind.codec is None:
-            return PlainCodec(self)
-        if not is_json(self.key_serializer):
+            return PlainTableCodec(self)
+        if not is_json_serializer(self.key_serializer):
             raise ConfigError(
                 f"Table {self.name}: windowed keys are stored as JSON in Faust's changelog format, "
                 f"but the key serializer is {self.key_serializer!r}. No records were processed. "
                 "Use a key type that is encoded as JSON, such as str."
             )
-        return self.kind.codec(PlainCodec(self))
+        return self.kind.codec(PlainTableCodec(self))
 
     def _new_changelog_topic(self, **options: Any) -> TopicT:
-        """Describe the changelog: compacted only, stamped by the broker when it is appended.
+        """Describe the changelog topic: compacted only, with broker (log append) timestamps.
 
         Windows are deleted by tombstones. Deletion by time stays off: it could delete live rows,
-        because it goes by old event times.
+        because their event times may be old.
         """
         del options
-        return self._changelog_like({}, compacting=True, deleting=False)
+        return self._describe_changelog({}, compacting=True, deleting=False)
 
-    def _changelog_like(self, config: dict[str, Any], **cleanup: Any) -> TopicT:
+    def _describe_changelog(self, config: dict[str, Any], **cleanup: Any) -> TopicT:
         """Describe a changelog with this configuration; the user's own takes precedence."""
         return self.app.topic(
             self._changelog_topic_name(),
@@ -486,16 +487,16 @@ class StoredTable(TableMapping):
             **cleanup,
         )
 
-    # -- which partition --
+    # -- partition selection --
 
     def part_for_write(self) -> TablePartition:
         """Return the partition that the current record may write."""
-        reference = present_ref(None)
+        reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
         if record.__class__ is not RecordEvent:
-            refuse_ahead(record, f"writes table {self.name}")
-            if record is not None and self.tested is not None:
-                return self.tested
+            check_effect_allowed(record, f"writes table {self.name}")
+            if record is not None and self.test_partition is not None:
+                return self.test_partition
             raise OutsideRecord(
                 f"Table {self.name} was written outside of a record's processing. A write must be "
                 "committed together with an input record, so nothing was written. From an "
@@ -503,24 +504,28 @@ class StoredTable(TableMapping):
                 "in the agent that reads that topic."
             )
         batch, gate = record.batch, self.gate
-        if batch.stamp is not gate.stamp and record.app is not self.app:
+        if batch.attempt_id is not gate.attempt_id and record.app is not self.app:
             raise OutsideRecord(
                 f"Table {self.name} belongs to the application {self.app.conf.id}, but was written "
                 f"while processing a record of {record.app.conf.id}, whose transactions do not "
                 "include it. Nothing was written. Send a record to a topic of the table's "
                 "application, and write the table in an agent there."
             )
-        if batch.partition.topic not in self._verified and batch.stamp is gate.stamp:
-            self._verify(record)
+        if (
+            batch.partition.topic not in self._verified_topics
+            and batch.attempt_id is gate.attempt_id
+        ):
+            self._check_topic_may_write(record)
         # The partition is missing only if it was revoked, and then the write is rejected.
         part = cast("TablePartition", self.parts.get(batch.number))
-        admit_effect(gate, record, TABLE_WRITE, self.name, part, savepoint_of)
+        admit_effect(gate, record, TABLE_WRITE, self.name, part, create_savepoint)
         return part
 
-    def _verify(self, record: RecordEvent) -> None:
-        """Refuse a source topic whose records fall into other partitions than the table's.
+    def _check_topic_may_write(self, record: RecordEvent) -> None:
+        """Check that a record's topic may write this table.
 
-        Of a table that follows topics, refuse all writers but its own agent.
+        The topic must be co-partitioned with the table. A materialized table accepts writes only
+        from its own agent.
         """
         context, topic = self.context, record.batch.partition.topic
         source_count = context.partition_counts[topic]
@@ -534,21 +539,21 @@ class StoredTable(TableMapping):
                 f"by giving it a new name and partitions={source_count}. See "
                 "app/docs/repartitioning.md."
             )
-        self._ahead_reads.written(topic)
-        if topic not in context.placed:
-            context.placed.add(topic)
+        self._async_read_guard.check_write(topic)
+        if topic not in context.placement_checked:
+            context.placement_checked.add(topic)
             if topic not in context.repartition_topics:  # there we choose the partitions
-                warn_of_placement(record.batch.run, source_count)
+                warn_if_keys_in_wrong_partition(record.batch.run, source_count)
         if self.follows_clock:
-            check_joined(context, self.name, topic)
-        if not self.followed:
-            self._verified.add(topic)
+            check_topic_subscribed_at_start(context, self.name, topic)
+        if not self.materialized_topics:
+            self._verified_topics.add(topic)
         elif not record.channel.is_read or record.channel.cursor.owner != self.follower:
             raise ConfigError(
-                f"Table {self.name} follows {', '.join(sorted(self.followed))} and is read-only "
-                f"for other code, but it was written while processing a record of {topic}. The "
-                "current transaction was not committed. Send the change to the topic that the "
-                "table follows, or store it in another table."
+                f"Table {self.name} follows {', '.join(sorted(self.materialized_topics))} and is "
+                "read-only for other code, but it was written while processing a record of "
+                f"{topic}. The current transaction was not committed. Send the change to the topic "
+                "that the table follows, or store it in another table."
             )
 
     def part_for_read(self) -> TablePartition | None:
@@ -558,32 +563,32 @@ class StoredTable(TableMapping):
             ConfigError: an ``ahead=`` or ``time=`` function would get a wrong result.
             WrongThread: another thread reads it for a record.
         """
-        reference = present_ref(None)
+        reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
         if record.__class__ is RecordEvent:
             loop = self.gate.loop
-            if get_ident() != loop.thread_id and loop.is_elsewhere:
+            if get_ident() != loop.thread_id and loop.is_other_thread:
                 raise WrongThread(f"A read of table {self.name}", loop)
             return self.parts.get(record.batch.number)
         if isinstance(record, AheadEvent):
-            self._ahead_reads.read(record)
-        return self.tested
+            self._async_read_guard.check_read(record)
+        return self.test_partition
 
     def found(self, key: Any) -> Any:
         """Return the value of ``key`` as the current record sees it, or ABSENT."""
-        # The usual case at once: tables have many attributes, so Python finds methods slowly.
-        reference = present_ref(None)
+        # Fast path: tables have many attributes, so Python finds methods slowly.
+        reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
         if key.__class__ is str and record.__class__ is RecordEvent:
             part: Any = self.parts.get(record.batch.number)
             if part.__class__ is TablePartition and get_ident() == self.gate.loop.thread_id:
                 cell = part.cells.get(key) or part.cell_to_read(key)
-                return cell.value if cell.fresh else part.read(cell)
+                return cell.value if cell.fresh else part.decode_cell(cell)
         return super().found(key)
 
     def __getitem__(self, key: Any) -> Any:
-        # Without even that call, for a number or text that was used before.
-        reference = present_ref(None)
+        # Fast path that skips `found`, for a cached number or string.
+        reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
         if record.__class__ is RecordEvent and key.__class__ is str:
             part: Any = self.parts.get(record.batch.number)
@@ -594,17 +599,20 @@ class StoredTable(TableMapping):
         return self.__missing__(key) if value is ABSENT else value
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        # As above: `part_for_write` finds nothing wrong, and the row was used before.
-        reference = present_ref(None)
+        # Fast path for a cached row when the checks in `part_for_write` would pass.
+        reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
         if record.__class__ is RecordEvent and key.__class__ is str:
             batch, gate = record.batch, self.gate
-            if batch.stamp is gate.stamp and batch.partition.topic in self._verified:
+            if (
+                batch.attempt_id is gate.attempt_id
+                and batch.partition.topic in self._verified_topics
+            ):
                 part = self.parts[batch.number]
                 cell = part.cells.get(key) if part.__class__ is TablePartition else None
                 if cell is not None:
                     try:
-                        admit_effect(gate, record, TABLE_WRITE, self.name, part, savepoint_of)
+                        admit_effect(gate, record, TABLE_WRITE, self.name, part, create_savepoint)
                     except WrongThread as wrong:
                         wrong.loop.call(self.__setitem__, key, value)
                     else:
@@ -614,14 +622,14 @@ class StoredTable(TableMapping):
 
     def _relative_event(self, event: Any = None) -> float:
         if event is None:
-            reference = present_ref(None)
+            reference = get_current_ref(None)
             event = reference() if reference is not None else None
         if event.__class__ is RecordEvent:
             return cast("RecordEvent", event).timestamp
         return super()._relative_event(event)
 
     def _relative_now(self, event: Any = None) -> float:
-        """Return the system clock: that is what ``now`` means."""
+        """Return the current wall-clock time."""
         del event
         return env.time()
 
@@ -629,8 +637,8 @@ class StoredTable(TableMapping):
         return self._windowed_timestamp(key, self._relative_now())
 
     def open_part(self, number: int, store: Any) -> TablePartition:
-        """Begin to serve a partition whose task was opened and restored."""
-        part = self.kind.part(self.codec(), number, store)
+        """Open a partition after its task was opened and restored."""
+        part = self.kind.part(self.create_codec(), number, store)
         if has_other_kind(part, self.layout):
             raise ConfigError(
                 f"Table {self.name} has incompatible stored state, written by a different kind of "
@@ -639,7 +647,7 @@ class StoredTable(TableMapping):
                 "the previous code again. See app/docs/deploying-changes.md."
             )
         self.parts[number] = part
-        self._unseen.add(number)
+        self._unchecked_partitions.add(number)
         return part
 
     def close_part(self, number: int) -> None:
@@ -648,40 +656,40 @@ class StoredTable(TableMapping):
 
     @property
     def expires(self) -> float:
-        """For how many seconds a window is kept after its end, in event time; 0: for ever."""
+        """The event-time retention of a window after its end, in seconds; 0 means forever."""
         return 0.0 if self.windows is None else self.windows.expires_s
 
     @property
-    def grace(self) -> Grace | None:
-        """When rows are over, for good; None if event time deletes nothing."""
+    def grace(self) -> GracePolicy | None:
+        """The rule for when entries close permanently; None if event time deletes nothing."""
         return self.kind.grace
 
     @property
-    def called_later_ms(self) -> int:
-        """How long after its time, in event time, a row is given to the callback."""
+    def callback_delay_ms(self) -> int:
+        """The event-time delay between an entry's time and its callback."""
         return 0 if self.grace is None else self.grace.grace_ms
 
     @property
     def follows_clock(self) -> bool:
-        """Whether the table's rows become due by the clock of their task."""
-        return self.kind.clock is Clock.TASK
+        """Whether the table's entries become due by their task's watermark."""
+        return self.kind.time_source is TimeSource.TASK
 
     @cached_property
-    def mentioned(self) -> Mentioned:
-        """What the code of the callback uses."""
+    def callback_references(self) -> ObjectsUsedByCode:
+        """The objects that the callback's code references."""
         callback = self._on_window_close
-        found = Mentioned() if callback is None else mentioned_by(callback)
+        found = ObjectsUsedByCode() if callback is None else find_objects_used_by(callback)
         return found if self.rows is None else replace(found, objects=[*found.objects, self.rows])
 
-    def hand_rows_to(self, rows: TopicT, send: Any) -> None:
-        """Let ``send`` call the callback, and send the rows that the callback yields to a topic."""
+    def route_callback_rows(self, rows: TopicT, send: Any) -> None:
+        """Replace the callback with ``send``, a wrapper that produces its rows to ``rows``."""
         self.rows = rows
         update_wrapper(send, self.callback_function)
         self._on_window_close = send
 
     @property
     def callback_function(self) -> Any:
-        """The function that is called when a window closes or a timer fires; None without one."""
+        """The function called when a window closes or a timer fires; None if there is none."""
         return self._on_window_close
 
     def closes_windows(self) -> bool:
@@ -692,13 +700,13 @@ class StoredTable(TableMapping):
         """Return the changed rows of the epoch per partition."""
         changed = {n: part for n, part in self.parts.items() if part.has_rows}
         sealed = {number: part.seal() for number, part in changed.items()}
-        if self._unseen and self.split_keys is not None and self.layout in _KEYS_FROM:
-            new, start = self._unseen & sealed.keys(), _KEYS_FROM[self.layout]
-            self._unseen -= new
-            if any(warn_of_changed_keys(self.parts[each], sealed[each], start) for each in new):
-                self._unseen.clear()
+        if self._unchecked_partitions and self.split_keys is not None and self.layout in _KEYS_FROM:
+            new, start = self._unchecked_partitions & sealed.keys(), _KEYS_FROM[self.layout]
+            self._unchecked_partitions -= new
+            if any(warn_if_key_type_changed(self.parts[each], sealed[each], start) for each in new):
+                self._unchecked_partitions.clear()
         if self.split_keys is not None:
-            self.split_keys.watch(sealed, self.kind.text_of)
+            self.split_keys.warn_if_key_is_split(sealed, self.kind.text_of)
         return sealed
 
     def is_dirty(self) -> bool:
@@ -708,11 +716,11 @@ class StoredTable(TableMapping):
     def settle(self) -> None:
         """Mark the epoch's changes as committed."""
         if self.split_keys is not None and self.layout is KeyLayout.PLAIN:
-            self.stray_reads.look(self.parts, self.partition_count)
+            self.misrouted_reads.check_missed_keys(self.parts, self.partition_count)
         for part in self.parts.values():
-            part.settle()
+            part.on_commit()
 
     def drop(self) -> None:
         """Drop the epoch's changes."""
         for part in self.parts.values():
-            part.drop()
+            part.on_abort()

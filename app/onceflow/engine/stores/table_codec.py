@@ -1,11 +1,11 @@
-"""Encodes keys and values of tables as Faust does, and decodes them to what was given.
+"""Encodes table keys and values as Faust does, and decodes them to their original types.
 
 The store key of a table without windows is Faust's changelog key. Faust writes keys of bytes as
 they are and others as JSON, so ``b"17"`` and ``17`` give the same bytes. Where bytes are ambiguous,
-a note before the row's value says what the key was (see `json_notes`).
+a type hint before the row's value records the key's type (see `typed_json`).
 
-Inside of other JSON, as in the keys of windows and sets, Faust writes bytes as Python shows them,
-``"b'ann'"``. Earlier versions wrote them bare there; such rows are still found.
+Inside of other JSON, as in the keys of windows and sets, Faust writes bytes as their Python repr,
+``"b'ann'"``. Earlier versions wrote the raw bytes there; such rows are still found.
 """
 
 from __future__ import annotations
@@ -18,45 +18,49 @@ from uuid import UUID
 from faust.exceptions import KeyDecodeError
 from faust.types import ModelT
 
-from onceflow.columns.json_parsing import read_strictly, write_plain
+from onceflow.columns.json_parsing import encode_simple_json, parse_strict_json
 from onceflow.columns.model_decoding import has_fields
-from onceflow.columns.type_inspection import alternatives_of, is_named_tuple, types_in
+from onceflow.columns.type_inspection import (
+    collect_nested_types,
+    get_union_alternatives,
+    is_named_tuple,
+)
 from onceflow.engine.clients.faust_internals import model_fields
-from onceflow.engine.serde.json_codec import is_json, json_of
-from onceflow.engine.serde.key_codecs import key_decoder
+from onceflow.engine.serde.json_codec import is_json_serializer, write_table_json
+from onceflow.engine.serde.key_codecs import build_key_decoder
 from onceflow.engine.serde.key_identity import (
-    Variety,
-    check_whole,
+    KeyEncodingCount,
+    check_key_lossless,
+    count_equal_key_encodings,
+    encode_key_json,
     is_compared_by_fields,
-    key_json,
-    variety_of,
 )
 from onceflow.engine.serde.typed_json import (
-    note_before,
-    note_of,
-    restored,
-    spelled,
+    apply_type_hint,
+    build_type_hint,
+    encode_hint,
+    read_leading_hint,
 )
 from onceflow.engine.stores.value_codec import ValueCodec
 from onceflow.errors import SerializationError
-from onceflow.state.set_rows import bare
+from onceflow.state.set_rows import unquote_raw_bytes
 
 if TYPE_CHECKING:
     from faust.tables.table import Table
 
-_TOLD_BY_JSON = frozenset({str, int})
+_JSON_NATIVE_TYPES = frozenset({str, int})
 _BYTES = "bytes"
-_BYTES_MARK = spelled(_BYTES)
+_BYTES_MARK = encode_hint(_BYTES)
 
 
-class _ClosesWindows(Protocol):
+class _TableWithCloseCallback(Protocol):
     """The part of `StoredTable` that a codec needs beyond Faust's table."""
 
     def closes_windows(self) -> bool: ...
 
 
-class PlainCodec:
-    """Keys and values of a table without windows."""
+class PlainTableCodec:
+    """Encodes and decodes the keys and values of a table without windows."""
 
     windowed = False
 
@@ -66,18 +70,18 @@ class PlainCodec:
         self._registry = registry
         self._key_type, self._key_serializer = table.key_type, table.key_serializer
         values = self.values = ValueCodec(table)
-        self.written, self.stable = values.written, values.stable
+        self.encode_with_copy, self.stable = values.encode_with_copy, values.stable
         self.encode_value, self.decode_value = values.encode_value, values.decode_value
         self._value_type, self._value_serializer = values.value_type, table.value_serializer
-        self._json_values = is_json(table.value_serializer)
-        self._json_keys = is_json(table.key_serializer)
+        self._json_values = is_json_serializer(table.value_serializer)
+        self._json_keys = is_json_serializer(table.key_serializer)
         self._takes_bytes = self._json_keys and table.key_type in (None, str)
         self._has_bytes = table.key_type is str
         self.marks_keys = table.key_type is None and self._json_keys and self._json_values
-        self._has_callback = cast("_ClosesWindows", table).closes_windows()
-        self._decode_key = key_decoder(registry, table.key_type, table.key_serializer)
-        self._ambiguous_fields = _ambiguous_fields(table.key_type) if self._json_keys else []
-        self._may_round = self._json_keys and _may_round(table.key_type)
+        self._has_callback = cast("_TableWithCloseCallback", table).closes_windows()
+        self._decode_key = build_key_decoder(registry, table.key_type, table.key_serializer)
+        self._ambiguous_fields = _find_ambiguous_fields(table.key_type) if self._json_keys else []
+        self._may_round = self._json_keys and _may_round_decimals(table.key_type)
 
     def store_key(self, key: Any) -> bytes:
         """Encode a key as Faust does."""
@@ -85,62 +89,68 @@ class PlainCodec:
             return key
         if self._json_keys and key.__class__ is str:
             try:
-                return write_plain(key)
+                return encode_simple_json(key)
             except UnicodeEncodeError:
-                return json_of(key)
+                return write_table_json(key)
         if self._json_keys and key.__class__ is int:
             return b"%d" % key
         if self._json_keys and key is not None:
-            check_whole(key)
+            check_key_lossless(key)
             if key.__class__ is tuple or not isinstance(key, ModelT | bytes):
-                return key_json(key)
+                return encode_key_json(key)
         encoded = self._registry.dumps_key(self._key_type, key, serializer=self._key_serializer)
         if encoded is None:
             message = f"Table {self.name}: the key cannot be None. Nothing was written."
             raise TypeError(message)
         return encoded
 
-    def variety(self, key: Any) -> Variety:
-        """Return how many spellings a key has."""
-        return variety_of(key) if self._json_keys else Variety.ONE
+    def variety(self, key: Any) -> KeyEncodingCount:
+        """Return how many different JSON encodings the keys equal to this key can have."""
+        return count_equal_key_encodings(key) if self._json_keys else KeyEncodingCount.ONE
 
-    def former_key(self, key: Any) -> bytes | None:
-        """Return None: earlier versions wrote the same keys."""
+    def legacy_key(self, key: Any) -> bytes | None:
+        """Return None, because plain keys have no legacy encoding."""
         del key
 
     def changelog_key(self, store_key: bytes) -> bytes:
-        """Return the store key: both are the same bytes."""
+        """Return the changelog key, which is identical to the store key."""
         return store_key
 
-    def key_mark(self, key: Any) -> bytes:
-        """Return the note that goes before the key's value; empty if the key's bytes suffice."""
+    def key_type_hint(self, key: Any) -> bytes:
+        """Return the type hint to store before the key's value; "" if the key's bytes suffice."""
         if not self.marks_keys:
             if has_fields(self._key_type):
                 if is_compared_by_fields(key) or is_named_tuple(key.__class__):
-                    self._check_returned(key)
-            elif (self._may_round and _becomes_text(key)) or (
+                    self._check_key_round_trip(key)
+            elif (self._may_round and _is_encoded_as_string(key)) or (
                 self._ambiguous_fields
                 and isinstance(key, cast("type", self._key_type))
-                and any(_becomes_text(getattr(key, name)) for name in self._ambiguous_fields)
+                and any(
+                    _is_encoded_as_string(getattr(key, name)) for name in self._ambiguous_fields
+                )
             ):
-                self._check_returned(key)
+                self._check_key_round_trip(key)
             return b""
-        if key.__class__ is tuple and _TOLD_BY_JSON.issuperset(map(type, key)):
+        if key.__class__ is tuple and _JSON_NATIVE_TYPES.issuperset(map(type, key)):
             return b""
         if key.__class__ is not bytes:
-            note = note_of(key)
-            return b"" if note is None or self.key_of(self.store_key(key)) == key else spelled(note)
+            hint = build_type_hint(key)
+            return (
+                b""
+                if hint is None or self.decode_key(self.store_key(key)) == key
+                else encode_hint(hint)
+            )
         self._has_bytes = True
         try:
-            read_strictly(key)
+            parse_strict_json(key)
         except ValueError:
             return b""
         except RecursionError:
             pass  # How deep JSON can be read depends on the caller.
         return _BYTES_MARK
 
-    def _check_returned(self, key: Any) -> None:
-        """Reject a key that iteration and callbacks would return as a different one."""
+    def _check_key_round_trip(self, key: Any) -> None:
+        """Reject a key that iteration and callbacks would decode as a different key."""
         try:
             returned = self._decode_key(self.store_key(key))
         except KeyDecodeError as error:
@@ -157,80 +167,80 @@ class PlainCodec:
             "returns their keys as dicts."
         )
 
-    def key_of(self, store_key: bytes, row: bytes = b"") -> Any:
+    def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
         """Decode the key of a row; a JSON list becomes a tuple again."""
         if not self._takes_bytes:
-            return _hashable(self._decode_key(store_key))
-        note = note_before(row)
-        if note == _BYTES:
+            return _to_hashable(self._decode_key(store_key))
+        hint = read_leading_hint(row)
+        if hint == _BYTES:
             return store_key
         try:
-            key = read_strictly(store_key)
+            key = parse_strict_json(store_key)
         except ValueError:
             return store_key
-        if self._has_bytes and note is None and isinstance(key, int | float):
-            # Stock Faust and earlier versions made no notes; this agent uses keys of bytes.
+        if self._has_bytes and hint is None and isinstance(key, int | float):
+            # Stock Faust and earlier versions wrote no type hints; this agent uses keys of bytes.
             return store_key
-        return _hashable(restored(key, note))
+        return _to_hashable(apply_type_hint(key, hint))
 
-    def inner_key(self, key: Any) -> bytes:
+    def encode_inner_key(self, key: Any) -> bytes:
         """Encode a key for use inside of other JSON."""
         if key.__class__ is bytes and self._takes_bytes:
             self._has_bytes = True
-            return json_of(str(key))
+            return write_table_json(str(key))
         return self.store_key(key)
 
-    def former_inner_key(self, key: Any) -> bytes | None:
-        """Return what earlier versions wrote for a key of bytes; None for other keys."""
+    def legacy_inner_key(self, key: Any) -> bytes | None:
+        """Return the encoding that earlier versions used for a bytes key; None for other keys."""
         return key if key.__class__ is bytes and self._takes_bytes else None
 
-    def key_of_inner(self, inner: bytes, row: bytes = b"") -> Any:
-        """Decode what `inner_key` gave."""
-        found = bare(inner) if self._takes_bytes else inner
-        return self.key_of(inner, row) if found is inner else found
+    def decode_inner_key(self, inner: bytes, row: bytes = b"") -> Any:
+        """Decode the output of `encode_inner_key`."""
+        found = unquote_raw_bytes(inner) if self._takes_bytes else inner
+        return self.decode_key(inner, row) if found is inner else found
 
-    def member_text(self, member: Any) -> bytes:
+    def encode_member(self, member: Any) -> bytes:
         """Encode a member of a set as Faust does; equal members are equal bytes."""
-        check_whole(member)
+        check_key_lossless(member)
         if self._value_type is None:
-            return json_of(str(member) if member.__class__ is bytes else member)
+            return write_table_json(str(member) if member.__class__ is bytes else member)
         encoded = self._registry.dumps_value(
             self._value_type, member, serializer=self._value_serializer
         )
         return b"null" if encoded is None else encoded
 
-    def member_of(self, text: bytes) -> Any:
-        """Decode what `member_text` gave."""
-        found = bare(text) if self._value_type is None else text
-        return _hashable(self.decode_value(text)) if found is text else found
+    def decode_member(self, text: bytes) -> Any:
+        """Decode the output of `encode_member`."""
+        found = unquote_raw_bytes(text) if self._value_type is None else text
+        return _to_hashable(self.decode_value(text)) if found is text else found
 
 
-def _ambiguous_fields(kind: Any) -> list[str]:
-    """Return the fields of a Faust model whose type allows both a text and other values."""
+def _find_ambiguous_fields(kind: Any) -> list[str]:
+    """Return the fields of a Faust model whose type allows both strings and other values."""
     if not (isinstance(kind, type) and issubclass(kind, ModelT)):
         return []
     found: list[str] = []
     for name, annotation in model_fields(kind).items():
-        kinds = [each for each in alternatives_of(annotation) if each is not type(None)]
+        kinds = [each for each in get_union_alternatives(annotation) if each is not type(None)]
         if Any in kinds or object in kinds or (str in kinds and len(kinds) > 1):
             found.append(name)
     return found
 
 
-def _may_round(kind: Any) -> bool:
+def _may_round_decimals(kind: Any) -> bool:
     """Return whether a type has a union in which a decimal may be decoded as a float."""
-    parts = types_in(kind, lambda each: isinstance(each, type))
-    return any(float in each and Decimal in each for each in map(alternatives_of, parts))
+    parts = collect_nested_types(kind, lambda each: isinstance(each, type))
+    return any(float in each and Decimal in each for each in map(get_union_alternatives, parts))
 
 
-def _becomes_text(part: Any) -> bool:
-    """Return whether a part of a key has a value that JSON does not tell from its text."""
+def _is_encoded_as_string(part: Any) -> bool:
+    """Return whether part of a key contains a value that JSON cannot distinguish from a string."""
     if isinstance(part, tuple | list):
-        return any(map(_becomes_text, cast("list[Any]", part)))
+        return any(map(_is_encoded_as_string, cast("list[Any]", part)))
     return isinstance(part, Decimal | UUID | date | time)
 
 
-def _hashable(key: Any) -> Any:
+def _to_hashable(key: Any) -> Any:
     if isinstance(key, list):
         return tuple(tuple(v) if isinstance(v, list) else v for v in cast("list[Any]", key))
     return key

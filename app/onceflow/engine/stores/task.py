@@ -1,4 +1,4 @@
-"""A task of this worker: partition N of all topics that are processed together, and their store."""
+"""A task: partition N of all co-partitioned input topics, together with their state store."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeAlias
 
-from onceflow.decisions.event_time.watermarks import TaskClock
+from onceflow.decisions.event_time.watermarks import WatermarkState
 from onceflow.ids import Partition, TaskId
 
 if TYPE_CHECKING:
@@ -15,23 +15,23 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, weakref_slot=True, eq=False)
 class Task:
-    """What this worker knows of a task, from its takeover until its partitions leave.
+    """The state of one task on this worker, from its takeover until its partitions are revoked.
 
     Fields:
-        id: its number, and how many tasks there are beside it.
+        id: its partition number and partition count.
         partitions: its input partitions.
-        store: the rows of its tables; None if no table has so many partitions.
-        is_running: whether it processes records; before that it is restored and claimed.
-        applied_s: when its store got changes last, on the monotonic clock.
-        clock: its event time as of the last epoch that ended.
-        pending: the same as of the epoch that is being decided; None at other times.
+        store: its state store; None if no table has this partition count.
+        is_running: whether it processes records. Before that it is being restored and claimed.
+        applied_s: when changes were last written to its store, on the monotonic clock.
+        watermarks: its watermarks as of the last completed epoch.
+        pending: its watermarks as of the epoch being committed; None at other times.
         punctuated: the watermarks at which callbacks ran between the records of the open epoch.
-        noted: how far its tables are by the last notes about the past, see
+        checkpointed: the table watermarks last recorded for replay checkpoints; see
             `commit.replay_checkpointer`.
-        read: ``pending`` by the records alone, at the end of a bounded run.
-        has_due_left: whether the last epoch left windows that are due to the next one.
-        has_marked_due: whether its committed markers say so. Downstream tables wait until a commit
-            clears that flag, so one is needed even if nothing turns out to be due.
+        read: ``pending`` as derived from the records alone, at the end of a bounded run.
+        has_due_left: whether the last epoch left due windows to the next one.
+        has_marked_due: whether its commit markers have ``has_due_left`` set. Downstream tables wait
+            until a commit clears that flag, so one is needed even if nothing turns out to be due.
     """
 
     id: TaskId
@@ -39,14 +39,16 @@ class Task:
     store: TaskStore | None = None
     is_running: bool = False
     applied_s: float = 0.0
-    clock: TaskClock = field(default_factory=TaskClock)
-    pending: TaskClock | None = None
+    watermarks: WatermarkState = field(default_factory=WatermarkState)
+    pending: WatermarkState | None = None
     punctuated: dict[frozenset[str], int] = field(default_factory=dict["frozenset[str]", "int"])
-    noted: Mapping[frozenset[str], int] = field(default_factory=dict["frozenset[str]", "int"])
-    read: TaskClock = field(default_factory=TaskClock)
+    checkpointed: Mapping[frozenset[str], int] = field(
+        default_factory=dict["frozenset[str]", "int"]
+    )
+    read: WatermarkState = field(default_factory=WatermarkState)
     has_due_left: bool = False
     has_marked_due: bool = False
 
 
 OpenTasks: TypeAlias = dict[TaskId, Task]
-"""The open tasks of a worker. The first one closes its windows first."""
+"""A worker's open tasks, in the order in which they close their windows."""

@@ -1,8 +1,8 @@
-"""Tables that follow a topic of changes: ``table.follow(topic)``.
+"""Materializes a table from a topic of changes: ``table.follow(topic)``.
 
-An agent of the application reads the topic in batches, so that the table is exactly as far as the
-topic's committed offsets, as with any agent. Of several changes of a key in a batch only the last
-one is decoded and written.
+An agent of the application reads the topic in batches, so the table matches the topic's committed
+offsets exactly, as with any agent. If a batch changes a key several times, only the last change is
+decoded and written.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from faust import Table as FaustTable
 from faust.types import TopicT
 
 from onceflow.columns.type_inspection import has_fields
-from onceflow.engine.intake.table_waits import TableWaits, table_waits_of
-from onceflow.engine.serde.topic_codecs import Codecs, codecs_of
-from onceflow.engine.serde.typed_codecs import is_model_type
-from onceflow.engine.stores.typed_values import declared_values
-from onceflow.engine.topology.agent_inspection import connections_of
+from onceflow.engine.intake.table_waits import TableWaits, get_table_waits
+from onceflow.engine.serde.topic_codecs import TopicCodecs, build_topic_codecs
+from onceflow.engine.serde.typed_codecs import needs_model_reader
+from onceflow.engine.stores.typed_values import create_typed_codec
+from onceflow.engine.topology.agent_inspection import find_agent_connections
 from onceflow.errors import ConfigError, DeserializationError
 from onceflow.ids import Partition
 from onceflow.kafka.partitioner import partition_for
@@ -31,14 +31,16 @@ if TYPE_CHECKING:
     from onceflow.engine.stores.stored_table import StoredTable
 
 
-def follow_topic(
-    table: StoredTable, topic: Any, keep: Callable[[StoredTable, Any, RecordBatch, Codecs], None]
+def materialize_topic(
+    table: StoredTable,
+    topic: Any,
+    write_batch: Callable[[StoredTable, Any, RecordBatch, TopicCodecs], None],
 ) -> None:
-    """Let an agent write the changes of a topic into a table."""
-    if table.followed:
+    """Register an agent that writes a topic's changes into a table."""
+    if table.materialized_topics:
         raise ConfigError(
-            f"Table {table.name} already follows {', '.join(sorted(table.followed))}. No records "
-            "were processed. To follow several topics, pass them in one call: "
+            f"Table {table.name} already follows {', '.join(sorted(table.materialized_topics))}. "
+            "No records were processed. To follow several topics, pass them in one call: "
             "table.follow(app.topic('a', 'b'))."
         )
     channel: Any = table.app.topic(topic) if isinstance(topic, str) else topic
@@ -47,42 +49,44 @@ def follow_topic(
             f"Table {table.name} cannot follow {topic!r}, which is not a topic. No records were "
             "processed. Pass app.topic(...) or a topic name."
         )
-    _check_keys(table, channel)
-    if table.value_type is None and is_model_type(channel.value_type):
+    _require_declared_key_type(table, channel)
+    if table.value_type is None and needs_model_reader(channel.value_type):
         table.value_type = channel.value_type
-    table.followed = frozenset(map(str, channel.topics))
-    table.codecs_of_changes = cache(partial(_codecs, table, channel))
-    table.followed_keys = channel.key_type if _says_keys(channel) else table.key_type
+    table.materialized_topics = frozenset(map(str, channel.topics))
+    table.get_source_codecs = cache(partial(_resolve_source_topic_codecs, table, channel))
+    table.materialized_key_type = (
+        channel.key_type if _declares_key_type(channel) else table.key_type
+    )
 
-    def bring(part: Any, batch: RecordBatch) -> None:
-        keep(table, part, batch, table.codecs_of_changes())
-        if table.is_sought:
-            _check_places(table, batch)
+    def apply_changes(part: Any, batch: RecordBatch) -> None:
+        write_batch(table, part, batch, table.get_source_codecs())
+        if table.is_foreign_key_target:
+            _check_key_partitioning(table, batch)
 
-    table.bring = bring
+    table.apply_changes = apply_changes
 
-    async def follow(stream: Any) -> None:
-        waits = table_waits_of(table.app)
+    async def consume_changes(stream: Any) -> None:
+        waits = get_table_waits(table.app)
         async for batch in stream.batches():
-            bring(table.part_for_write(), batch)
+            apply_changes(table.part_for_write(), batch)
             if waits.waits:
-                waits.followed(Partition(batch.topic, batch.partition), batch.timestamps)
+                waits.on_table_updated(Partition(batch.topic, batch.partition), batch.timestamps)
 
-    table.follower = follower_of(table.name)
-    table.app.agent(channel, name=table.follower)(follow)
+    table.follower = materializer_agent_name(table.name)
+    table.app.agent(channel, name=table.follower)(consume_changes)
 
 
-def follower_of(table: str) -> str:
-    """Return the name of the agent that writes changes into a table of this name."""
+def materializer_agent_name(table: str) -> str:
+    """Return the name of the agent that materializes a table."""
     return f"{table}-follow"
 
 
-def _says_keys(channel: Any) -> bool:
+def _declares_key_type(channel: Any) -> bool:
     return channel.key_type is not None or channel.key_serializer is not None
 
 
-def _check_keys(table: StoredTable, channel: Any) -> None:
-    if not _says_keys(channel) and table.key_type is None:
+def _require_declared_key_type(table: StoredTable, channel: Any) -> None:
+    if not _declares_key_type(channel) and table.key_type is None:
         raise ConfigError(
             f"Table {table.name} follows {channel}, but neither declares a key type. The keys "
             "would be bytes, so lookups with a string would never match. No records were "
@@ -90,32 +94,32 @@ def _check_keys(table: StoredTable, channel: Any) -> None:
         )
 
 
-def _codecs(table: StoredTable, channel: Any) -> Codecs:
+def _resolve_source_topic_codecs(table: StoredTable, channel: Any) -> TopicCodecs:
     """Return the codecs of a topic; the table's types apply where the topic declares none."""
-    codecs: Codecs = channel.codecs
-    if not _says_keys(channel):
+    codecs: TopicCodecs = channel.codecs
+    if not _declares_key_type(channel):
         schema = copy(channel.schema)
         schema.update(key_type=table.key_type)
-        codecs = codecs_of(table.app, schema, str(channel))
-    declared = declared_values(table.name, table.value_type)
+        codecs = build_topic_codecs(table.app, schema, str(channel))
+    declared = create_typed_codec(table.name, table.value_type)
     # The codec of a class converts the dicts that are assigned to it.
     if declared is None or channel.value_type is not None or has_fields(table.value_type):
         return codecs
     decode = codecs.decode_value
-    return codecs._replace(decode_value=lambda row: declared.converted(decode(row)))
+    return codecs._replace(decode_value=lambda row: declared.convert_plain_data(decode(row)))
 
 
-def _check_places(table: StoredTable, batch: RecordBatch) -> None:
-    """Check that joins will find the rows of a batch."""
+def _check_key_partitioning(table: StoredTable, batch: RecordBatch) -> None:
+    """Check that a batch's keys are in the partitions where foreign-key joins look for them."""
     count = table.partition_count
     if {*map(partition_for, batch.keys, repeat(count))} == {batch.partition}:
         return
     key = next(key for key in batch.keys if partition_for(key, count) != batch.partition)
-    raise misplaced(table, key, batch.partition)
+    raise build_misplaced_key_error(table, key, batch.partition)
 
 
-def misplaced(table: StoredTable, key: Any, number: int) -> ConfigError:
-    """Return the error for a row that a join by a foreign key would not find."""
+def build_misplaced_key_error(table: StoredTable, key: Any, number: int) -> ConfigError:
+    """Return the error for an entry that a foreign-key join would not find."""
     return ConfigError(
         f"Table {table.name}: the key {key!r:.200} is in partition {number} of the topic that the "
         "table follows, but Kafka's Java partitioner (murmur2) assigns it to a different "
@@ -126,18 +130,20 @@ def misplaced(table: StoredTable, key: Any, number: int) -> ConfigError:
     )
 
 
-def keep_latest(table: StoredTable, part: Any, batch: RecordBatch, codecs: Codecs) -> None:
+def write_latest_values(
+    table: StoredTable, part: Any, batch: RecordBatch, codecs: TopicCodecs
+) -> None:
     """Write the last value of each key; a key without a value is deleted.
 
     Raises:
-        Exception: a record has no key, or cannot be decoded or stored; its batch is to blame.
+        Exception: a record has no key, or cannot be decoded or stored; its batch fails.
     """
     keys = batch.keys
     last = dict(zip(keys, range(len(keys)), strict=True))
-    # In their order: a key may come in several forms, as JSON with and without blanks.
+    # Keep record order: one key may have several encodings, such as JSON with and without spaces.
     for index in sorted(last.values()):
         row = batch.values[index]
-        cell = part.cell(key_of(table, keys[index], codecs))
+        cell = part.cell_to_write(decode_change_key(table, keys[index], codecs))
         value = None if row is None else codecs.decode_value(row)
         if value is None:
             part.delete(cell)
@@ -145,8 +151,8 @@ def keep_latest(table: StoredTable, part: Any, batch: RecordBatch, codecs: Codec
             part.write(cell, value)
 
 
-def key_of(table: StoredTable, key: bytes | None, codecs: Codecs) -> Any:
-    """Decode the key of a change."""
+def decode_change_key(table: StoredTable, key: bytes | None, codecs: TopicCodecs) -> Any:
+    """Decode the key of a record from a materialized topic."""
     if key is None:
         raise DeserializationError(
             f"A record in the topic that table {table.name} follows has no key, so it cannot "
@@ -155,20 +161,20 @@ def key_of(table: StoredTable, key: bytes | None, codecs: Codecs) -> Any:
     return codecs.decode_key(key)
 
 
-def let_wait(agent: Any, sources: Iterable[Any], waits: TableWaits) -> None:
-    """Let the records of an agent wait for the tables that it names as ``after=``."""
+def declare_table_waits(agent: Any, sources: Iterable[Any], waits: TableWaits) -> None:
+    """Make an agent's records wait for the tables that it lists in ``after=``."""
     if not isinstance(agent.wait_s, int | float) or not agent.wait_s >= 0:
         raise ConfigError(
             f"Agent {agent.name}: wait={agent.wait_s!r} is not a valid duration. No records were "
             "processed. Pass seconds or a timedelta, or float('inf') to wait indefinitely."
         )
-    connections = connections_of(agent, sources)
+    connections = find_agent_connections(agent, sources)
     followers: dict[str, frozenset[str]] = {}
     for table in agent.after:
         if (
             not isinstance(table, FaustTable)
             or table.is_global
-            or not cast("StoredTable", table).followed
+            or not cast("StoredTable", table).materialized_topics
         ):
             raise ConfigError(
                 f"Agent {agent.name}: after= accepts only tables that follow a topic, but got "
@@ -176,8 +182,8 @@ def let_wait(agent: Any, sources: Iterable[Any], waits: TableWaits) -> None:
                 "of its partitions. No records were processed. Use app.Table(...).follow(topic). "
                 "See app/docs/joins.md."
             )
-        followed = cast("StoredTable", table).followed
-        fed = followed.intersection(connections.sends)
+        materialized = cast("StoredTable", table).materialized_topics
+        fed = materialized.intersection(connections.sends)
         if fed:
             raise ConfigError(
                 f"Agent {agent.name} waits for the table {table.name} and also sends to "
@@ -185,9 +191,9 @@ def let_wait(agent: Any, sources: Iterable[Any], waits: TableWaits) -> None:
                 "itself. No records were processed. Remove the table from after=, or send from "
                 "another agent."
             )
-        for topic in followed:
+        for topic in materialized:
             followers[topic] = followers.get(topic, frozenset()) | {
-                follower_of(cast("StoredTable", table).name)
+                materializer_agent_name(cast("StoredTable", table).name)
             }
     for topic in connections.reads:
-        waits.declare(topic, followers, agent.wait_s * 1000)
+        waits.add_wait_rule(topic, followers, agent.wait_s * 1000)

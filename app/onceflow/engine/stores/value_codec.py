@@ -1,4 +1,4 @@
-"""Encodes the values of tables as Faust does, and decodes them to what was given."""
+"""Encodes table values as Faust does, and decodes them to their original types."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from faust.exceptions import ValueDecodeError
 from faust.types import ModelT
 
 from onceflow.columns.json_parsing import read_json
-from onceflow.columns.model_decoding import Origin, has_fields
-from onceflow.engine.serde.json_codec import is_json
-from onceflow.engine.serde.key_identity import canonical
-from onceflow.engine.serde.topic_codecs import value_decoder
+from onceflow.columns.model_decoding import DataOrigin, has_fields
+from onceflow.engine.serde.json_codec import is_json_serializer
+from onceflow.engine.serde.key_identity import encode_canonical_key
+from onceflow.engine.serde.topic_codecs import build_value_decoder
 from onceflow.engine.serde.typed_codecs import dumps_value
 from onceflow.engine.serde.typed_json import (
-    has_more_than_model,
-    is_noted,
-    note_behind,
-    read_value,
-    restored,
-    write_value,
+    apply_type_hint,
+    decode_typed_value,
+    encode_typed_value,
+    has_hints_or_nested_models,
+    has_type_hint,
+    read_trailing_hint,
 )
-from onceflow.engine.stores.typed_values import declared_values
+from onceflow.engine.stores.typed_values import create_typed_codec
 
 if TYPE_CHECKING:
     from faust.tables.table import Table
 
 
 class ValueCodec:
-    """The values of a table.
+    """Encodes and decodes the values of a table.
 
     Attributes:
         annotation: the table's type as it was declared.
@@ -45,41 +45,53 @@ class ValueCodec:
         registry = table.app.serializers
         self._registry = registry
         self.annotation: Any = table.value_type
-        self.value_type, self._value_serializer = _known(table.value_type), table.value_serializer
-        self._json_values = is_json(table.value_serializer)
+        self.value_type, self._value_serializer = (
+            _faust_decodable_type(table.value_type),
+            table.value_serializer,
+        )
+        self._json_values = is_json_serializer(table.value_serializer)
         self._is_json_model = self._json_values and self.value_type not in (None, *_SCALARS)
-        self.stable = _stable_classes(self.value_type, table.value_serializer)
-        self.declared = declared_values(table.name, table.value_type) if self._json_values else None
+        self.stable = _get_round_trip_safe_classes(self.value_type, table.value_serializer)
+        self.declared = (
+            create_typed_codec(table.name, table.value_type) if self._json_values else None
+        )
         if self.declared is not None:
             self.stable = frozenset[type[Any]]()
-            self.written, self.decode_value = self.declared.written, self.declared.read
+            self.encode_with_copy, self.decode_value = (
+                self.declared.encode_with_copy,
+                self.declared.decode_value,
+            )
         elif self.value_type is None and self._json_values:
-            self.written, self.decode_value = write_value, read_value
+            self.encode_with_copy, self.decode_value = encode_typed_value, decode_typed_value
         else:
             serializer = table.value_serializer
-            self._decode = value_decoder(registry, self.value_type, serializer, Origin.STORED)
-            self.written, self.decode_value = self._typed_written, self._decode_typed
+            self._decode = build_value_decoder(
+                registry, self.value_type, serializer, DataOrigin.STORED
+            )
+            self.encode_with_copy, self.decode_value = self._encode_typed, self._decode_typed
 
     def encode_value(self, value: Any) -> bytes:
         """Encode a value as Faust does."""
-        return self.written(value)[0]
+        return self.encode_with_copy(value)[0]
 
-    def _typed_written(self, value: Any) -> tuple[bytes, Any]:
+    def _encode_typed(self, value: Any) -> tuple[bytes, Any]:
         if self._is_json_model and isinstance(value, ModelT):
-            return write_value(value, self.value_type)
+            return encode_typed_value(value, self.value_type)
         if self._is_json_model and isinstance(value, tuple):
-            return write_value(value)  # as earlier versions, which would read lists otherwise
+            return encode_typed_value(
+                value
+            )  # as earlier versions, which would read lists otherwise
         encoded = dumps_value(self._registry, self.value_type, value, self._value_serializer)
         return b"null" if encoded is None else encoded, None
 
     def _decode_typed(self, row: bytes) -> Any:
-        if self._is_json_model and has_more_than_model(row):
-            return read_value(row, self.value_type)
+        if self._is_json_model and has_hints_or_nested_models(row):
+            return decode_typed_value(row, self.value_type)
         if self._json_values and row.endswith(b"null"):
             return None
         if self.value_type is int and b"." in row:
             # Faust's decoder would cut off the fraction.
-            number = read_value(row)
+            number = decode_typed_value(row)
             if number.__class__ is float and not number.is_integer():
                 return number
         return self._decode(row)
@@ -91,31 +103,31 @@ _UNUSUAL_NUMBER = re.compile(rb"\d(?:\.0\b|e|\d{18})")
 """Matches floats that may be whole numbers, and integers that orjson reads as floats."""
 
 
-def comparable(row: bytes) -> bytes:
-    """Return bytes that are the same for equal values, without using the table's declaration.
+def canonicalize_row(row: bytes) -> bytes:
+    """Return a form of a row that is identical for equal values, whatever the declared type.
 
     The order of fields and of set members, the spelling of numbers and the names of Faust's models
     do not count. A row that is not JSON is returned unchanged.
     """
     try:
         text = _CLASS_NAME.sub(b"", row)
-        if not is_noted(row):
+        if not has_type_hint(row):
             ordered = orjson.dumps(orjson.loads(text), option=orjson.OPT_SORT_KEYS)
             if not _UNUSUAL_NUMBER.search(ordered):
                 return ordered
         value = read_json(text)
-        if (note := note_behind(row)) is not None:
-            with suppress(ValueDecodeError, LookupError):  # the note refers to a model
-                value = restored(value, note)
-        return canonical(value)
+        if (hint := read_trailing_hint(row)) is not None:
+            with suppress(ValueDecodeError, LookupError):  # the type hint refers to a model
+                value = apply_type_hint(value, hint)
+        return encode_canonical_key(value)
     except (ValueError, TypeError, RecursionError):
         return row
 
 
-def _known(value_type: Any) -> Any:
+def _faust_decodable_type(value_type: Any) -> Any:
     """Return a value type that Faust can decode; None for others, such as ``list[int]``.
 
-    Stock Faust returns values of those as they were set, until it starts again.
+    For those other types, stock Faust returns values as they were set, until it restarts.
     """
     if value_type in _SCALARS or has_fields(value_type):
         return value_type
@@ -127,11 +139,11 @@ def _known(value_type: Any) -> Any:
 _SCALARS = (int, float, Decimal, str, bytes)
 
 
-def _stable_classes(value_type: Any, serializer: Any) -> frozenset[type[Any]]:
+def _get_round_trip_safe_classes(value_type: Any, serializer: Any) -> frozenset[type[Any]]:
     """Return the classes whose values come back from the store as they were set."""
     if value_type is bytes and serializer == "raw":
         return frozenset({bytes})
-    if not is_json(serializer):
+    if not is_json_serializer(serializer):
         return frozenset()
     if value_type is None:
         return frozenset({int, float, bool, str})

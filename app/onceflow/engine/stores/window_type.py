@@ -13,7 +13,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, ClassVar, Protocol
 
 if TYPE_CHECKING:
-    from onceflow.decisions.event_time.grace_period import LateBounds
+    from onceflow.decisions.event_time.grace_period import LatenessCutoffs
     from onceflow.engine.stores.query_lookup import FoundRow
 
 
@@ -31,7 +31,7 @@ class RowFormat(Enum):
 class LatenessPolicy(Protocol):
     """The rule that determines which records are late."""
 
-    def bounds(self, clock_ms: int, /) -> LateBounds:
+    def bounds(self, watermark_ms: int, /) -> LatenessCutoffs:
         """Return the event times before which records are late at a watermark."""
         ...
 
@@ -54,7 +54,9 @@ class WindowType:
 
     @property
     def gap_ms(self) -> int:
-        """The time from the last record of a window to its end, if records determine the end."""
+        """The time from a window's last record to the window's end. It is 0 for windows with fixed
+        bounds.
+        """
         return 0
 
     @property
@@ -68,7 +70,7 @@ class WindowType:
 
     def late_before_ms(self, policy: LatenessPolicy, watermark_ms: int) -> float:
         """Return the event time before which a record is late for at least one of its windows."""
-        return policy.bounds(watermark_ms).some_before_s * 1000
+        return policy.bounds(watermark_ms).late_before_s * 1000
 
     def query_results(self, rows: Sequence[FoundRow], at_ms: int | None) -> Iterable[FoundRow]:
         """Convert the stored rows of a key into the results of an interactive query.

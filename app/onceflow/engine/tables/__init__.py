@@ -1,1 +1,1 @@
-"""What an app declares: tables, timers, joins and aggregates; and the tasks that have them."""
+"""The stateful objects that an application declares: tables, timers, joins and aggregates."""

@@ -16,34 +16,39 @@ from mode.utils.times import want_seconds
 
 from onceflow.columns.aggregate import WindowedFold
 from onceflow.columns.aggregate_rows import (
-    BEHIND,
     GRACE_KEY,
     NUMBERS_KEY,
     SIZE_KEY,
-    begins_with_time,
+    WINDOW_KEYS_END,
+    has_time_prefix,
 )
 from onceflow.columns.aggregate_spec import (
     RECORD_TIMESTAMP,
     AggregateSpec,
     ChangedWindows,
+    format_session_keys,
     key_at_start,
-    key_of_session,
 )
 from onceflow.columns.batch import RecordBatch
-from onceflow.columns.sessions import ALARM, alarm_of
+from onceflow.columns.sessions import INDEX_VALUE_PREFIX, encode_timer_index_value
 from onceflow.decisions.event_time.session_windows import SessionWindows
 from onceflow.engine.clients.components import components_of
-from onceflow.engine.clients.context import context_of
+from onceflow.engine.clients.context import get_context
 from onceflow.engine.execution.effect_admission import AGGREGATE_UPDATE, admit_effect
 from onceflow.engine.execution.engine_loop import from_any_thread
-from onceflow.engine.execution.event import current_record, kept
+from onceflow.engine.execution.event import current_record, filter_inherited_headers
 from onceflow.engine.execution.gate import gate_of
 from onceflow.engine.execution.timestamp_propagation import InheritedTime
 from onceflow.engine.output.sender import sender_of
-from onceflow.engine.stores.epoch_seal import SealedRows, produce_results
-from onceflow.engine.stores.query_lookup import Lookups
-from onceflow.engine.stores.stored_table import check_joined, late_topic
-from onceflow.engine.tables.aggregate_partition import Emit, Output, SessionPart, WindowPart
+from onceflow.engine.stores.epoch_seal import SealedRows, produce_timestamped_results
+from onceflow.engine.stores.query_lookup import LookupMixin
+from onceflow.engine.stores.stored_table import check_topic_subscribed_at_start, resolve_late_topic
+from onceflow.engine.tables.aggregate_partition import (
+    Emit,
+    FixedWindowPartition,
+    Output,
+    SessionAggregatePartition,
+)
 from onceflow.errors import (
     ColumnDecodeError,
     ConfigError,
@@ -57,7 +62,7 @@ from onceflow.state.restore import KeyLayout
 from onceflow.state.task_store import TaskStore
 
 if TYPE_CHECKING:
-    from onceflow.engine.event_time.task_watermarks import TaskClocks
+    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
     from onceflow.kafka.producer import TransactionalProducer
 
 
@@ -106,7 +111,7 @@ class Sessions:
     late: Any = None
 
 
-class WindowedAggregate(Lookups):
+class WindowedAggregate(LookupMixin):
     """A columnar windowed aggregation: count, sum, minimum, maximum or mean per key and window.
 
     Declare it with `App.windowed_aggregate`, or call this constructor for a `faust.App`. Then pass
@@ -153,7 +158,7 @@ class WindowedAggregate(Lookups):
     Internal:
         outputs: the `Output` for changes and that for final results.
         windows_closed: number of windows that the last sealed epoch deletes.
-        alike: as for tables.
+        alike: topics that are created with the aggregate's partition count.
     """
 
     layout = KeyLayout.PLAIN
@@ -175,20 +180,20 @@ class WindowedAggregate(Lookups):
             windows = Windows(windows)
         self.app = app
         self.name = name
-        self.outputs = _outputs(name, output)
+        self.outputs = _parse_outputs(name, output)
         final = self.outputs.get(Emit.FINAL)
         if isinstance(windows, Sessions) and final is not None and final.keys is key_at_start:
-            self.outputs[Emit.FINAL] = replace(final, keys=key_of_session)
-        self.spec = _spec(name, windows, key, value, aggregates)
+            self.outputs[Emit.FINAL] = replace(final, keys=format_session_keys)
+        self.spec = _build_aggregate_spec(name, windows, key, value, aggregates)
         if self.spec.grace_ms is None and (windows.late is not None or Emit.FINAL in self.outputs):
             raise ConfigError(
                 f"Aggregate {name}: late= and final results require a grace period. No records "
                 "were processed. Set grace= to the time that a window stays open for out-of-order "
                 "records, or remove these options. See app/docs/event-time.md."
             )
-        self.fed_by, self.followed = None, frozenset[str]()
-        self.late = None if windows.late is None else late_topic(app, windows.late, name)
-        self._new_part = self._parts_of(self.spec)
+        self.fed_by, self.materialized_topics = None, frozenset[str]()
+        self.late = None if windows.late is None else resolve_late_topic(app, windows.late, name)
+        self._new_part = self._partition_factory(self.spec)
         self.changelog_topic = app.topic(
             f"{app.conf.id}-{name}-changelog",
             partitions=partitions,
@@ -200,24 +205,24 @@ class WindowedAggregate(Lookups):
             internal=True,
             config={"message.timestamp.type": "LogAppendTime"},
         )
-        self.parts: dict[int, WindowPart | SessionPart] = {}
+        self.parts: dict[int, FixedWindowPartition | SessionAggregatePartition] = {}
         self.windows_closed = 0
         self._touched: set[int] = set()
         self._sealed: dict[int, SealedRows] = {}
-        self._noted: set[int] = set()
-        """The partitions whose stores have the rows of `_notes`."""
-        self._context, self._gate, self._sender = context_of(app), gate_of(app), sender_of(app)
+        self._has_metadata: set[int] = set()
+        """The partitions whose stores contain `_metadata_rows`."""
+        self._context, self._gate, self._sender = get_context(app), gate_of(app), sender_of(app)
         components_of(app)[AggregateRegistry].append(self)
         self._context.has_event_time |= self.follows_clock
 
-    def _parts_of(self, spec: AggregateSpec) -> Callable[[int, TaskStore], Any]:
-        """Return the function that makes a partition."""
+    def _partition_factory(self, spec: AggregateSpec) -> Callable[[int, TaskStore], Any]:
+        """Return the function that creates a partition."""
         if spec.gap_ms is not None:
             windows = SessionWindows(spec.gap_ms, spec.grace_ms or 0)
-            return partial(SessionPart, spec, windows, self.outputs)
-        changes = self.outputs.get(Emit.CHANGES) or Output(None, _nothing, _nothing)
+            return partial(SessionAggregatePartition, spec, windows, self.outputs)
+        changes = self.outputs.get(Emit.CHANGES) or Output(None, _no_records, _no_records)
         fold = WindowedFold(spec, output_keys=changes.keys, output_values=changes.values)
-        return partial(WindowPart, fold, self.outputs)
+        return partial(FixedWindowPartition, fold, self.outputs)
 
     @from_any_thread
     def update(self, batch: RecordBatch) -> None:
@@ -249,20 +254,20 @@ class WindowedAggregate(Lookups):
                 "count (partitions=n) and a new name; it then starts empty."
             )
         if self.follows_clock:
-            check_joined(self._context, self.name, batch.topic)
+            check_topic_subscribed_at_start(self._context, self.name, batch.topic)
         part = self.parts[batch.partition]
         try:
             late = part.update(batch)
-        except ColumnDecodeError:  # before anything of the batch was taken
+        except ColumnDecodeError:  # raised before any record of the batch was added
             record.has_effects = not was_untouched
             raise
         self._touched.add(batch.partition)
         if late:
-            self._set_aside(batch, late, part)
+            self._divert_late_records(batch, late, part)
 
-    def _set_aside(self, batch: RecordBatch, late: list[int], part: Any) -> None:
-        """Count late records, and send them to the late topic as they are."""
-        self._context.count_late(self.name, len(late))
+    def _divert_late_records(self, batch: RecordBatch, late: list[int], part: Any) -> None:
+        """Count late records and send them unchanged to the late topic."""
+        self._context.count_late_records(self.name, len(late))
         if self.late is None:
             return
         send = self._sender.send
@@ -274,16 +279,16 @@ class WindowedAggregate(Lookups):
                 batch.keys[index],
                 batch.values[index],
                 timestamp=InheritedTime(at_ms / 1000) if at_ms >= 0 else None,
-                headers=[*kept(own), *part.late_headers(at_ms)],
+                headers=[*filter_inherited_headers(own), *part.build_late_headers(at_ms)],
             )
 
     @property
     def follows_clock(self) -> bool:
-        """Whether windows close by the clock of their task."""
+        """Whether windows close by their task's watermark."""
         return self.spec.grace_ms is not None
 
     def closes_windows(self) -> bool:
-        """Return whether somebody receives final results."""
+        """Return whether the aggregate has an output for final results."""
         return Emit.FINAL in self.outputs
 
     def sends_results_to(self, topics: Container[str]) -> bool:
@@ -292,44 +297,53 @@ class WindowedAggregate(Lookups):
 
     @property
     def partition_count(self) -> int:
-        return self._sender.declarations.partitions(self.changelog_topic_name)
+        return self._sender.topic_creator.planned_partition_count(self.changelog_topic_name)
 
     @property
     def changelog_topic_name(self) -> str:
         return cast("str", self.changelog_topic.get_topic_name())
 
     def open_part(self, number: int, store: TaskStore) -> None:
-        """Begin to serve a partition."""
-        first, last = store.first_key(self.name), store.last_key(self.name, BEHIND)
-        found = {key: store.get(self.name, key) for key in self._notes}
-        notes = {key: note for key, note in found.items() if note is not None}
-        if first is not None and last is not None and first < BEHIND:
-            # Earlier versions did not look, so that one of them may be a table's.
-            is_own = begins_with_time(first) or begins_with_time(last)
-            self._check_stored(store.get(self.name, first) or b"", notes, is_own=is_own)
-        if notes == self._notes:
-            self._noted.add(number)
+        """Open a partition, after checking that its stored state is compatible."""
+        first, last = store.first_key(self.name), store.last_key(self.name, WINDOW_KEYS_END)
+        found = {key: store.get(self.name, key) for key in self._metadata_rows}
+        metadata = {key: row for key, row in found.items() if row is not None}
+        if first is not None and last is not None and first < WINDOW_KEYS_END:
+            # Earlier versions did not check this, so one of these rows may belong to a table.
+            is_own = has_time_prefix(first) or has_time_prefix(last)
+            self._check_stored_state(store.get(self.name, first) or b"", metadata, is_own=is_own)
+        if metadata == self._metadata_rows:
+            self._has_metadata.add(number)
         part = self.parts[number] = self._new_part(number, store)
-        part.keeps_expired = self._context.is_settling
+        part.keeps_expired = self._context.is_rescale_moving_state
 
     @cached_property
-    def _notes(self) -> dict[bytes, bytes]:
-        """Rows with the numbers and the length of the windows, which their own rows do not show."""
+    def _metadata_rows(self) -> dict[bytes, bytes]:
+        """The metadata rows that store the aggregated fields and the window size. The data rows do
+        not contain this information.
+        """
         numbers = ",".join(("count", *self.spec.numbers)).encode()
         return {NUMBERS_KEY: numbers, SIZE_KEY: b"windows of %d ms" % self.spec.size_ms}
 
-    def _check_stored(self, row: bytes, notes: Mapping[bytes, bytes], *, is_own: bool) -> None:
-        """Refuse rows that another aggregate or table of this name has stored."""
-        others = [key for key, note in notes.items() if note != self._notes[key]]
-        is_session = row.startswith(ALARM)
+    def _check_stored_state(
+        self, row: bytes, metadata: Mapping[bytes, bytes], *, is_own: bool
+    ) -> None:
+        """Raise `ConfigError` if a different aggregate or table of this name wrote the rows."""
+        others = [
+            key for key, stored_row in metadata.items() if stored_row != self._metadata_rows[key]
+        ]
+        is_session = row.startswith(INDEX_VALUE_PREFIX)
         if not is_own:
             why = "it belongs to a table"
         elif is_session != (self.spec.gap_ms is not None):
             why = "session windows and fixed-size windows are not interchangeable"
-        elif is_session and row not in {ALARM, alarm_of(self.spec.numbers)}:
+        elif is_session and row not in {
+            INDEX_VALUE_PREFIX,
+            encode_timer_index_value(self.spec.numbers),
+        }:
             why = f"the values of a stored {row.decode()} would be read as different fields"
         elif others and not is_session:
-            stored, needed = notes[others[0]].decode(), self._notes[others[0]].decode()
+            stored, needed = metadata[others[0]].decode(), self._metadata_rows[others[0]].decode()
             why = f"it has {stored}, but this version of the application needs {needed}"
         else:
             return
@@ -341,7 +355,7 @@ class WindowedAggregate(Lookups):
 
     def close_part(self, number: int) -> None:
         """Stop serving a partition."""
-        self._noted.discard(number)
+        self._has_metadata.discard(number)
         part = self.parts.pop(number, None)
         if part is not None:
             part.close()
@@ -351,11 +365,13 @@ class WindowedAggregate(Lookups):
         is_waiting = self.follows_clock and any(p.expiry.backlog for p in self.parts.values())
         return bool(self._touched) or is_waiting
 
-    async def emit(self, transaction: TransactionalProducer, clocks: TaskClocks) -> Counter[str]:
-        """Fold the epoch, close windows, and produce the records of the outputs.
+    async def emit(
+        self, transaction: TransactionalProducer, clocks: TaskWatermarks
+    ) -> Counter[str]:
+        """Aggregate the epoch's records, close windows, and produce the output records.
 
         Returns:
-            how many records were produced, by topic.
+            The number of records produced, by topic.
 
         Raises:
             SerializationError: a sum does not fit into its row.
@@ -363,11 +379,11 @@ class WindowedAggregate(Lookups):
         produced: Counter[str] = Counter()
         self.windows_closed = 0
         for number in sorted(self.parts if self.follows_clock else self._touched):
-            part, clock_ms = self.parts[number], clocks.reached_ms(self, number)
+            part, watermark_ms = self.parts[number], clocks.pending_watermark_ms(self, number)
             try:
-                emitted = part.emitted(clock_ms)
+                emitted = part.collect_results(watermark_ms)
             except ProcessingError as error:
-                # As if the changelog refused the row, so that the same search finds the record.
+                # Report it like a rejected changelog record, so the same search finds the culprit.
                 refused = SerializationError(f"produce to {self.changelog_topic_name}: {error}")
                 refused.is_lasting = True
                 raise refused from error
@@ -375,12 +391,14 @@ class WindowedAggregate(Lookups):
             if self.follows_clock and part.expiry.backlog:
                 clocks.tasks[TaskId(self.partition_count, number)].has_due_left = True
             self._sealed[number] = emitted.rows
-            if emitted.closed and clock_ms is not None:
-                part.grace.closed(clock_ms)
+            if emitted.closed and watermark_ms is not None:
+                part.grace.record_closed(watermark_ms)
             for emit, (keys, values, times_ms) in emitted.records.items():
                 if keys:
                     topic, rules = self.outputs[emit].topic_name, self._sender.timestamps
-                    await produce_results(transaction, rules, topic, None, keys, values, times_ms)
+                    await produce_timestamped_results(
+                        transaction, rules, topic, None, keys, values, times_ms
+                    )
                     produced[topic] += len(keys)
         return produced
 
@@ -390,23 +408,23 @@ class WindowedAggregate(Lookups):
                 if len(rows):
                     self.parts[number].grace.add_to(rows, GRACE_KEY)
         changed = {number: rows for number, rows in self._sealed.items() if len(rows)}
-        if self.spec.gap_ms is None:  # the alarms of sessions have the numbers
-            for number in changed.keys() - self._noted:
-                for key, note in self._notes.items():
-                    changed[number].add(key, key, note)
+        if self.spec.gap_ms is None:  # sessions store the fields in their timer index entries
+            for number in changed.keys() - self._has_metadata:
+                for key, row in self._metadata_rows.items():
+                    changed[number].add(key, key, row)
         return changed
 
     def settle(self) -> None:
         """Mark the epoch's changes as committed."""
         for part in self.parts.values():
-            part.settle()
-        self._noted.update(number for number, rows in self._sealed.items() if len(rows))
+            part.on_commit()
+        self._has_metadata.update(number for number, rows in self._sealed.items() if len(rows))
         self._touched.clear()
         self._sealed.clear()
 
     def drop(self) -> None:
         for part in self.parts.values():
-            part.drop()
+            part.on_abort()
         self._touched.clear()
         self._sealed.clear()
 
@@ -415,11 +433,11 @@ class AggregateRegistry(list[WindowedAggregate]):
     """The aggregates of one application; each adds itself when it is declared."""
 
 
-def _ms(seconds: Any) -> int:
+def _to_ms(seconds: Any) -> int:
     return round(want_seconds(seconds) * 1000)
 
 
-def _spec(
+def _build_aggregate_spec(
     name: str,
     windows: Windows | Sessions,
     key: str | None,
@@ -427,25 +445,27 @@ def _spec(
     aggregates: tuple[str, ...],
 ) -> AggregateSpec:
     if isinstance(windows, Sessions):
-        gap_ms, grace_ms = _ms(windows.gap), _ms(windows.grace)
+        gap_ms, grace_ms = _to_ms(windows.gap), _to_ms(windows.grace)
         return AggregateSpec(name, key, value, aggregates, 0, 0, grace_ms=grace_ms, gap_ms=gap_ms)
-    size_ms = _ms(windows.size)
+    size_ms = _to_ms(windows.size)
     return AggregateSpec(
         name,
         key,
         value,
         aggregates,
         size_ms,
-        size_ms if windows.step is None else _ms(windows.step),
+        size_ms if windows.step is None else _to_ms(windows.step),
         windows.timestamp,
-        None if windows.expires is None else _ms(windows.expires),
-        None if windows.grace is None else _ms(windows.grace),
+        None if windows.expires is None else _to_ms(windows.expires),
+        None if windows.grace is None else _to_ms(windows.grace),
     )
 
 
-def _outputs(name: str, given: Any) -> dict[Emit, Output]:
-    """Return the output for changes and that for final results."""
-    listed = [] if given is None else list(given) if isinstance(given, list | tuple) else [given]
+def _parse_outputs(name: str, output: Any) -> dict[Emit, Output]:
+    """Return an aggregate's outputs by emit mode."""
+    listed = (
+        [] if output is None else list(output) if isinstance(output, list | tuple) else [output]
+    )
     found = [each if isinstance(each, Output) else Output(each) for each in listed]
     try:
         outputs = {Emit(each.emit): each for each in found}
@@ -462,7 +482,7 @@ def _outputs(name: str, given: Any) -> dict[Emit, Output]:
     return outputs
 
 
-def _nothing(windows: ChangedWindows) -> list[bytes]:
-    """Make no records, because nobody receives them."""
+def _no_records(windows: ChangedWindows) -> list[bytes]:
+    """Return no records, for an aggregate without an output for changes."""
     del windows
     return []

@@ -1,4 +1,4 @@
-"""One partition of a columnar aggregate over its store: windows of a fixed length, or sessions.
+"""One partition of a columnar aggregate, with fixed-length windows or session windows.
 
 `columns.aggregate` and `columns.sessions` do the arithmetic.
 """
@@ -10,15 +10,36 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.columns.aggregate_rows import BEHIND, GRACE_KEY, window_prefix, window_start_ms
-from onceflow.columns.aggregate_spec import AggregateSpec, ChangedWindows, json_object, key_at_start
+from onceflow.columns.aggregate_rows import (
+    GRACE_KEY,
+    WINDOW_KEYS_END,
+    decode_window_start_ms,
+    encode_window_key_prefix,
+)
+from onceflow.columns.aggregate_spec import (
+    AggregateSpec,
+    ChangedWindows,
+    json_object,
+    key_at_start,
+)
 from onceflow.columns.batch import RecordBatch
-from onceflow.columns.grouping import Panes, earlier
-from onceflow.columns.sessions import ROWS_FROM, Session, SessionFold, columns_of, split_alarm
-from onceflow.decisions.event_time.bounded_run import Dues
-from onceflow.decisions.event_time.grace_period import Closed, late_headers
+from onceflow.columns.grouping import PaneLayout, find_records_before
+from onceflow.columns.sessions import (
+    SESSION_KEY_PREFIX,
+    ColumnarSessionAggregator,
+    SessionAggregate,
+    extract_key_from_timer_index,
+    sessions_to_columns,
+)
+from onceflow.decisions.event_time.bounded_run import DueTimeRange
+from onceflow.decisions.event_time.grace_period import ClosedWindowBounds, build_late_headers
 from onceflow.engine.stores.epoch_seal import SealedRows
-from onceflow.engine.stores.expiry import ByClock, ExpiredRows, Expiry, StoredGrace
+from onceflow.engine.stores.expiry import (
+    ClosedWindowsRecord,
+    ExpiredRows,
+    ExpiringPartition,
+    ExpiryScanner,
+)
 from onceflow.state.task_store import TaskStore
 
 if TYPE_CHECKING:
@@ -27,12 +48,12 @@ if TYPE_CHECKING:
 
 
 class Emit(StrEnum):
-    """When a window is sent."""
+    """When a window's result is emitted."""
 
     CHANGES = "changes"
-    """Once per commit that changed it."""
+    """Emit the result once per commit that changed the window."""
     FINAL = "final"
-    """Once, when it closes for good."""
+    """Emit the result once, when the window closes permanently."""
 
 
 @dataclass(frozen=True)
@@ -61,16 +82,16 @@ class Output:
         return cast("str", self.topic.get_topic_name())
 
 
-class Emitted(NamedTuple):
-    """What an epoch gives of one partition."""
+class AggregateEpochResults(NamedTuple):
+    """The changed rows, closed window count and output records of one partition in an epoch."""
 
     rows: SealedRows
     closed: int
     records: dict[Emit, tuple[Sequence[bytes], Sequence[bytes | None], Sequence[int] | None]]
 
 
-class AggregatePart(ByClock):
-    """One partition."""
+class AggregatePartition(ExpiringPartition):
+    """The base class for one partition of a columnar aggregate."""
 
     keeps_expired = False
 
@@ -86,27 +107,27 @@ class AggregatePart(ByClock):
         self.outputs = outputs
         self.number = number
         self.store = store
-        self.expiry = Expiry(store, name)
-        self.grace = StoredGrace(store, name, GRACE_KEY, grace_ms or 0)
+        self.expiry = ExpiryScanner(store, name)
+        self.grace = ClosedWindowsRecord(store, name, GRACE_KEY, grace_ms or 0)
 
-    def fetch(self, keys: list[bytes]) -> Sequence[bytes | None]:
+    def fetch_rows(self, keys: list[bytes]) -> Sequence[bytes | None]:
         return self.store.get_many(self.name, keys)
 
-    def settle(self) -> None:
+    def on_commit(self) -> None:
         """Mark the epoch's changes as committed."""
-        self.expiry.settle()
+        self.expiry.on_commit()
 
-    def drop(self) -> None:
-        """Go back to the last committed epoch."""
-        self.expiry.drop()
-        self.grace.drop()
+    def on_abort(self) -> None:
+        """Roll back to the last committed epoch."""
+        self.expiry.on_abort()
+        self.grace.on_abort()
 
     def close(self) -> None:
-        """Forget the keys of the partition: another worker will write it."""
+        """Drop the partition's cached keys, because another worker will own it."""
 
 
-class WindowPart(AggregatePart):
-    """One partition with windows of a fixed length.
+class FixedWindowPartition(AggregatePartition):
+    """One partition of an aggregate with fixed-length windows.
 
     Fields:
         stream_time_ms: largest event time so far; None before the first record.
@@ -119,12 +140,12 @@ class WindowPart(AggregatePart):
     ) -> None:
         super().__init__(fold.spec.name, fold.spec.grace_ms, outputs, number, store)
         self.fold = fold
-        self.closed: Closed | None = None
+        self.closed: ClosedWindowBounds | None = None
         # Event time had reached the newest stored window, at least.
-        newest = store.last_key(self.name, BEHIND)
-        self.settled_ms = None if newest is None else window_start_ms(newest)
+        newest = store.last_key(self.name, WINDOW_KEYS_END)
+        self.settled_ms = None if newest is None else decode_window_start_ms(newest)
         self.stream_time_ms = self.settled_ms
-        self._pane_ms = Panes(fold.spec.size_ms, fold.spec.step_ms).length_ms
+        self._pane_ms = PaneLayout(fold.spec.size_ms, fold.spec.step_ms).length_ms
         self._late_headers: dict[int, list[tuple[str, bytes]]] = {}
 
     @property
@@ -132,7 +153,7 @@ class WindowPart(AggregatePart):
         """The newest event time, in Unix time; None before the first record."""
         return None if self.stream_time_ms is None else self.stream_time_ms / 1000
 
-    def absent(self, start: bytes, stop: bytes) -> bool:
+    def is_range_empty(self, start: bytes, stop: bytes) -> bool:
         """Return whether the store has no row in a range of keys."""
         return next(iter(self.store.scan(self.name, start, stop)), None) is None
 
@@ -140,57 +161,59 @@ class WindowPart(AggregatePart):
 
     def update(self, batch: RecordBatch) -> list[int]:
         """Add a batch; return the indexes of records that are late for some windows."""
-        self.fold.update(self.number, batch, self.fetch, self.absent)
+        self.fold.update(self.number, batch, self.fetch_rows, self.is_range_empty)
         if self.closed is None or not len(batch):
             return []
-        return earlier(batch.timestamps, self.closed.until_ms)
+        return find_records_before(batch.timestamps, self.closed.until_ms)
 
-    def late_headers(self, at_ms: int) -> list[tuple[str, bytes]]:
-        """Return the headers that a record of that time gets for the late topic."""
+    def build_late_headers(self, at_ms: int) -> list[tuple[str, bytes]]:
+        """Return the late-topic headers for a record with this timestamp."""
         pane, closed = at_ms // self._pane_ms, self.closed
         found = self._late_headers.get(pane)
         if found is None:
-            missed = [] if closed is None else self.fold.spec.missed(at_ms, closed)
-            found = self._late_headers[pane] = late_headers(self.name, missed)
+            missed = [] if closed is None else self.fold.spec.find_missed_windows(at_ms, closed)
+            found = self._late_headers[pane] = build_late_headers(self.name, missed)
         return found
 
     # -- end of the epoch --
 
-    def emitted(self, clock_ms: int | None) -> Emitted:
-        """Fold the epoch, and delete the windows that are over at its clock."""
+    def collect_results(self, watermark_ms: int | None) -> AggregateEpochResults:
+        """Aggregate the epoch's records, delete the closed windows, and return the results."""
         latest_ms = self.fold.latest_ms(self.number)
-        folded = self.fold.changed(self.number)
+        folded = self.fold.collect_changes(self.number)
         rows = SealedRows()
         rows.store_keys = rows.changelog_keys = folded.store_keys
         rows.values = cast("list[bytes | None]", folded.rows)
-        closed = self._close(rows, latest_ms, clock_ms)
-        emitted = Emitted(rows, len(closed), {})
+        closed = self._close_windows(rows, latest_ms, watermark_ms)
+        emitted = AggregateEpochResults(rows, len(closed), {})
         emitted.records[Emit.CHANGES] = folded.output_keys, folded.output_values, None
         final = self.outputs.get(Emit.FINAL)
         if final is not None and closed:
-            emitted.records[Emit.FINAL] = self.fold.results(closed, final.keys, final.values)
+            emitted.records[Emit.FINAL] = self.fold.build_results(closed, final.keys, final.values)
         return emitted
 
-    def _close(
-        self, rows: SealedRows, latest_ms: int | None, clock_ms: int | None
+    def _close_windows(
+        self, rows: SealedRows, latest_ms: int | None, watermark_ms: int | None
     ) -> dict[bytes, bytes]:
-        """Delete the windows that are over, and return their rows by store key."""
+        """Delete the closed or expired windows, and return their rows by store key."""
         if latest_ms is not None:
             seen_ms = self.stream_time_ms
             self.stream_time_ms = latest_ms if seen_ms is None else max(latest_ms, seen_ms)
         spec = self.fold.spec
         if spec.grace_ms is not None:
-            closed = spec.closed(clock_ms)
+            closed = spec.get_closed_window_bounds(watermark_ms)
             if closed is None:
                 return {}
-            return self._expire(rows, self.fold.gone(self.number, closed.first_open_ms))
+            return self._delete_windows_before(
+                rows, self.fold.evict_before(self.number, closed.first_open_ms)
+            )
         if latest_ms is None or self.stream_time_ms is None or self.keeps_expired:
             return {}
-        horizon = self.fold.expired(self.number, self.stream_time_ms)
-        return {} if horizon is None else self._expire(rows, horizon)
+        horizon = self.fold.expire_windows(self.number, self.stream_time_ms)
+        return {} if horizon is None else self._delete_windows_before(rows, horizon)
 
-    def _expire(self, rows: SealedRows, horizon: bytes) -> dict[bytes, bytes]:
-        """Delete windows before ``horizon`` with an epoch's rows; return their rows by store key.
+    def _delete_windows_before(self, rows: SealedRows, horizon: bytes) -> dict[bytes, bytes]:
+        """Add deletes of the windows before ``horizon`` to ``rows``; return the deleted rows.
 
         Also drops the epoch's own writes there, so that each late record finds its window empty.
         """
@@ -199,7 +222,7 @@ class WindowPart(AggregatePart):
         if late:
             pairs = zip(rows.store_keys, rows.values, strict=True)
             rows.values = [None if key in late else row for key, row in pairs]
-        stored = self.expiry.oldest(horizon)
+        stored = self.expiry.scan_expired(horizon)
         expired = ExpiredRows()
         expired.keys = [key for key, _ in stored if key not in late]
         expired.stop = stored[-1][0] + b"\x00" if stored else b""
@@ -207,49 +230,53 @@ class WindowPart(AggregatePart):
             expired.add_to(rows, bytes)
         return dict(stored) | cast("dict[bytes, bytes]", late)
 
-    # -- by the clock, for windows that close for good --
+    # -- watermarks, for windows that close permanently --
 
-    def judge_by(self, clock_ms: int | None) -> None:
-        self.closed = self.fold.spec.closed(self.grace.judging_ms(clock_ms))
-        self.fold.judge_by(self.number, self.closed)
+    def set_watermark(self, watermark_ms: int | None) -> None:
+        self.closed = self.fold.spec.get_closed_window_bounds(
+            self.grace.lateness_watermark_ms(watermark_ms)
+        )
+        self.fold.set_closed_windows(self.number, self.closed)
         self._late_headers.clear()
 
-    def horizon(self, clock_ms: int | None) -> bytes:
-        """Return the store key before which all windows are closed at a clock."""
-        closed = self.fold.spec.closed(clock_ms)
-        return b"" if closed is None else window_prefix(closed.first_open_ms)
+    def horizon_key(self, watermark_ms: int | None) -> bytes:
+        """Return the store key below which all windows are closed at a watermark."""
+        closed = self.fold.spec.get_closed_window_bounds(watermark_ms)
+        return b"" if closed is None else encode_window_key_prefix(closed.first_open_ms)
 
-    def waits_since(self, moment_ms: int) -> bool:
+    def has_pending_rows(self, timestamp_ms: int) -> bool:
         first = self.store.first_key(self.name)
-        return first is not None and window_start_ms(first) <= moment_ms
+        return first is not None and decode_window_start_ms(first) <= timestamp_ms
 
-    def dues(self, moment_ms: int) -> Dues | None:
-        """Return when the first and last window begun by then are due; None if there are none."""
+    def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
+        """Return the due time range of the windows that start by ``timestamp_ms``, or None."""
         first = self.store.first_key(self.name)
-        last = self.store.last_key(self.name, window_prefix(moment_ms + 1))
+        last = self.store.last_key(self.name, encode_window_key_prefix(timestamp_ms + 1))
         if first is None or last is None:
             return None
-        return Dues(*(self.fold.spec.due_ms(window_start_ms(key)) for key in (first, last)))
+        return DueTimeRange(
+            *(self.fold.spec.close_time_ms(decode_window_start_ms(key)) for key in (first, last))
+        )
 
-    def settle(self) -> None:
-        super().settle()
+    def on_commit(self) -> None:
+        super().on_commit()
         self.settled_ms = self.stream_time_ms
-        self.fold.committed()
+        self.fold.on_commit()
 
-    def drop(self) -> None:
-        super().drop()
+    def on_abort(self) -> None:
+        super().on_abort()
         self.stream_time_ms = self.settled_ms
         self.fold.abort()
 
     def close(self) -> None:
-        self.fold.forget(self.number)
+        self.fold.drop_partition(self.number)
 
 
-class SessionPart(AggregatePart):
-    """One partition with sessions."""
+class SessionAggregatePartition(AggregatePartition):
+    """One partition of an aggregate with session windows."""
 
     event_time_s = None
-    """Not known: rows are found by their keys."""
+    """Always None: session rows are ordered by key, so the newest event time is unknown."""
 
     def __init__(
         self,
@@ -262,7 +289,7 @@ class SessionPart(AggregatePart):
         super().__init__(spec.name, windows.grace_ms, outputs, number, store)
         self._spec = spec
         self._windows = windows
-        self._fold = SessionFold(spec, windows, self.fetch)
+        self._fold = ColumnarSessionAggregator(spec, windows, self.fetch_rows)
 
     # -- records --
 
@@ -270,73 +297,83 @@ class SessionPart(AggregatePart):
         """Add a batch; return the indexes of late records."""
         return self._fold.update(batch) if len(batch) else []
 
-    def late_headers(self, at_ms: int) -> list[tuple[str, bytes]]:
-        """Return the headers that a record of that time gets for the late topic."""
+    def build_late_headers(self, at_ms: int) -> list[tuple[str, bytes]]:
+        """Return the late-topic headers for a record with this timestamp."""
         own = at_ms / 1000, (at_ms + self._windows.gap_ms) / 1000
-        return late_headers(self.name, [own])
+        return build_late_headers(self.name, [own])
 
     # -- end of the epoch --
 
-    def emitted(self, clock_ms: int | None) -> Emitted:
-        """Fold the epoch, and delete the sessions that are over at its clock."""
-        ringing = [split_alarm(key) for key, _ in self.expiry.oldest(self.horizon(clock_ms))]
-        changes = self._fold.changes(clock_ms, ringing)
+    def collect_results(self, watermark_ms: int | None) -> AggregateEpochResults:
+        """Aggregate the epoch's records, delete the closed sessions, and return the results."""
+        due_entries = [
+            extract_key_from_timer_index(key)
+            for key, _ in self.expiry.scan_expired(self.horizon_key(watermark_ms))
+        ]
+        changes = self._fold.collect_changes(watermark_ms, due_entries)
         rows = SealedRows()
         rows.store_keys = rows.changelog_keys = [*changes.rows]
         rows.values = [*changes.rows.values()]
-        emitted = Emitted(rows, len(changes.ended), {})
+        emitted = AggregateEpochResults(rows, len(changes.ended), {})
         for emit, output in self.outputs.items():
             if emit is Emit.FINAL:
-                emitted.records[emit] = self._told(changes.ended, output)
+                emitted.records[emit] = self._build_output_records(changes.ended, output)
             else:
-                gone, _, _ = self._told(changes.gone, output)
-                keys, values, _ = self._told(changes.changed, output)
-                nothing: list[bytes | None] = [None] * len(gone)
-                emitted.records[emit] = [*gone, *keys], [*nothing, *values], None
+                removed_keys, _, _ = self._build_output_records(changes.removed, output)
+                keys, values, _ = self._build_output_records(changes.changed, output)
+                tombstones: list[bytes | None] = [None] * len(removed_keys)
+                emitted.records[emit] = [*removed_keys, *keys], [*tombstones, *values], None
         return emitted
 
-    def _told(
-        self, sessions: Sequence[tuple[bytes, Session]], output: Output
+    def _build_output_records(
+        self, sessions: Sequence[tuple[bytes, SessionAggregate]], output: Output
     ) -> tuple[list[bytes], list[bytes], list[int]]:
         """Return keys, values and times of the sessions' output records."""
         keys, values, times_ms = list[bytes](), list[bytes](), list[int]()
-        for columns in columns_of(sessions, self._spec):
+        for columns in sessions_to_columns(sessions, self._spec):
             keys += output.keys(columns)
             values += output.values(columns)
             times_ms += columns.ends_ms or ()
         return keys, values, times_ms
 
-    # -- by the clock --
+    # -- event time --
 
-    def judge_by(self, clock_ms: int | None) -> None:
-        """Treat records as late for sessions that are over at this clock."""
-        self._fold.judge_by(self._windows.over_ms(self.grace.judging_ms(clock_ms)))
+    def set_watermark(self, watermark_ms: int | None) -> None:
+        """Treat records as late for the sessions that are closed at this watermark."""
+        self._fold.set_close_time(
+            self._windows.closed_until_ms(self.grace.lateness_watermark_ms(watermark_ms))
+        )
 
-    def horizon(self, clock_ms: int | None) -> bytes:
-        """Return the store key before which all alarms ring at a clock."""
-        return b"" if clock_ms is None else window_prefix(clock_ms + 1)
+    def horizon_key(self, watermark_ms: int | None) -> bytes:
+        """Return the store key below which all timer index entries are due at a watermark."""
+        return b"" if watermark_ms is None else encode_window_key_prefix(watermark_ms + 1)
 
-    def _first_alarm_ms(self) -> int | None:
+    def _first_index_time_ms(self) -> int | None:
         first = self.store.first_key(self.name)
-        return None if first is None or first >= ROWS_FROM else window_start_ms(first)
+        return (
+            None if first is None or first >= SESSION_KEY_PREFIX else decode_window_start_ms(first)
+        )
 
-    def waits_since(self, moment_ms: int) -> bool:
-        alarm_ms = self._first_alarm_ms()
-        return alarm_ms is not None and alarm_ms <= moment_ms + self._windows.rest_ms
+    def has_pending_rows(self, timestamp_ms: int) -> bool:
+        index_time_ms = self._first_index_time_ms()
+        return (
+            index_time_ms is not None
+            and index_time_ms <= timestamp_ms + self._windows.close_delay_ms
+        )
 
-    def dues(self, moment_ms: int) -> Dues | None:
-        """Return the first and last alarm of records up to this moment; None if there are none."""
-        moment_ms += self._windows.rest_ms
-        first_ms = self._first_alarm_ms()
-        if first_ms is None or first_ms > moment_ms:
+    def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
+        """Return the range of due times for records up to ``timestamp_ms``, or None."""
+        timestamp_ms += self._windows.close_delay_ms
+        first_ms = self._first_index_time_ms()
+        if first_ms is None or first_ms > timestamp_ms:
             return None
-        last = self.store.last_key(self.name, window_prefix(moment_ms + 1))
-        return Dues(first_ms, first_ms if last is None else window_start_ms(last))
+        last = self.store.last_key(self.name, encode_window_key_prefix(timestamp_ms + 1))
+        return DueTimeRange(first_ms, first_ms if last is None else decode_window_start_ms(last))
 
-    def settle(self) -> None:
-        super().settle()
-        self._fold.committed()
+    def on_commit(self) -> None:
+        super().on_commit()
+        self._fold.on_commit()
 
-    def drop(self) -> None:
-        super().drop()
+    def on_abort(self) -> None:
+        super().on_abort()
         self._fold.abort()

@@ -1,7 +1,8 @@
-"""The records of a join that wait for partners: a table that each record searches, then enters.
+"""The buffer of a stream-stream join: a table that each record first searches and is then added to.
 
-Records come in runs; `join_partition` says where they wait. A record that is passed on even without
-a partner, as in an outer join, also has a timer (`timers`), which its first partner cancels.
+Records arrive in runs, and `join_buffer` defines how they are stored. A record that must be emitted
+even without a match, as in an outer join, also gets a timer (`timers`), which its first match
+cancels.
 """
 
 from __future__ import annotations
@@ -14,44 +15,53 @@ import orjson
 from faust.types import AppT
 from faust.windows import TumblingWindow
 
-from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, Side
+from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, JoinSide
 from onceflow.engine.clients.components import components_of
-from onceflow.engine.event_time.grace_window_table import set_aside
-from onceflow.engine.event_time.windowed_table import CLOSING, WindowedCodec
+from onceflow.engine.event_time.grace_window_table import divert_late_record
+from onceflow.engine.event_time.windowed_table import CLOSING_WINDOWED_KIND, WindowedCodec
 from onceflow.engine.execution.event import RecordEvent
 from onceflow.engine.intake.topic_registry import TopicRegistry
 from onceflow.engine.joins.join_buffer import (
-    DueBlocks,
-    JoinPartition,
-    Role,
-    Search,
-    is_full,
-    role_of,
+    DueJoinBlocks,
+    JoinBufferPartition,
+    JoinRole,
+    JoinSegmentSearch,
+    build_join_role,
+    is_row_full,
 )
 from onceflow.engine.stores.epoch_seal import SealedRows
 from onceflow.engine.tables.table import Table
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.observe import catalogue
-from onceflow.schemas.registered_schema import without_prefix
-from onceflow.state.join_buffer_rows import Block, Waiting, pack_block, pack_pair, unpack_block
+from onceflow.schemas.registered_schema import strip_schema_prefix
+from onceflow.state.join_buffer_rows import (
+    BufferedRecord,
+    BufferedRecordBlock,
+    pack_block,
+    pack_pair,
+    unpack_block,
+)
 
 if TYPE_CHECKING:
     from onceflow.engine.tables.timers import Timers
 
-_RECORDS_AT_ONCE: Final = 2_048
-_PAIRS_AT_ONCE: Final = 1_024
-"""Records after which the rest of the event loop may run, and pairs after which no further record
-is looked at: some 10 ms. Longer batches cost their reader less per record."""
+_RECORDS_PER_STEP: Final = 2_048
+_PAIRS_PER_STEP: Final = 1_024
+"""The number of matched pairs after which a join yields to the event loop.
+
+``_RECORDS_PER_STEP`` is the same limit for input records. Such a step takes about 10 ms. Larger
+steps cost less per record.
+"""
 
 
-class Met:
-    """Results of some records, as columns: pairs, and records without a partner.
+class StreamJoinResults:
+    """The results of a join step as columns: matched pairs and unmatched records.
 
     Fields:
-        keys: the records' own keys.
-        lefts, rights: the values of both sides; None where there is no partner.
-        times_ms: the time of the later record.
-        offsets: of the records that found a partner, or can have none.
+        keys: the record keys.
+        lefts, rights: the values of both sides; None where there is no match.
+        times_ms: the timestamp of the later record.
+        offsets: the offsets of the records that produced the results.
     """
 
     __slots__ = ("keys", "lefts", "offsets", "rights", "times_ms")
@@ -63,14 +73,14 @@ class Met:
         self.times_ms: list[int] = []
         self.offsets: list[int] = []
 
-    def sides(self, side: Side) -> tuple[list[bytes | None], list[bytes | None]]:
-        """Return the values of a side, and those of its partners."""
-        return (self.lefts, self.rights) if side is Side.LEFT else (self.rights, self.lefts)
+    def value_columns(self, side: JoinSide) -> tuple[list[bytes | None], list[bytes | None]]:
+        """Return the value column of this side, and that of the other side."""
+        return (self.lefts, self.rights) if side is JoinSide.LEFT else (self.rights, self.lefts)
 
 
-def text_of(key: bytes) -> bytes:
-    """Return a key as JSON; different bytes give different JSON."""
-    if key.isalnum():  # ASCII letters and digits, which JSON has as they are
+def encode_join_key(key: bytes) -> bytes:
+    """Encode a key as JSON. Different bytes always give different JSON."""
+    if key.isalnum():  # ASCII letters and digits, which need no escaping in JSON
         return b'"%b"' % key
     try:
         return orjson.dumps(key.decode())
@@ -79,21 +89,21 @@ def text_of(key: bytes) -> bytes:
 
 
 class JoinTable(Table):
-    """The records of a join that wait for partners.
+    """The table that buffers the records of a stream-stream join.
 
     Args:
         app: the application.
-        interval: which times belong together.
-        sides: per topic the sides that its records are on.
-        alone: timers of records that have no partner yet; None for an inner join.
-        kind: which records are passed on without a partner.
-        options: of a table.
+        interval: the time range within which records match.
+        sides: per topic, the sides that its records are on.
+        unmatched_timers: the timers of records that have no match yet; None for an inner join.
+        kind: the join type.
+        options: further table options.
 
     Fields:
-        sides: as they were given.
-        former_timers: makes the timers that an inner join has in place of ``alone`` if it was of
-            another kind before. Records that find a partner now are not passed on alone when the
-            join has its former kind again.
+        sides: as passed.
+        former_timers: creates the timers that an inner join uses in place of ``unmatched_timers``
+            if it previously had another type. Records that find a match now are then not emitted as
+            unmatched if the join returns to that type.
     """
 
     former_timers: Callable[[], Timers]
@@ -102,8 +112,8 @@ class JoinTable(Table):
         self,
         app: AppT,
         interval: JoinInterval,
-        sides: Mapping[str, Collection[Side]],
-        alone: Timers | None,
+        sides: Mapping[str, Collection[JoinSide]],
+        unmatched_timers: Timers | None,
         kind: JoinKind,
         **options: Any,
     ) -> None:
@@ -112,162 +122,206 @@ class JoinTable(Table):
         self.split_keys = None  # Each partition has its own records of a key.
         self.sides = {topic: [*played] for topic, played in sides.items()}
         self.fed_by = frozenset(sides)
-        if alone is not None:
-            alone.fed_by, alone.alone_in = self.fed_by, self
-        part = partial(JoinPartition, self.sides, interval)
+        if unmatched_timers is not None:
+            unmatched_timers.fed_by, unmatched_timers.unmatched_join = self.fed_by, self
+        part = partial(JoinBufferPartition, self.sides, interval)
         codec = partial(WindowedCodec, encode=pack_block, decode=unpack_block)
-        self.become(CLOSING._replace(part=part, codec=codec, grace=interval, due=DueBlocks))
+        self.set_kind(
+            CLOSING_WINDOWED_KIND._replace(
+                part=part, codec=codec, grace=interval, due=DueJoinBlocks
+            )
+        )
         self._roles = {
-            topic: tuple([role_of(side, kind, interval) for side in played])
+            topic: tuple([build_join_role(side, kind, interval) for side in played])
             for topic, played in sides.items()
         }
-        self.alone = alone
-        naming = components_of(app)[TopicRegistry].naming
-        self._named = {topic for topic, each in naming.items() if each.keys is not None}
-        self._count = 0
+        self.unmatched_timers = unmatched_timers
+        naming = components_of(app)[TopicRegistry].schema_topics
+        self._registry_keyed_topics = {
+            topic for topic, each in naming.items() if each.keys is not None
+        }
+        self._pair_count = 0
 
-    def meet(self, event: RecordEvent, stop: int) -> tuple[int, Met]:
-        """Look for the partners of records, and let the records wait for later ones.
+    def join_records(self, event: RecordEvent, stop: int) -> tuple[int, StreamJoinResults]:
+        """Match records against the buffer, and then buffer them for later matches.
 
-        A late record takes no part, and is set aside. A record without a value is ignored.
+        A late record is diverted instead. A tombstone is ignored.
 
         Returns:
-            The index behind the last record that was looked at, and the results of all.
+            The index after the last record processed, and the results.
 
         Raises:
             StaleAttempt, TopologyError: as for writes to a table.
         """
-        part = cast("JoinPartition", self.part_for_write())
-        run, index, met = event.batch.run, event.index, Met()
-        stop = min(stop, index + _RECORDS_AT_ONCE)
-        for other in (*_without_part(run, index, stop, part.late.some_before_s), stop):
+        part = cast("JoinBufferPartition", self.part_for_write())
+        run, index, results = event.batch.run, event.index, StreamJoinResults()
+        stop = min(stop, index + _RECORDS_PER_STEP)
+        for other in (*_find_unmatchable_records(run, index, stop, part.late.late_before_s), stop):
             if index < other:
-                index = self._meet(part, run, index, other, met)
-            if index == stop or len(met.keys) >= _PAIRS_AT_ONCE:
+                index = self._join_record_range(part, run, index, other, results)
+            if index == stop or len(results.keys) >= _PAIRS_PER_STEP:
                 break
-            self._pass_by(part, event, index, met)
+            self._handle_unmatchable_record(part, event, index, results)
             index += 1
-        return index, met
+        return index, results
 
-    def _pass_by(self, part: JoinPartition, event: RecordEvent, index: int, met: Met) -> None:
-        """Handle a record that can have no partner."""
+    def _handle_unmatchable_record(
+        self, part: JoinBufferPartition, event: RecordEvent, index: int, results: StreamJoinResults
+    ) -> None:
+        """Handle a record that cannot match: a tombstone, a late record, or one without a key."""
         run = event.batch.run
         value, at_ms, roles = run.values[index], run.event_times[index], self._roles[run.topic]
         if value is None:
             return
-        if at_ms / 1000 < part.late.some_before_s:
+        if at_ms / 1000 < part.late.late_before_s:
             missed = [((at_ms + r.first_ms) / 1000, (at_ms + r.last_ms) / 1000) for r in roles]
             late = RecordEvent(event.channel, event.batch, index, None)
-            set_aside(self, part, late, missed)
+            divert_late_record(self, part, late, missed)
             return
         # The record has no key. As in SQL, that equals no other key.
         for role in roles:
-            if role.is_kept:
-                own, partners = met.sides(role.side)
+            if role.emits_unmatched:
+                own, matches = results.value_columns(role.side)
                 own.append(value)
-                partners.append(None)
-                met.keys.append(None)
-                met.times_ms.append(at_ms)
-                met.offsets.append(run.offsets[index])
+                matches.append(None)
+                results.keys.append(None)
+                results.times_ms.append(at_ms)
+                results.offsets.append(run.offsets[index])
 
-    def _meet(self, part: JoinPartition, run: Run, start: int, stop: int, met: Met) -> int:
-        """Look for partners until there are many; return the index behind the last record."""
+    def _join_record_range(
+        self,
+        part: JoinBufferPartition,
+        run: RecordRun,
+        start: int,
+        stop: int,
+        results: StreamJoinResults,
+    ) -> int:
+        """Join a range of records up to the pair limit, and return the next index to process."""
         roles, index = self._roles[run.topic], start
         keys = cast("list[bytes]", run.keys[start:stop])
-        if run.topic in self._named:
-            keys = [without_prefix(key) for key in keys]
-        texts = [text_of(key) for key in keys]
-        reaches = part.reaches(roles, run.event_times[start:stop])
-        part.read_for(reaches, texts)
-        for reach, count in reaches:
-            there = texts[index - start : index - start + count]
-            index = self._meet_on(reach.searches, run, index, there, met)
-            if len(met.keys) >= _PAIRS_AT_ONCE:
+        if run.topic in self._registry_keyed_topics:
+            keys = [strip_schema_prefix(key) for key in keys]
+        texts = [encode_join_key(key) for key in keys]
+        plans = part.plan_lookups(roles, run.event_times[start:stop])
+        part.prefetch_rows(plans, texts)
+        for plan, count in plans:
+            plan_keys = texts[index - start : index - start + count]
+            index = self._join_in_segments(plan.searches, run, index, plan_keys, results)
+            if len(results.keys) >= _PAIRS_PER_STEP:
                 break
         values = cast("list[bytes]", run.values[start:index])
-        part.entered(index - start, (sum(map(len, values)) + index - start) * len(roles))
+        part.account_for_buffered_records(
+            index - start, (sum(map(len, values)) + index - start) * len(roles)
+        )
         return index
 
-    def _meet_on(
-        self, searches: tuple[Search, ...], run: Run, index: int, texts: list[bytes], met: Met
+    def _join_in_segments(
+        self,
+        searches: tuple[JoinSegmentSearch, ...],
+        run: RecordRun,
+        index: int,
+        texts: list[bytes],
+        results: StreamJoinResults,
     ) -> int:
-        """Look for the partners of records that have the same shelves."""
-        # Records of a topic that is joined with itself also meet those before them in the run.
+        """Join consecutive records that use the same time segments."""
+        # In a self-join, each record must also match the earlier records of the same run.
         step = len(texts) if len(searches) == 1 else 1
         for start in range(0, len(texts), step):
-            some = texts[start : start + step]
-            alone = [self._search(search, run, index, some, met) for search in searches]
-            stop = index + len(alone[0])
-            for search, names in zip(searches, alone, strict=True):
+            step_keys = texts[start : start + step]
+            timer_names = [
+                self._find_matches(search, run, index, step_keys, results) for search in searches
+            ]
+            stop = index + len(timer_names[0])
+            for search, names in zip(searches, timer_names, strict=True):
                 waiting = zip(
                     run.event_times[index:stop], names, run.values[index:stop], strict=True
                 )
-                search.own.enter(some, cast("Iterable[Waiting]", waiting))
+                search.own.buffer_records(step_keys, cast("Iterable[BufferedRecord]", waiting))
             index = stop
-            if len(met.keys) >= _PAIRS_AT_ONCE:
+            if len(results.keys) >= _PAIRS_PER_STEP:
                 break
         return index
 
-    def _search(
-        self, search: Search, run: Run, index: int, texts: list[bytes], met: Met
+    def _find_matches(
+        self,
+        search: JoinSegmentSearch,
+        run: RecordRun,
+        index: int,
+        texts: list[bytes],
+        results: StreamJoinResults,
     ) -> list[str]:
-        """Add the pairs of records with those that wait, until there are many.
+        """Add the matches of records among the buffered ones, until the pair limit is reached.
 
         Returns:
-            For each record that was looked at, the timer that passes it on alone; or nothing.
+            For each record processed, the name of the timer that emits it unmatched, or "".
         """
         role, _, others = search
         names: list[str] = []
-        found = zip(*[map(shelf.rows.get, texts) for shelf in others], strict=True)
+        found = zip(*[map(segment.rows.get, texts) for segment in others], strict=True)
         for blocks in found:
-            at, before = index + len(names), len(met.keys)
-            for shelf, block in zip(others, blocks, strict=True):
+            at, before = index + len(names), len(results.keys)
+            for segment, block in zip(others, blocks, strict=True):
                 if block is not None:
-                    rows = shelf.rows_of(texts[len(names)]) if is_full(block) else (block,)
-                    self._pair(role, rows, run, at, met)
-            is_alone = role.is_kept and len(met.keys) == before
-            names.append(self._come_later(role, run, at) if is_alone else "")
-            if len(met.keys) >= _PAIRS_AT_ONCE:
+                    rows = segment.get_rows(texts[len(names)]) if is_row_full(block) else (block,)
+                    self._add_matched_pairs(role, rows, run, at, results)
+            is_unmatched = role.emits_unmatched and len(results.keys) == before
+            names.append(self._set_unmatched_timer(role, run, at) if is_unmatched else "")
+            if len(results.keys) >= _PAIRS_PER_STEP:
                 break
         return names
 
-    def _pair(self, role: Role, rows: Sequence[Block], run: Run, index: int, met: Met) -> None:
-        """Add the pairs of a record with those that wait in some rows."""
+    def _add_matched_pairs(
+        self,
+        role: JoinRole,
+        rows: Sequence[BufferedRecordBlock],
+        run: RecordRun,
+        index: int,
+        results: StreamJoinResults,
+    ) -> None:
+        """Add the pairs of one record with its matches in these rows."""
         value, at_ms, key = run.values[index], run.event_times[index], run.keys[index]
         first_ms, last_ms = at_ms + role.first_ms, at_ms + role.last_ms
-        (own, partners), keys, times_ms = met.sides(role.side), met.keys, met.times_ms
+        (own, matches), keys, times_ms = (
+            results.value_columns(role.side),
+            results.keys,
+            results.times_ms,
+        )
         before = len(keys)
         for block in rows:
             waiting = False
-            for partner_ms, name, partner in block:
-                if first_ms <= partner_ms <= last_ms:
+            for match_ms, name, match_value in block:
+                if first_ms <= match_ms <= last_ms:
                     own.append(value)
-                    partners.append(partner)
+                    matches.append(match_value)
                     keys.append(key)
-                    times_ms.append(max(at_ms, partner_ms))
+                    times_ms.append(max(at_ms, match_ms))
                     waiting = waiting or bool(name)
-            if waiting and self.alone is not None:
-                self._cancel(self.alone, block, first_ms, last_ms)
-        met.offsets += [run.offsets[index]] * (len(keys) - before)
-        self._count += len(keys) - before
+            if waiting and self.unmatched_timers is not None:
+                self._cancel_unmatched_timers(self.unmatched_timers, block, first_ms, last_ms)
+        results.offsets += [run.offsets[index]] * (len(keys) - before)
+        self._pair_count += len(keys) - before
 
-    def _cancel(self, alone: Timers, block: Block, first_ms: int, last_ms: int) -> None:
-        """Cancel the timers that would pass records of a row on alone."""
+    def _cancel_unmatched_timers(
+        self, timers: Timers, block: BufferedRecordBlock, first_ms: int, last_ms: int
+    ) -> None:
+        """Cancel the timers that would emit a row's newly matched records as unmatched."""
         for place, (at_ms, name, value) in enumerate(block):
             if name and first_ms <= at_ms <= last_ms:
-                alone.cancel(name)
+                timers.cancel(name)
                 # The row in the store may keep the name: a cancelled timer does not fire.
                 block[place] = (at_ms, "", value)
 
-    def _come_later(self, role: Role, run: Run, index: int) -> str:
-        """Set a timer that passes a record on alone when no partner can come; return its name."""
+    def _set_unmatched_timer(self, role: JoinRole, run: RecordRun, index: int) -> str:
+        """Set a timer that emits a record as unmatched once no match can arrive. Return the timer's
+        name.
+        """
         name = f"{role.side}/{run.topic}/{run.offsets[index]}"
         at_ms = run.event_times[index]
         reach_ms = max(at_ms, at_ms + role.last_ms)
         value = run.values[index]
-        pair = pack_pair(value, None) if role.side is Side.LEFT else pack_pair(None, value)
+        pair = pack_pair(value, None) if role.side is JoinSide.LEFT else pack_pair(None, value)
         content = pack_pair(run.keys[index], pair)
-        cast("Timers", self.alone).set_new(name, reach_ms + 1, content)
+        cast("Timers", self.unmatched_timers).set_new(name, reach_ms + 1, content)
         return name
 
     def seal(self) -> dict[int, SealedRows]:
@@ -281,17 +335,19 @@ class JoinTable(Table):
     def settle(self) -> None:
         """Mark the epoch's changes as committed, and count its pairs."""
         super().settle()
-        if self._count:
-            self.context.metrics.update(catalogue.PAIRS_JOINED, self._count, self.name)
-            self._count = 0
+        if self._pair_count:
+            self.context.metrics.update(catalogue.PAIRS_JOINED, self._pair_count, self.name)
+            self._pair_count = 0
 
     def drop(self) -> None:
         super().drop()
-        self._count = 0
+        self._pair_count = 0
 
 
-def _without_part(run: Run, start: int, stop: int, late_before_s: float) -> list[int]:
-    """Return the indexes of the records that can have no partner."""
+def _find_unmatchable_records(
+    run: RecordRun, start: int, stop: int, late_before_s: float
+) -> list[int]:
+    """Return the indexes of tombstones, late records and records without a key."""
     keys, values, times_ms = run.keys, run.values, run.event_times
     if (
         None not in keys[start:stop]

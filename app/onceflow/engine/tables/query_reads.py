@@ -1,7 +1,7 @@
-"""Finds rows of a table in an open store, for questions from outside of agents.
+"""Reads a table's entries from an open store, for interactive queries.
 
-What a store has is committed. The rows of a key are found without a search through the others: in
-tables with windows by one step per window, because store keys begin with the window.
+A store contains only committed state. The entries of a key are found without scanning other keys.
+In windowed tables this takes one seek per window, because store keys begin with the window.
 """
 
 from __future__ import annotations
@@ -12,183 +12,230 @@ from contextlib import closing
 from itertools import islice
 from typing import Any, NamedTuple
 
-from onceflow.engine.stores.equal_key_lookup import equal_keys, equal_prefixes, is_alike, seek_in
-from onceflow.engine.tables.row_layouts import RowWish, Shape, TimedShape, Window
+from onceflow.engine.stores.equal_key_lookup import (
+    committed_key_seeker,
+    has_same_quoting,
+    iter_equal_keys,
+    iter_equal_set_prefixes,
+)
+from onceflow.engine.tables.row_layouts import (
+    RowDecoder,
+    RowFilter,
+    TimerOrSessionRowDecoder,
+    WindowBounds,
+)
 from onceflow.environment import env
 from onceflow.kafka.partitioner import partition_for
-from onceflow.limits import STATE_ROWS_LOOKED_AT_MAX, STATE_TURN_S
+from onceflow.limits import STATE_ROWS_SCANNED_MAX, STATE_TIME_SLICE_S
 from onceflow.state.restore import KeyLayout
-from onceflow.state.set_rows import after_prefix
+from onceflow.state.set_rows import set_range_end
 from onceflow.state.task_store import TaskStore
-from onceflow.state.timer_rows import page_key, unpack
+from onceflow.state.timer_rows import session_page_key, unpack_timed_row
 
-_KEYS_LOOKED_AT = 8
-"""Keys of an epoch or a store that are compared with their partition. A program writes each kind of
-key with nearly every record."""
+_KEYS_SAMPLED = 8
+"""The number of keys per epoch or store that are checked for being in the wrong partition.
 
-_ROWS_PER_LOOK = 32
-"""Rows between two looks at the clock."""
+A small sample is enough, because an application writes each kind of key with nearly every record.
+"""
+
+_ROWS_PER_TIME_CHECK = 32
+"""The number of rows read between two checks of the elapsed time."""
 
 
-class StoredCopy(NamedTuple):
+class StoredTablePartition(NamedTuple):
     """A table's partition in an open store."""
 
     store: TaskStore
     family: str
 
 
-class ShownRow(NamedTuple):
-    """A row as an answer has it."""
+class FormattedRow(NamedTuple):
+    """A table entry as it appears in a query response."""
 
     key: Any
-    window: Window | None
+    window: WindowBounds | None
     value: Any
 
 
 class RowPage(NamedTuple):
-    """Rows, and the store key at which the next ones begin; None if there are none."""
+    """A page of rows, with the store key at which the next page begins (None after the last)."""
 
-    rows: list[ShownRow]
+    rows: list[FormattedRow]
     next_key: bytes | None
 
 
 Candidates = Generator[tuple[bytes, bytes | None], None, None]
-"""Store keys and rows; None for a place that was looked at and has none."""
+"""Store keys with their rows. The row is None if the key was checked but does not exist."""
 
 
-async def read_page(
-    copy: StoredCopy, shape: Shape, wish: RowWish, start: bytes, limit: int
+async def read_page_of_rows(
+    partition: StoredTablePartition,
+    decoder: RowDecoder,
+    row_filter: RowFilter,
+    start: bytes,
+    limit: int,
 ) -> RowPage:
-    """Return the first rows that match, from a store key on. Lets the event loop work in between.
+    """Return the first matching rows from a store key on, yielding to the event loop often.
 
-    The store may be closed meanwhile; then the rows are not complete, which the caller has to see.
+    The store may be closed meanwhile; then the rows are not complete, which the caller must detect.
     """
-    rows: list[ShownRow] = []
+    rows: list[FormattedRow] = []
     turn_s = env.monotonic()
-    with closing(_candidates(copy, shape, wish, start)) as found:
-        for looked_at, (store_key, row) in enumerate(found):
-            if len(rows) >= limit or looked_at >= STATE_ROWS_LOOKED_AT_MAX:
+    with closing(_iter_candidate_rows(partition, decoder, row_filter, start)) as found:
+        for scanned, (store_key, row) in enumerate(found):
+            if len(rows) >= limit or scanned >= STATE_ROWS_SCANNED_MAX:
                 return RowPage(rows, store_key)
-            if row is not None and store_key not in shape.notes and store_key >= shape.rows_from:
-                rows += _shown(shape, wish, store_key, row)
-            if looked_at % _ROWS_PER_LOOK == 0 and env.monotonic() - turn_s > STATE_TURN_S:
+            if (
+                row is not None
+                and store_key not in decoder.metadata_keys
+                and store_key >= decoder.rows_from
+            ):
+                rows += _format_matching_rows(decoder, row_filter, store_key, row)
+            if (
+                scanned % _ROWS_PER_TIME_CHECK == 0
+                and env.monotonic() - turn_s > STATE_TIME_SLICE_S
+            ):
                 await asyncio.sleep(0)
                 turn_s = env.monotonic()
     return RowPage(rows, None)
 
 
-def read_single(
-    copy: StoredCopy, shape: Shape, forms: Iterable[bytes]
-) -> tuple[Window | None, Any] | None:
-    """Return the value of a key, by its possible forms, in a table with one per key."""
-    store, family = copy
+def read_single_value(
+    partition: StoredTablePartition, decoder: RowDecoder, forms: Iterable[bytes]
+) -> tuple[WindowBounds | None, Any] | None:
+    """Return a key's value in a single-valued table, trying each encoding of the key."""
+    store, family = partition
     for form in forms:
-        store_key = shape.own_key(form)
+        store_key = decoder.key_suffix(form)
         row = store.get(family, store_key)
-        if row is not None and (found := shape.values(shape.split(store_key), row)):
+        if row is not None and (found := decoder.decode_values(decoder.split_key(store_key), row)):
             return found[0]
     return None
 
 
-def equal_forms(copy: StoredCopy, shape: Shape, wish: RowWish, key: Any) -> Iterator[bytes]:
-    """Yield the spellings under which keys that are equal to a key have rows that may match."""
-    seek, own = seek_in(*copy), next(iter(wish.keys or ()), b"")
-    if shape.bounds_bytes is None:
+def iter_equal_key_forms(
+    partition: StoredTablePartition, decoder: RowDecoder, row_filter: RowFilter, key: Any
+) -> Iterator[bytes]:
+    """Yield the stored JSON encodings of the keys that equal ``key``. Only the windows that may
+    match the filter are searched.
+    """
+    seek, own = committed_key_seeker(*partition), next(iter(row_filter.keys or ()), b"")
+    if decoder.bounds_bytes is None:
         return
-    for bounds in _windows(copy, shape, wish, b"") if shape.bounds_bytes else [b""]:
-        head = bounds + shape.own_key(b"0")[:-1]
-        if shape.has_members:
-            found = equal_prefixes(key, bounds, seek)
+    for bounds in (
+        _iter_window_bounds(partition, decoder, row_filter, b"") if decoder.bounds_bytes else [b""]
+    ):
+        head = bounds + decoder.key_suffix(b"0")[:-1]
+        if decoder.has_members:
+            found = iter_equal_set_prefixes(key, bounds, seek)
         else:
             found = (
-                each for each in equal_keys(key, head, seek) if copy.store.get(copy.family, each)
+                each
+                for each in iter_equal_keys(key, head, seek)
+                if partition.store.get(partition.family, each)
             )
-        yield from (form for each in found if is_alike(form := each[len(head) :], own))
+        yield from (form for each in found if has_same_quoting(form := each[len(head) :], own))
 
 
-def _shown(shape: Shape, wish: RowWish, store_key: bytes, row: bytes) -> Iterator[ShownRow]:
-    key = shape.split(store_key)
-    if wish.takes(key, shape.open_ms):
-        for window, value in shape.values(key, row):
-            if wish.covers(window, shape.open_ms):
-                yield ShownRow(shape.key(key.inner), window, value)
+def _format_matching_rows(
+    decoder: RowDecoder, row_filter: RowFilter, store_key: bytes, row: bytes
+) -> Iterator[FormattedRow]:
+    key = decoder.split_key(store_key)
+    if row_filter.matches_key(key, decoder.open_ms):
+        for window, value in decoder.decode_values(key, row):
+            if row_filter.matches_window(window, decoder.open_ms):
+                yield FormattedRow(decoder.format_key(key.inner), window, value)
 
 
-def _candidates(copy: StoredCopy, shape: Shape, wish: RowWish, start: bytes) -> Candidates:
-    """Yield what may match, in the order of store keys."""
-    if wish.keys is None or shape.bounds_bytes is None:
-        yield from _scanned(copy, shape, wish, start)
+def _iter_candidate_rows(
+    partition: StoredTablePartition, decoder: RowDecoder, row_filter: RowFilter, start: bytes
+) -> Candidates:
+    """Yield the rows that may match the filter, in store key order."""
+    if row_filter.keys is None or decoder.bounds_bytes is None:
+        yield from _scan_candidate_rows(partition, decoder, row_filter, start)
         return
-    own_keys = sorted(map(shape.own_key, wish.keys))
-    if not shape.bounds_bytes:
-        yield from _of_keys(copy, shape, own_keys, start)
+    own_keys = sorted(map(decoder.key_suffix, row_filter.keys))
+    if not decoder.bounds_bytes:
+        yield from _look_up_candidate_rows(partition, decoder, own_keys, start)
         return
-    for bounds in _windows(copy, shape, wish, start):
+    for bounds in _iter_window_bounds(partition, decoder, row_filter, start):
         yield bounds, None
-        yield from _of_keys(copy, shape, [bounds + each for each in own_keys], start)
+        yield from _look_up_candidate_rows(
+            partition, decoder, [bounds + each for each in own_keys], start
+        )
 
 
-def _scanned(copy: StoredCopy, shape: Shape, wish: RowWish, start: bytes) -> Candidates:
-    store, family = copy
-    if shape.layout is not KeyLayout.PLAIN or shape.bounds_bytes or b"" in wish.prefixes:
-        yield from store.scan(family, max(start, shape.rows_from))
+def _scan_candidate_rows(
+    partition: StoredTablePartition, decoder: RowDecoder, row_filter: RowFilter, start: bytes
+) -> Candidates:
+    store, family = partition
+    if decoder.layout is not KeyLayout.PLAIN or decoder.bounds_bytes or b"" in row_filter.prefixes:
+        yield from store.scan(family, max(start, decoder.rows_from))
         return
-    for prefix in sorted(wish.prefixes):
-        yield from store.scan(family, max(start, prefix), _behind(prefix))
+    for prefix in sorted(row_filter.prefixes):
+        yield from store.scan(family, max(start, prefix), _prefix_upper_bound(prefix))
 
 
-def _of_keys(copy: StoredCopy, shape: Shape, keys: Iterable[bytes], start: bytes) -> Candidates:
-    store, family = copy
+def _look_up_candidate_rows(
+    partition: StoredTablePartition, decoder: RowDecoder, keys: Iterable[bytes], start: bytes
+) -> Candidates:
+    store, family = partition
     for key in keys:
-        if shape.has_members:
-            yield from store.scan(family, max(start, key), after_prefix(key))
+        if decoder.has_members:
+            yield from store.scan(family, max(start, key), set_range_end(key))
             continue
         row = store.get(family, key)
         if key >= start:
             yield key, row
-        if row is not None and isinstance(shape, TimedShape):
-            for page in sorted(page_key(key, last_ms) for last_ms in unpack(row).pages):
+        if row is not None and isinstance(decoder, TimerOrSessionRowDecoder):
+            for page in sorted(
+                session_page_key(key, last_ms) for last_ms in unpack_timed_row(row).pages
+            ):
                 if page >= start:
                     yield page, store.get(family, page)
 
 
-def _windows(copy: StoredCopy, shape: Shape, wish: RowWish, start: bytes) -> Iterator[bytes]:
+def _iter_window_bounds(
+    partition: StoredTablePartition, decoder: RowDecoder, row_filter: RowFilter, start: bytes
+) -> Iterator[bytes]:
     """Yield the bounds of the windows that are stored and may match."""
-    store, family = copy
-    length = shape.bounds_bytes or 0
-    behind = None
-    if wish.moment_ms is not None:
-        if shape.size_ms is not None:
-            start = max(start, shape.bounds_from(wish.moment_ms - 2 * shape.size_ms))
-        until_ms = wish.moment_ms if wish.until_ms is None else wish.until_ms
-        behind = shape.bounds_from(until_ms + 1)
+    store, family = partition
+    length = decoder.bounds_bytes or 0
+    stop = None
+    if row_filter.timestamp_ms is not None:
+        if decoder.size_ms is not None:
+            start = max(start, decoder.bounds_prefix(row_filter.timestamp_ms - 2 * decoder.size_ms))
+        until_ms = row_filter.timestamp_ms if row_filter.until_ms is None else row_filter.until_ms
+        stop = decoder.bounds_prefix(until_ms + 1)
     at: bytes | None = start[:length]
     while at is not None:
         found = store.first_key(family, at)
-        if found is None or (behind is not None and found >= behind):
+        if found is None or (stop is not None and found >= stop):
             return
         yield found[:length]
-        at = _behind(found[:length])
+        at = _prefix_upper_bound(found[:length])
 
 
-def _behind(prefix: bytes) -> bytes | None:
-    """Return the first key behind all that begin with a prefix; None if there is none."""
-    kept = prefix.rstrip(b"\xff")
-    return kept[:-1] + bytes([kept[-1] + 1]) if kept else None
+def _prefix_upper_bound(prefix: bytes) -> bytes | None:
+    """Return the first key after all keys with this prefix, or None if there is none."""
+    stripped = prefix.rstrip(b"\xff")
+    return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None
 
 
-def is_scattered(shape: Shape, store_keys: Iterable[bytes], number: int, count: int) -> bool:
-    """Return whether one of the first store keys lies elsewhere than its key puts a record.
+def has_keys_in_wrong_partition(
+    decoder: RowDecoder, store_keys: Iterable[bytes], number: int, count: int
+) -> bool:
+    """Return whether any sampled key is outside the partition that it hashes to.
 
-    An earlier program may have left rows of another kind, whose keys are too short to be taken
-    apart.
+    Keys that are too short to parse are skipped: an earlier application version may have left rows
+    of another kind.
     """
-    if shape.bounds_bytes is None:
+    if decoder.bounds_bytes is None:
         return False  # Joins have the keys of their records.
-    for store_key in islice(store_keys, _KEYS_LOOKED_AT):
-        is_row = len(store_key) > shape.bounds_bytes and store_key >= shape.rows_from
-        if not is_row or store_key in shape.notes:
+    for store_key in islice(store_keys, _KEYS_SAMPLED):
+        is_row = len(store_key) > decoder.bounds_bytes and store_key >= decoder.rows_from
+        if not is_row or store_key in decoder.metadata_keys:
             continue
-        if partition_for(shape.record_key(shape.split(store_key).inner), count) != number:
+        if partition_for(decoder.record_key(decoder.split_key(store_key).inner), count) != number:
             return True
     return False

@@ -1,10 +1,10 @@
-"""Decodes the rows of all kinds of tables, and says where the rows of a key lie in a store.
+"""Decodes the rows of every kind of table, and locates a key's rows in a store.
 
-No code of the application decodes anything unless a `TableShape.decode` says so: a pickled value is
-shown as bytes. JSON is shown as JSON, other bytes as text, or as hexadecimal digits if they are not
-UTF-8.
+Application code is never run for decoding unless `TableRowDecoder.decode` is set: a pickled
+value is shown as bytes. JSON is shown as JSON, other bytes as text, or as hexadecimal digits if
+they are not UTF-8.
 
-A key that somebody types is text. It is compared with stored bytes in every form that it may have
+A key entered by a user is a string. It is compared with stored bytes in every form that it may have
 there: as a JSON string, as a JSON value, and as raw text.
 """
 
@@ -24,16 +24,16 @@ from onceflow.columns.aggregate_rows import (
     NUMBERS_KEY,
     SIZE_KEY,
     START_BYTES,
-    RowCodec,
-    window_prefix,
-    window_start_ms,
+    WindowRowCodec,
+    decode_window_start_ms,
+    encode_window_key_prefix,
 )
 from onceflow.columns.aggregate_spec import AggregateSpec
-from onceflow.columns.json_parsing import plain_json, read_json, text_or_digits
-from onceflow.decisions.event_time.versioned_values import Head
-from onceflow.decisions.joins.stream_join import JoinInterval, Side
-from onceflow.engine.serde.json_codec import is_json, write_json
-from onceflow.engine.serde.typed_json import is_noted, read_value
+from onceflow.columns.json_parsing import bytes_to_json_value, encode_plain_json, read_json
+from onceflow.decisions.event_time.versioned_values import VersionTreeHead
+from onceflow.decisions.joins.stream_join import JoinInterval, JoinSide
+from onceflow.engine.serde.json_codec import is_json_serializer, write_json
+from onceflow.engine.serde.typed_json import decode_typed_value, has_type_hint
 from onceflow.engine.stores.window_type import RowFormat
 from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.timers import Timers
@@ -45,56 +45,56 @@ from onceflow.state.keys import (
     GRACE_KEY,
     SIDES_KEY,
     encode_seconds,
-    record_key,
     split_window_key,
+    to_record_key,
 )
 from onceflow.state.restore import KeyLayout
-from onceflow.state.set_rows import bare, set_prefix, shown, split_row
-from onceflow.state.timer_rows import ROWS_FROM, unpack, without_page
+from onceflow.state.set_rows import quote_raw_bytes, set_prefix, split_member_key, unquote_raw_bytes
+from onceflow.state.timer_rows import ROWS_FROM, to_main_row_key, unpack_timed_row
 
 SET_LAYOUTS = {KeyLayout.SETS: False, KeyLayout.WINDOWED_SETS: True}
-"""Key layouts of set tables, and whether they have windows."""
+"""Maps each key layout of set tables to whether it is windowed."""
 
 _WINDOWED = (KeyLayout.WINDOWED, KeyLayout.WINDOWED_SETS)
 
 
-_NESTED_SURELY = 100
-"""JSON with at most so many levels can be written wherever it could be read."""
+_SAFE_DEPTH = 100
+"""The JSON nesting depth up to which a decoded value can safely be encoded again."""
 
 _FOREVER_MS = 253_402_300_799_000
-"""The end of the year 9999, as the end of the time of present values."""
+"""The end of the year 9999. It is shown as the end time of a version that is still current."""
 
 
-class Window(NamedTuple):
+class WindowBounds(NamedTuple):
     """Start and end of a window in milliseconds since 1970, as in the keys of the changelog."""
 
     start_ms: int
     end_ms: int
 
 
-_ALL_TIME = Window(0, 1 << 62)
-"""The window of a key whose row contains the windows."""
+_ALL_TIME = WindowBounds(0, 1 << 62)
+"""A placeholder window for keys whose actual windows are stored in the row's value."""
 
 
-class RowKey(NamedTuple):
+class RowKeyParts(NamedTuple):
     """Parts of a row's key: the bytes of the key, its window, and the member of a set."""
 
     inner: bytes
-    window: Window | None = None
+    window: WindowBounds | None = None
     member: bytes | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class TableShape:
+class TableRowDecoder:
     """Decoder for the rows of a table.
 
     Attributes:
         layout: layout of the store keys.
         json_keys, json_values: whether keys and values are JSON.
-        open_ms: distance from a window's end back to its last moment. It is negative by default,
+        open_ms: distance from a window's end back to its last timestamp. It is negative by default,
             because Faust writes an earlier end: ``[10.0,19.9]`` contains all times before 20.
         size_ms: length of the longest window; None if it is not known.
-        decode: decodes encoded values and members; None shows them as `plain` does.
+        decode: decodes encoded values and members; None shows them as `decode_for_display` does.
     """
 
     layout: KeyLayout
@@ -108,9 +108,9 @@ class TableShape:
 
     @property
     def bounds_bytes(self) -> int | None:
-        """Length of what stands before a key in store keys and differs by window.
+        """The length of the window prefix of store keys.
 
-        None if the rows of a key can only be found by looking at all of them.
+        None if a key's rows can be found only by a full scan.
         """
         return BOUNDS_BYTES if self.layout in _WINDOWED else 0
 
@@ -123,57 +123,64 @@ class TableShape:
     def is_single(self) -> bool:
         return self.layout is KeyLayout.PLAIN
 
-    def own_key(self, form: bytes) -> bytes:
-        """Return what stands in a store key for a key, behind the bounds of windows."""
-        return set_prefix(shown(form)) if self.has_members else form
+    def key_suffix(self, form: bytes) -> bytes:
+        """Return the part of a store key that follows the window bounds, for an encoded key."""
+        return set_prefix(quote_raw_bytes(form)) if self.has_members else form
 
-    def bounds_from(self, start_ms: int) -> bytes:
-        """Return the first bounds of windows that start at a time or later."""
+    def bounds_prefix(self, start_ms: int) -> bytes:
+        """Return the lowest store key prefix of windows that start at or after ``start_ms``."""
         return encode_seconds(start_ms / 1000)
 
     @property
-    def notes(self) -> tuple[bytes, ...]:
-        """The store keys of rows that are not the table's own."""
+    def metadata_keys(self) -> tuple[bytes, ...]:
+        """The store keys of metadata rows."""
         return (GRACE_KEY, SIDES_KEY) if self.layout is KeyLayout.WINDOWED else ()
 
-    def split(self, store_key: bytes) -> RowKey:
+    def split_key(self, store_key: bytes) -> RowKeyParts:
         if self.layout is KeyLayout.PLAIN:
-            return RowKey(store_key)
+            return RowKeyParts(store_key)
         if self.layout is KeyLayout.WINDOWED:
-            return RowKey(split_window_key(store_key).inner, _window(store_key))
+            return RowKeyParts(split_window_key(store_key).inner, _parse_window(store_key))
         windowed = SET_LAYOUTS[self.layout]
-        bounds, inner, member = split_row(store_key, windowed=windowed)
-        return RowKey(inner, _window(bounds) if windowed else None, member)
+        bounds, inner, member = split_member_key(store_key, windowed=windowed)
+        return RowKeyParts(inner, _parse_window(bounds) if windowed else None, member)
 
-    def key(self, inner: bytes) -> Any:
-        """Return a key in a form that JSON has."""
+    def format_key(self, inner: bytes) -> Any:
+        """Return a key as a JSON-serializable value."""
         is_inside = self.layout is not KeyLayout.PLAIN
-        return plain(bare(inner) if is_inside else inner, is_json=self.json_keys)
+        return decode_for_display(
+            unquote_raw_bytes(inner) if is_inside else inner, is_json=self.json_keys
+        )
 
     def record_key(self, inner: bytes) -> bytes:
-        """Return a key as the records have it that chose the row's partition."""
-        found = inner if self.layout is KeyLayout.PLAIN else bare(inner)
-        return record_key(inner) if found is inner else found
+        """Return the record key that determined the row's partition."""
+        found = inner if self.layout is KeyLayout.PLAIN else unquote_raw_bytes(inner)
+        return to_record_key(inner) if found is inner else found
 
-    def values(self, key: RowKey, row: bytes) -> list[tuple[Window | None, Any]]:
-        """Return the values in a row as JSON can have them, each with its window.
+    def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
+        """Return a row's values in JSON-serializable form, each with its window.
 
         The value of a row in a set table is the member.
         """
         if key.member is None:
-            return [(key.window, self.value(row))]
-        return [(key.window, self.value(key.member if self.decode else bare(key.member)))]
+            return [(key.window, self.decode_value(row))]
+        return [
+            (
+                key.window,
+                self.decode_value(key.member if self.decode else unquote_raw_bytes(key.member)),
+            )
+        ]
 
-    def value(self, raw: bytes | None) -> Any:
-        """Return a value, by default in a form that JSON has."""
+    def decode_value(self, raw: bytes | None) -> Any:
+        """Decode a value, by default into a JSON-serializable form."""
         if self.decode is not None and raw is not None:
             return self.decode(raw)
-        return plain(raw, is_json=self.json_values)
+        return decode_for_display(raw, is_json=self.json_values)
 
 
 @dataclass(frozen=True, slots=True)
-class TimedShape(TableShape):
-    """Decoder for the rows of timers and sessions, each of which has windows of its own.
+class TimerOrSessionRowDecoder(TableRowDecoder):
+    """Decodes timer and session rows, which store their windows in the row's value.
 
     Attributes:
         gap_ms: how long after its last record a session ends.
@@ -184,88 +191,93 @@ class TimedShape(TableShape):
     rows_from: ClassVar[bytes] = ROWS_FROM
     bounds_bytes: ClassVar[int] = 0  # pyright: ignore[reportIncompatibleMethodOverride]
 
-    def own_key(self, form: bytes) -> bytes:
+    def key_suffix(self, form: bytes) -> bytes:
         """Return the store key of a key's first row."""
         return ROWS_FROM + form
 
-    def split(self, store_key: bytes) -> RowKey:
-        return RowKey(split_window_key(without_page(store_key)).inner, _ALL_TIME)
+    def split_key(self, store_key: bytes) -> RowKeyParts:
+        return RowKeyParts(split_window_key(to_main_row_key(store_key)).inner, _ALL_TIME)
 
-    def values(self, key: RowKey, row: bytes) -> list[tuple[Window | None, Any]]:
+    def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
         """Return windows and values; a timer's window ends when the timer is due."""
         del key
         return [
-            (Window(first_ms, last_ms + self.gap_ms), self.value(raw))
-            for first_ms, last_ms, raw in unpack(row).spans
+            (WindowBounds(first_ms, last_ms + self.gap_ms), self.decode_value(raw))
+            for first_ms, last_ms, raw in unpack_timed_row(row).spans
         ]
 
 
 @dataclass(frozen=True, slots=True)
-class WaitingShape(TableShape):
-    """Decoder for the records that wait in a join, each with the times of possible partners."""
+class JoinBufferDecoder(TableRowDecoder):
+    """Decodes the buffered records of a join, each with the time range of its possible matches."""
 
     open_ms: int = 0
     interval: JoinInterval = field(kw_only=True)
     bounds_bytes: ClassVar[None] = None  # pyright: ignore[reportIncompatibleMethodOverride]
 
-    def split(self, store_key: bytes) -> RowKey:
+    def split_key(self, store_key: bytes) -> RowKeyParts:
         _, text, *_ = orjson.loads(split_window_key(store_key).inner)
         key = text.encode() if isinstance(text, str) else bytes.fromhex(text["hex"])
-        return RowKey(key, _ALL_TIME, store_key)
+        return RowKeyParts(key, _ALL_TIME, store_key)
 
-    def key(self, inner: bytes) -> Any:
-        """Return the key of a record in a form that JSON has."""
-        return plain(inner, is_json=True)
+    def format_key(self, inner: bytes) -> Any:
+        """Return a record key as a JSON-serializable value."""
+        return decode_for_display(inner, is_json=True)
 
-    def values(self, key: RowKey, row: bytes) -> list[tuple[Window | None, Any]]:
+    def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
         """Return windows and values, each with its side of the join."""
-        side = Side(orjson.loads(split_window_key(key.member or b"").inner)[0])
-        first_ms, last_ms = self.interval.around(side)
+        side = JoinSide(orjson.loads(split_window_key(key.member or b"").inner)[0])
+        first_ms, last_ms = self.interval.match_range_ms(side)
         return [
-            (Window(at_ms + first_ms, at_ms + last_ms), {side.value: plain(value, is_json=True)})
+            (
+                WindowBounds(at_ms + first_ms, at_ms + last_ms),
+                {side.value: decode_for_display(value, is_json=True)},
+            )
             for at_ms, _, value in unpack_block(row)
         ]
 
 
 @dataclass(frozen=True, slots=True)
-class VersionedShape(TableShape):
-    """Decoder for the rows of tables with a history, each of which has several versions."""
+class VersionedRowDecoder(TableRowDecoder):
+    """Decodes the rows of versioned tables. Each row may hold several versions."""
 
     open_ms: int = 1
     is_single: ClassVar[bool] = True  # pyright: ignore[reportIncompatibleMethodOverride]
     bounds_bytes: ClassVar[int] = 0  # pyright: ignore[reportIncompatibleMethodOverride]
 
-    def own_key(self, form: bytes) -> bytes:
-        """Return the store key of the row that leads to all others, and has the present value."""
+    def key_suffix(self, form: bytes) -> bytes:
+        """Return the store key of a key's head row, which holds its current value."""
         return versioned_rows.HEADS_FROM + form
 
-    def split(self, store_key: bytes) -> RowKey:
-        """Take a store key apart; the bounds in it tell the rows of a key apart."""
+    def split_key(self, store_key: bytes) -> RowKeyParts:
+        """Split a store key into its parts. The window bounds in the store key distinguish the rows
+        of one table key.
+        """
         bounds, inner = store_key[:BOUNDS_BYTES], split_window_key(store_key).inner
-        return RowKey(inner, _ALL_TIME, bounds)
+        return RowKeyParts(inner, _ALL_TIME, bounds)
 
-    def values(self, key: RowKey, row: bytes) -> list[tuple[Window | None, Any]]:
+    def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
         """Return the values, and the time for which each was valid."""
         del key
-        content = versioned_rows.unpack(row)
-        if isinstance(content, Head):
+        content = versioned_rows.unpack_version_row(row)
+        if isinstance(content, VersionTreeHead):
             versions = [(_FOREVER_MS, content.latest)]
         else:
             versions = [*zip(content.ends_ms, content.versions, strict=False)]
         return [
-            (Window(since_ms, end_ms), self.value(raw))
+            (WindowBounds(since_ms, end_ms), self.decode_value(raw))
             for end_ms, (since_ms, raw) in versions
             if raw is not None
         ]
 
 
 @dataclass(frozen=True, slots=True)
-class AggregateShape:
+class AggregateRowDecoder:
     """Decoder for the rows of a columnar windowed aggregate."""
 
     spec: AggregateSpec
     layout: KeyLayout = KeyLayout.PLAIN
-    notes: tuple[bytes, ...] = (GRACE_KEY_OF_AGGREGATE, NUMBERS_KEY, SIZE_KEY)
+    metadata_keys: tuple[bytes, ...] = (GRACE_KEY_OF_AGGREGATE, NUMBERS_KEY, SIZE_KEY)
     rows_from: ClassVar[bytes] = b""
     open_ms: ClassVar[int] = 1
     bounds_bytes: ClassVar[int] = START_BYTES
@@ -276,37 +288,39 @@ class AggregateShape:
     def size_ms(self) -> int | None:
         return self.spec.size_ms
 
-    def own_key(self, form: bytes) -> bytes:
-        """Return what stands in a store key for a key, behind the start of its window."""
+    def key_suffix(self, form: bytes) -> bytes:
+        """Return the part of a store key that follows the window start, for an encoded key."""
         return self.rows_from + form
 
-    def bounds_from(self, start_ms: int) -> bytes:
-        """Return the first bounds of windows that start at a time or later."""
-        return self.rows_from + window_prefix(start_ms)
+    def bounds_prefix(self, start_ms: int) -> bytes:
+        """Return the lowest store key prefix of windows that start at or after ``start_ms``."""
+        return self.rows_from + encode_window_key_prefix(start_ms)
 
-    def split(self, store_key: bytes) -> RowKey:
-        start_ms = window_start_ms(store_key)
-        window = Window(start_ms, start_ms + self.spec.size_ms)
-        return RowKey(store_key[START_BYTES:], window)
+    def split_key(self, store_key: bytes) -> RowKeyParts:
+        start_ms = decode_window_start_ms(store_key)
+        window = WindowBounds(start_ms, start_ms + self.spec.size_ms)
+        return RowKeyParts(store_key[START_BYTES:], window)
 
-    def key(self, inner: bytes) -> Any:
-        """Return a key in a form that JSON has."""
-        return plain(inner, is_json=False)
+    def format_key(self, inner: bytes) -> Any:
+        """Return a key as a JSON-serializable value."""
+        return decode_for_display(inner, is_json=False)
 
     def record_key(self, inner: bytes) -> bytes:
-        """Return a key as the records have it, which is the same."""
+        """Return the record key, which is the stored key itself."""
         return inner
 
-    def values(self, key: RowKey, row: bytes) -> list[tuple[Window | None, Any]]:
+    def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
         """Return the aggregates by name, with their window.
 
         Raises:
             TaskCorrupted: the row was written with different aggregates.
         """
-        _, count, numbers = RowCodec(self.spec.numbers).unpack_row(row)
-        return [(key.window, self.named(count, numbers))]
+        _, count, numbers = WindowRowCodec(self.spec.numbers).unpack_row(row)
+        return [(key.window, self.aggregates_by_name(count, numbers))]
 
-    def named(self, count: int, numbers: Iterable[int | float]) -> dict[str, int | float | None]:
+    def aggregates_by_name(
+        self, count: int, numbers: Iterable[int | float]
+    ) -> dict[str, int | float | None]:
         known: dict[str, int | float] = dict(zip(self.spec.numbers, numbers, strict=True))
         known["count"] = count
         if "sum" in known and count:
@@ -315,159 +329,169 @@ class AggregateShape:
 
 
 @dataclass(frozen=True, slots=True)
-class SessionsShape(AggregateShape):
-    """Decoder for the rows of a columnar aggregate with sessions: a key has several."""
+class SessionAggregateDecoder(AggregateRowDecoder):
+    """Decodes the rows of a session aggregate. Each row may hold several sessions."""
 
-    rows_from: ClassVar[bytes] = sessions.ROWS_FROM
+    rows_from: ClassVar[bytes] = sessions.SESSION_KEY_PREFIX
     open_ms: ClassVar[int] = 0
     bounds_bytes: ClassVar[int] = 0
 
-    def split(self, store_key: bytes) -> RowKey:
-        return RowKey(store_key[len(self.rows_from) :], _ALL_TIME)
+    def split_key(self, store_key: bytes) -> RowKeyParts:
+        return RowKeyParts(store_key[len(self.rows_from) :], _ALL_TIME)
 
-    def values(self, key: RowKey, row: bytes) -> list[tuple[Window | None, Any]]:
+    def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
         del key
         gap_ms = self.spec.gap_ms or 0
-        _, found = sessions.SessionRows(self.spec.numbers).unpack(row)
+        _, found = sessions.SessionRowCodec(self.spec.numbers).unpack(row)
         return [
-            (Window(each.first_ms, each.last_ms + gap_ms), self.named(each.records, each.numbers))
+            (
+                WindowBounds(each.first_ms, each.last_ms + gap_ms),
+                self.aggregates_by_name(each.records, each.numbers),
+            )
             for each in found
         ]
 
 
-Shape = TableShape | AggregateShape
+RowDecoder = TableRowDecoder | AggregateRowDecoder
 
 
-def show_encoded(shape: Shape) -> Shape:
+def with_hex_values(decoder: RowDecoder) -> RowDecoder:
     """Return a decoder that leaves the application's values encoded, as hexadecimal digits.
 
-    It is the same one if the values are not encoded by the application's types.
+    Decoders of aggregates and join buffers are returned unchanged, since they do not use the
+    application's types.
     """
-    is_own = isinstance(shape, AggregateShape | WaitingShape)
-    return shape if is_own else replace(shape, decode=bytes.hex)
+    is_own = isinstance(decoder, AggregateRowDecoder | JoinBufferDecoder)
+    return decoder if is_own else replace(decoder, decode=bytes.hex)
 
 
 @dataclass(frozen=True, slots=True)
-class RowWish:
+class RowFilter:
     """Filters for rows; by default every row matches.
 
     Attributes:
-        keys: allowed bytes of the key; None: any.
-        prefixes: allowed first bytes of the key.
-        moment_ms: time that the window of the row must contain.
-        until_ms: the window may also begin later, up to this time; None: it may not.
+        keys: the allowed encoded keys; None allows any key.
+        prefixes: the allowed prefixes of the encoded key.
+        timestamp_ms: time that the window of the row must contain.
+        until_ms: if set, windows that begin later also match, up to this time.
     """
 
     keys: frozenset[bytes] | None = None
     prefixes: tuple[bytes, ...] = (b"",)
-    moment_ms: int | None = None
+    timestamp_ms: int | None = None
     until_ms: int | None = None
 
-    def takes(self, key: RowKey, open_ms: int = 0) -> bool:
-        """Return whether a row matches; ``open_ms`` is that of its shape."""
+    def matches_key(self, key: RowKeyParts, open_ms: int = 0) -> bool:
+        """Return whether a row's key matches. ``open_ms`` comes from the row's decoder."""
         if self.keys is not None and key.inner not in self.keys:
             return False
-        return key.inner.startswith(self.prefixes) and self.covers(key.window, open_ms)
+        return key.inner.startswith(self.prefixes) and self.matches_window(key.window, open_ms)
 
-    def covers(self, window: Window | None, open_ms: int = 0) -> bool:
-        """Return whether a window matches; ``open_ms`` is that of its shape."""
-        if self.moment_ms is None:
+    def matches_window(self, window: WindowBounds | None, open_ms: int = 0) -> bool:
+        """Return whether a window matches. ``open_ms`` comes from the row's decoder."""
+        if self.timestamp_ms is None:
             return True
-        until_ms = self.moment_ms if self.until_ms is None else self.until_ms
+        until_ms = self.timestamp_ms if self.until_ms is None else self.until_ms
         return (
             window is not None
             and window.start_ms <= until_ms
-            and self.moment_ms <= window.end_ms - open_ms
+            and self.timestamp_ms <= window.end_ms - open_ms
         )
 
 
-def forms_of_key(text: str) -> Iterator[bytes]:
+def iter_key_encodings(text: str) -> Iterator[bytes]:
     """Yield all forms that the key ``text`` may have in a changelog, the usual one first."""
-    yield plain_json(text)
+    yield encode_plain_json(text)
     raw = text.encode(errors="surrogateescape")  # it need not be UTF-8
     yield raw
     yield orjson.dumps(str(raw))
     with suppress(ValueError, RecursionError):
-        yield plain_json(read_json(text))
+        yield encode_plain_json(read_json(text))
 
 
-def forms_of_prefix(text: str) -> tuple[bytes, ...]:
-    """Return all forms in which a key that begins with ``text`` may begin in a changelog."""
+def prefix_encodings(text: str) -> tuple[bytes, ...]:
+    """Return all changelog encodings of the key prefix ``text``."""
     raw = text.encode(errors="surrogateescape")  # it need not be UTF-8
-    return raw, plain_json(text)[:-1], orjson.dumps(str(raw)[:-1])[:-1]
+    return raw, encode_plain_json(text)[:-1], orjson.dumps(str(raw)[:-1])[:-1]
 
 
-def plain(raw: bytes | None, *, is_json: bool) -> Any:
+def decode_for_display(raw: bytes | None, *, is_json: bool) -> Any:
     """Decode bytes as JSON or text, or else return ``{"hex": digits}``; None stays None.
 
-    Numbers that JSON does not have become text, such as ``"NaN"``, and so does JSON that is nested
-    too deeply for Python to read or write.
+    Numbers that JSON cannot represent become strings, such as ``"NaN"``, and so does JSON that is
+    nested too deeply for Python to read or write.
     """
     if raw is None:
         return None
     if is_json:
-        if b"null" in raw and is_noted(raw):
-            raw = _with_numbers(raw)
+        if b"null" in raw and has_type_hint(raw):
+            raw = _restore_special_floats(raw)
         try:
             value = read_json(raw, str)
-            if raw.count(b"[") + raw.count(b"{") > _NESTED_SURELY:
-                _check_depth(value)
+            if raw.count(b"[") + raw.count(b"{") > _SAFE_DEPTH:
+                _check_nesting_depth(value)
         except (ValueError, RecursionError):
             pass  # It is shown as text.
         else:
             return value
-    return text_or_digits(raw)
+    return bytes_to_json_value(raw)
 
 
-def _with_numbers(row: bytes) -> bytes:
-    """Return a table's row with the numbers that have null there, and a note behind it."""
+def _restore_special_floats(row: bytes) -> bytes:
+    """Return a row in which NaN and infinities, stored as null with a type hint, are restored."""
     try:
-        return write_json(read_value(row))
+        return write_json(decode_typed_value(row))
     except (DecodeError, ValueError, TypeError):
         return row
 
 
-def _check_depth(value: Any) -> None:
-    """Raise RecursionError unless a value can be written from a hundred calls further down."""
-    for _ in range(_NESTED_SURELY):
+def _check_nesting_depth(value: Any) -> None:
+    """Raise `RecursionError` unless a value can be encoded with 100 more levels of nesting."""
+    for _ in range(_SAFE_DEPTH):
         value = [value]
-    plain_json(value)
+    encode_plain_json(value)
 
 
-def order_of(key: RowKey) -> tuple[bytes, Window, bytes]:
+def row_sort_key(key: RowKeyParts) -> tuple[bytes, WindowBounds, bytes]:
     """Return the sort key of a row: key, window, member."""
-    return key.inner, key.window or Window(0, 0), key.member or b""
+    return key.inner, key.window or WindowBounds(0, 0), key.member or b""
 
 
-def _window(store_key: bytes) -> Window:
+def _parse_window(store_key: bytes) -> WindowBounds:
     parts = split_window_key(store_key)
-    return Window(round(parts.start_s * 1000), round(parts.end_s * 1000))
+    return WindowBounds(round(parts.start_s * 1000), round(parts.end_s * 1000))
 
 
-def shape_of(source: Any) -> Shape:
+def create_row_decoder(source: Any) -> RowDecoder:
     """Return the decoder for the rows of a table or an aggregate."""
     if isinstance(source, WindowedAggregate):
         is_session = source.spec.gap_ms is not None
-        return SessionsShape(source.spec) if is_session else AggregateShape(source.spec)
-    of_json = is_json(source.key_serializer), is_json(source.value_serializer)
+        return (
+            SessionAggregateDecoder(source.spec) if is_session else AggregateRowDecoder(source.spec)
+        )
+    of_json = is_json_serializer(source.key_serializer), is_json_serializer(source.value_serializer)
     if isinstance(source, Timers):
-        return TimedShape(source.layout, *of_json)
+        return TimerOrSessionRowDecoder(source.layout, *of_json)
     if isinstance(source, VersionedTable):
-        return VersionedShape(source.layout, *of_json)
+        return VersionedRowDecoder(source.layout, *of_json)
     if isinstance(source.grace, JoinInterval):
-        return WaitingShape(source.layout, *of_json, interval=source.grace)
+        return JoinBufferDecoder(source.layout, *of_json, interval=source.grace)
     size_ms = None if source.windows is None else int(source.windows.size_s * 1000)
     window_type = source.kind.window_type
-    shape = TableShape(source.layout, *of_json, size_ms=size_ms)
-    return with_row_format(shape, window_type.row_format, window_type.gap_ms)
+    decoder = TableRowDecoder(source.layout, *of_json, size_ms=size_ms)
+    return adapt_decoder_to_row_format(decoder, window_type.row_format, window_type.gap_ms)
 
 
-def with_row_format(shape: TableShape, row_format: RowFormat, gap_ms: int = 0) -> TableShape:
+def adapt_decoder_to_row_format(
+    decoder: TableRowDecoder, row_format: RowFormat, gap_ms: int = 0
+) -> TableRowDecoder:
     """Adapt a decoder for one value per row to the row format of a window type."""
     match row_format:
         case RowFormat.VALUE:
-            return shape
+            return decoder
         case RowFormat.BLOCK:
-            return replace(shape, open_ms=1, size_ms=None)
+            return replace(decoder, open_ms=1, size_ms=None)
         case RowFormat.SESSIONS:
-            return TimedShape(shape.layout, shape.json_keys, shape.json_values, gap_ms=gap_ms)
+            return TimerOrSessionRowDecoder(
+                decoder.layout, decoder.json_keys, decoder.json_values, gap_ms=gap_ms
+            )

@@ -2,7 +2,7 @@
 
 A set object holds no members: each operation reads the epoch's cells and the store. A member is a
 cell, so aborts, seals and restores work as in every table. Only the changelog differs: it is
-Faust's log of operations (add or discard one member), and must never be compacted or cut off.
+Faust's log of operations (add or discard one member), and must never be compacted or truncated.
 
 Members are equal if their encoded bytes are. Faust compares them as Python does, so that there
 ``1 == 1.0 == True``.
@@ -19,20 +19,21 @@ from faust.types import AppT, TopicT
 
 from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
 from onceflow.engine.execution.engine_loop import from_any_thread
-from onceflow.engine.serde.json_codec import is_json
-from onceflow.engine.serde.key_identity import Variety, variety_of
+from onceflow.engine.serde.json_codec import is_json_serializer
+from onceflow.engine.serde.key_identity import KeyEncodingCount, count_equal_key_encodings
 from onceflow.engine.stores.epoch_seal import SealedRows
 from onceflow.engine.stores.equal_key_lookup import (
     Seek,
-    equal_keys,
-    equal_prefixes,
-    is_alike,
-    seek_in,
+    committed_key_seeker,
+    has_same_quoting,
+    iter_equal_keys,
+    iter_equal_set_prefixes,
 )
 from onceflow.engine.stores.stored_table import TableKind
-from onceflow.engine.stores.table_codec import PlainCodec
-from onceflow.engine.stores.table_partition import ABSENT, Cell, TablePartition
-from onceflow.engine.tables.global_table import GlobalReads
+from onceflow.engine.stores.table_cell import ABSENT, TableCell
+from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
 from onceflow.state.keys import BOUNDS_BYTES, split_window_key, window_bounds
@@ -41,103 +42,105 @@ from onceflow.state.set_rows import (
     ADD,
     DISCARD,
     PRESENT,
-    after_prefix,
-    operation_key,
+    encode_operation_key,
+    quote_raw_bytes,
     set_prefix,
-    shown,
-    split_row,
+    set_range_end,
+    split_member_key,
 )
 
 
-class SetCodec:
-    """Keys of a set table's rows: (key of the set, member), or ((key, window), member)."""
+class SetTableCodec:
+    """Encodes a set table's row keys: (set key, member), or ((set key, window), member)."""
 
     windowed = marks_keys = False
     stable = frozenset({bool})
 
-    def __init__(self, plain: PlainCodec, *, is_windowed: bool) -> None:
+    def __init__(self, plain: PlainTableCodec, *, is_windowed: bool) -> None:
         self.name = plain.name
         self.is_windowed = is_windowed
         self._plain = plain
 
-    def prefix(self, key: Any) -> bytes:
+    def encode_prefix(self, key: Any) -> bytes:
         """Return the prefix of a set's store keys."""
-        return self._prefix(key, self._plain.inner_key)
+        return self._build_prefix(key, self._plain.encode_inner_key)
 
-    def prefixes(self, key: Any) -> tuple[bytes, ...]:
-        """Return the present prefix, and that of earlier versions if it differs."""
-        now, former = self.prefix(key), self._prefix(key, self._former_inner)
+    def all_prefixes(self, key: Any) -> tuple[bytes, ...]:
+        """Return a set's store key prefix, plus its legacy prefix if that differs."""
+        now, former = self.encode_prefix(key), self._build_prefix(key, self._legacy_inner_key)
         return (now,) if now == former else (now, former)
 
-    def variety(self, key: Any) -> Variety:
-        """Return how many spellings the key of a set has."""
+    def variety(self, key: Any) -> KeyEncodingCount:
+        """Return how many different JSON encodings the set keys equal to this key can have."""
         return self._plain.variety(key[0] if self.is_windowed else key)
 
-    def equal_prefixes(self, key: Any, seek: Seek) -> Iterator[bytes]:
+    def iter_equal_prefixes(self, key: Any, seek: Seek) -> Iterator[bytes]:
         """Yield the prefixes under which sets with an equal key have members."""
-        own, start = self.prefix(key), BOUNDS_BYTES if self.is_windowed else 0
+        own, start = self.encode_prefix(key), BOUNDS_BYTES if self.is_windowed else 0
         text_start = len(set_prefix(b"", own[:start]))
-        for prefix in equal_prefixes(key[0] if self.is_windowed else key, own[:start], seek):
-            if is_alike(prefix[text_start:], own[text_start:]):
+        for prefix in iter_equal_set_prefixes(
+            key[0] if self.is_windowed else key, own[:start], seek
+        ):
+            if has_same_quoting(prefix[text_start:], own[text_start:]):
                 yield prefix
 
-    def _prefix(self, key: Any, encoded: Callable[[Any], bytes]) -> bytes:
+    def _build_prefix(self, key: Any, encoded: Callable[[Any], bytes]) -> bytes:
         if not self.is_windowed:
             return set_prefix(encoded(key))
         inner, (start_s, end_s) = key
         return set_prefix(encoded(inner), window_bounds(start_s, end_s))
 
-    def _former_inner(self, key: Any) -> bytes:
-        return self._plain.former_inner_key(key) or self._plain.inner_key(key)
+    def _legacy_inner_key(self, key: Any) -> bytes:
+        return self._plain.legacy_inner_key(key) or self._plain.encode_inner_key(key)
 
     def store_key(self, key: Any) -> bytes:
         """Return the key of a member's row."""
         of_set, member = key
-        return self.prefix(of_set) + self._plain.member_text(member)
+        return self.encode_prefix(of_set) + self._plain.encode_member(member)
 
-    def former_key(self, key: Any) -> bytes | None:
-        """Return the store key that an earlier version wrote; None if it is the present one."""
+    def legacy_key(self, key: Any) -> bytes | None:
+        """Return the store key that earlier versions wrote, or None if it is unchanged."""
         of_set, member = key
-        bare = member if member.__class__ is bytes else self._plain.member_text(member)
-        former = self._prefix(of_set, self._former_inner) + bare
+        bare = member if member.__class__ is bytes else self._plain.encode_member(member)
+        former = self._build_prefix(of_set, self._legacy_inner_key) + bare
         return None if former == self.store_key(key) else former
 
-    def key_mark(self, key: Any) -> bytes:
-        """Return nothing: the rows of members have no values."""
+    def key_type_hint(self, key: Any) -> bytes:
+        """Return an empty type hint, because member rows have no value to hold one."""
         del key
         return b""
 
     def changelog_key(self, store_key: bytes) -> bytes:
-        """Return Faust's key of adding the member."""
-        return self.operation(ADD, store_key)[0]
+        """Return Faust's changelog key for the operation that adds this member."""
+        return self.encode_operation(ADD, store_key)[0]
 
-    def operation(self, operation: int, store_key: bytes) -> tuple[bytes, bytes]:
+    def encode_operation(self, operation: int, store_key: bytes) -> tuple[bytes, bytes]:
         """Return Faust's changelog record of an operation on the member."""
-        bounds, inner, member = split_row(store_key, windowed=self.is_windowed)
-        return operation_key(operation, bounds, inner), shown(member)
+        bounds, inner, member = split_member_key(store_key, windowed=self.is_windowed)
+        return encode_operation_key(operation, bounds, inner), quote_raw_bytes(member)
 
-    def key_of(self, store_key: bytes, row: bytes = b"") -> Any:
-        """Return (key of the set, member)."""
+    def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
+        """Decode a store key into (set key, member)."""
         del row
-        bounds, inner, member = split_row(store_key, windowed=self.is_windowed)
-        key = self._plain.key_of_inner(inner)
+        bounds, inner, member = split_member_key(store_key, windowed=self.is_windowed)
+        key = self._plain.decode_inner_key(inner)
         if bounds:
             parts = split_window_key(bounds)
             key = key, (parts.start_s, parts.end_s)
-        return key, self._plain.member_of(member)
+        return key, self._plain.decode_member(member)
 
     def encode_value(self, value: Any) -> bytes:
         """Return the row of a member, which is empty."""
         del value
         return PRESENT
 
-    def written(self, value: Any) -> tuple[bytes, Any]:
-        """Return the row, and no copy of the value."""
+    def encode_with_copy(self, value: Any) -> tuple[bytes, Any]:
+        """Return a member's empty row, and None in place of a copy of the value."""
         del value
         return PRESENT, None
 
     def decode_value(self, row: bytes) -> Any:
-        """Return True: the member is there."""
+        """Return True, because a member's row exists only if the member is in the set."""
         del row
         return True
 
@@ -149,68 +152,79 @@ class SetPartition(TablePartition):
 
     def __init__(self, codec: Any, number: int, store: Any) -> None:
         super().__init__(codec, number, store)
-        self._changed: dict[bytes, dict[bytes, Cell]] = {}
-        """Members that the epoch changed, by the prefix of their set. `members` adds them from
-        ``dirty``, of which it has sorted the first ``_sorted``."""
+        self._changed: dict[bytes, dict[bytes, TableCell]] = {}
+        """The members that the epoch changed, by set prefix. `iter_member_keys` fills this lazily
+        from ``dirty``; the first ``_sorted`` cells are already indexed.
+        """
         self._sorted = 0
 
-    def equal_key(
+    def find_equal_key(
         self, key: Any, store_key: bytes, seek: Seek, mark_at: Callable[[bytes], bytes | None]
     ) -> bytes:
-        """Return the store key of an equal member, or else of a new one beside the others."""
-        (of_set, member), codec = key, cast("SetCodec", self.codec)
-        own = codec.prefix(of_set)
-        prefixes, text = self.equal_prefixes(of_set, seek) or [own], store_key[len(own) :]
-        is_varied = self.store_keys.may_have(variety_of(member))
+        """Return the store key to use for a member of a set.
+
+        If the set has an equal member, return that member's store key. Otherwise return a new store
+        key within the existing set.
+        """
+        (of_set, member), codec = key, cast("SetTableCodec", self.codec)
+        own = codec.encode_prefix(of_set)
+        prefixes, text = self.find_equal_prefixes(of_set, seek) or [own], store_key[len(own) :]
+        is_varied = self.store_keys.may_have_other_spelling(count_equal_key_encodings(member))
         for prefix in prefixes:
-            for found in equal_keys(member, prefix, seek) if is_varied else ():
-                if mark_at(found) is not None and is_alike(found[len(prefix) :], text):
+            for found in iter_equal_keys(member, prefix, seek) if is_varied else ():
+                if mark_at(found) is not None and has_same_quoting(found[len(prefix) :], text):
                     return found
             if prefix != own and mark_at(prefix + text) is not None:
                 return prefix + text
         return store_key if own in prefixes else prefixes[0] + text
 
-    def equal_prefixes(self, key: Any, seek: Seek) -> list[bytes]:
-        """Return the prefixes of the sets with an equal key; none if a key has one spelling."""
-        codec = cast("SetCodec", self.codec)
-        is_varied = self.store_keys.may_have(codec.variety(key))
-        return [*codec.equal_prefixes(key, seek)] if is_varied else []
+    def find_equal_prefixes(self, key: Any, seek: Seek) -> list[bytes]:
+        """Return the store key prefixes of the sets whose key equals ``key``. The list is empty if
+        the key can be encoded in only one way.
+        """
+        codec = cast("SetTableCodec", self.codec)
+        is_varied = self.store_keys.may_have_other_spelling(codec.variety(key))
+        return [*codec.iter_equal_prefixes(key, seek)] if is_varied else []
 
     def seal(self) -> SealedRows:
         """Return one operation per changed member."""
         rows = SealedRows()
-        codec = cast("SetCodec", self.codec)
+        codec = cast("SetTableCodec", self.codec)
         rows.changelog_values = []
         for cell in self.dirty:
-            self._add(rows, cell.store_key, ABSENT if cell.value is ABSENT else True, codec)
+            self._add_changelog_operation(
+                rows, cell.store_key, ABSENT if cell.value is ABSENT else True, codec
+            )
         for store_key in self.expired.keys:
-            self._add(rows, store_key, ABSENT, codec)
+            self._add_changelog_operation(rows, store_key, ABSENT, codec)
         return rows
 
     @staticmethod
-    def _add(rows: SealedRows, store_key: bytes, value: Any, codec: SetCodec) -> None:
+    def _add_changelog_operation(
+        rows: SealedRows, store_key: bytes, value: Any, codec: SetTableCodec
+    ) -> None:
         present = value is not ABSENT
-        key, member = codec.operation(ADD if present else DISCARD, store_key)
+        key, member = codec.encode_operation(ADD if present else DISCARD, store_key)
         rows.store_keys.append(store_key)
         rows.values.append(PRESENT if present else None)
         rows.changelog_keys.append(key)
         cast("list[bytes | None]", rows.changelog_values).append(member)
 
-    def end(self) -> None:
-        """Forget what belongs to an epoch that ended."""
+    def clear_epoch_state(self) -> None:
+        """Clear the index of the members changed in the epoch that ended."""
         self._changed.clear()
         self._sorted = 0
 
-    def members(self, prefix: bytes) -> Iterator[bytes]:
+    def iter_member_keys(self, prefix: bytes) -> Iterator[bytes]:
         """Iterate over the store keys of a set, as the epoch sees them."""
-        is_windowed = cast("SetCodec", self.codec).is_windowed
+        is_windowed = cast("SetTableCodec", self.codec).is_windowed
         for cell in self.dirty[self._sorted :]:
-            *_, member = split_row(cell.store_key, windowed=is_windowed)
+            *_, member = split_member_key(cell.store_key, windowed=is_windowed)
             of_set = cell.store_key.removesuffix(member)
             self._changed.setdefault(of_set, {})[cell.store_key] = cell
         self._sorted = len(self.dirty)
         changed = self._changed.get(prefix, {})
-        for store_key, _ in self.store.scan(self.codec.name, prefix, after_prefix(prefix)):
+        for store_key, _ in self.store.scan(self.codec.name, prefix, set_range_end(prefix)):
             if store_key not in changed:
                 yield store_key
         for store_key, cell in changed.items():
@@ -243,21 +257,21 @@ class TableSet(MutableSet[Any]):
     def __repr__(self) -> str:
         return repr(set(self))
 
-    def _cell(self, member: Any) -> tuple[TablePartition, Cell]:
+    def _get_member_cell(self, member: Any) -> tuple[TablePartition, TableCell]:
         part = self._table.part_for_write()
-        return part, part.cell((self._key, member))
+        return part, part.cell_to_write((self._key, member))
 
     @from_any_thread
     def add(self, value: Any) -> None:
         """Add a member."""
-        part, cell = self._cell(value)
+        part, cell = self._get_member_cell(value)
         if cell.fresh and cell.value is ABSENT:
             part.write(cell, True)
 
     @from_any_thread
     def discard(self, value: Any) -> None:
-        """Remove a member if it is there."""
-        part, cell = self._cell(value)
+        """Remove a member if it is present."""
+        part, cell = self._get_member_cell(value)
         if not (cell.fresh and cell.value is ABSENT):
             part.delete(cell)
 
@@ -279,13 +293,13 @@ class TableSet(MutableSet[Any]):
             self.discard(member)
 
     def symmetric_difference_update(self, other: Iterable[Any]) -> None:
-        """Replace the members by those that are in exactly one of both sets."""
+        """Keep only the members that are in exactly one of the two sets."""
         wanted = set(self).symmetric_difference(other)
         self.difference_update(set(self) - wanted)
         self.update(wanted)
 
     def union(self, *others: Iterable[Any]) -> set[Any]:
-        """Return a set of the members of both."""
+        """Return a set of the members of this set and all ``others``."""
         return set(self).union(*others)
 
     def intersection(self, *others: Iterable[Any]) -> set[Any]:
@@ -297,7 +311,7 @@ class TableSet(MutableSet[Any]):
         return set(self).difference(*others)
 
     def symmetric_difference(self, other: Iterable[Any]) -> set[Any]:
-        """Return a set of the members that are in exactly one of both."""
+        """Return a set of the members that are in exactly one of the two sets."""
         return set(self).symmetric_difference(other)
 
     def issubset(self, other: Iterable[Any]) -> bool:
@@ -316,10 +330,10 @@ class TableSet(MutableSet[Any]):
 class SetWindowSet(WindowSet, faust_sets.SetWindowSet):  # pyright: ignore[reportIncompatibleVariableOverride] - both find it in the wrapper
     """The sets of one key in the windows of the current record."""
 
-    def _at(self, timestamp: float) -> Any:
+    def _value_at(self, timestamp: float) -> Any:
         wrapper: Any = self.wrapper
         table: Any = self.table
-        return table[(self.key, wrapper.newest(timestamp))]
+        return table[(self.key, wrapper.find_latest_window(timestamp))]
 
     @from_any_thread
     def _apply_set_operation(self, op: str, element: Any, event: Any = None) -> None:
@@ -328,7 +342,7 @@ class SetWindowSet(WindowSet, faust_sets.SetWindowSet):  # pyright: ignore[repor
         part = table.part_for_write()
         timestamp = wrapper.get_timestamp(event or self.event)
         wrapper.on_set_key(self.key, element)
-        for window_range in wrapper.ranges(timestamp):
+        for window_range in wrapper.find_windows(timestamp):
             getattr(table[(self.key, window_range)], op)(element)
         part.stream_time = max(part.stream_time, timestamp)
 
@@ -340,11 +354,13 @@ class SetWindowWrapper(WindowWrapper):
 
 
 class _SetTable(Table):
-    """What set tables and global set tables have in common."""
+    """The base class of set tables and global set tables."""
 
     WindowWrapper = SetWindowWrapper
-    kind = TableKind(SetPartition, partial(SetCodec, is_windowed=False), KeyLayout.SETS)
-    windowed = TableKind(SetPartition, partial(SetCodec, is_windowed=True), KeyLayout.WINDOWED_SETS)
+    kind = TableKind(SetPartition, partial(SetTableCodec, is_windowed=False), KeyLayout.SETS)
+    windowed = TableKind(
+        SetPartition, partial(SetTableCodec, is_windowed=True), KeyLayout.WINDOWED_SETS
+    )
 
     def __init__(self, app: AppT, **options: Any) -> None:
         if options.get("on_window_close") is not None:
@@ -357,7 +373,9 @@ class _SetTable(Table):
         # Faust binds both to the current event loop, but another one will run them.
         self.loop = None
         cast("faust_sets.SetTable", self).manager.loop = None
-        if not is_json(self.key_serializer) or not is_json(self.value_serializer):
+        if not is_json_serializer(self.key_serializer) or not is_json_serializer(
+            self.value_serializer
+        ):
             raise ConfigError(
                 f"Set table {self.name} requires JSON serializers, because its changelog stores "
                 "keys and members as JSON. No records were processed. Use key and value types that "
@@ -367,34 +385,40 @@ class _SetTable(Table):
     def _new_changelog_topic(self, **options: Any) -> TopicT:
         """Describe the changelog, which must keep every operation."""
         del options
-        kept = {"retention.ms": "-1", "retention.bytes": "-1"}
-        return self._changelog_like(kept, compacting=False, deleting=True)
+        retention = {"retention.ms": "-1", "retention.bytes": "-1"}
+        return self._describe_changelog(retention, compacting=False, deleting=True)
 
     @from_any_thread
     def members(self, key: Any) -> list[Any]:
         """Return the members of a set, as the current record sees them."""
-        codec = self.codec()
-        prefixes = self._prefixes(key)
-        return [codec.key_of(row)[1] for prefix in prefixes for row in self._member_rows(prefix)]
+        codec = self.create_codec()
+        prefixes = self._find_set_prefixes(key)
+        return [
+            codec.decode_key(row)[1]
+            for prefix in prefixes
+            for row in self._member_store_keys(prefix)
+        ]
 
-    def _prefixes(self, key: Any) -> Iterable[bytes]:
+    def _find_set_prefixes(self, key: Any) -> Iterable[bytes]:
         """Return the prefixes of all rows of a set."""
         own = self.part_for_read()
         parts = self.parts.values() if own is None or self.is_global else [own]
-        prefixes = dict.fromkeys(self.codec().prefixes(key))
+        prefixes = dict.fromkeys(self.create_codec().all_prefixes(key))
         for part in cast("Iterable[SetPartition]", parts):
-            seek = seek_in(part.store, self.name) if own is None else part.store_keys.seek
-            prefixes |= dict.fromkeys(part.equal_prefixes(key, seek))
+            seek = (
+                committed_key_seeker(part.store, self.name) if own is None else part.store_keys.seek
+            )
+            prefixes |= dict.fromkeys(part.find_equal_prefixes(key, seek))
         return prefixes
 
-    def _member_rows(self, prefix: bytes) -> Iterable[bytes]:
+    def _member_store_keys(self, prefix: bytes) -> Iterable[bytes]:
         part = self.part_for_read()
         if part is not None:
-            return cast("SetPartition", part).members(prefix)
+            return cast("SetPartition", part).iter_member_keys(prefix)
         return [
             row
             for each in self.parts.values()
-            for row in each.store.scan_keys(self.name, prefix, after_prefix(prefix))
+            for row in each.store.scan_keys(self.name, prefix, set_range_end(prefix))
         ]
 
     def __getitem__(self, key: Any) -> TableSet:
@@ -410,22 +434,22 @@ class _SetTable(Table):
         return TableSet(self, key) if default is ABSENT or key in self else default
 
     def __contains__(self, key: object) -> bool:
-        prefixes = self._prefixes(key)
-        return any(True for prefix in prefixes for _ in self._member_rows(prefix))
+        prefixes = self._find_set_prefixes(key)
+        return any(True for prefix in prefixes for _ in self._member_store_keys(prefix))
 
-    def _pairs(self) -> Iterator[tuple[Any, Any]]:
+    def _iter_items(self) -> Iterator[tuple[Any, Any]]:
         seen: set[Any] = set()
-        for (key, _), _ in super()._pairs():
+        for (key, _), _ in super()._iter_items():
             if key not in seen:
                 seen.add(key)
                 yield key, TableSet(self, key)
 
     def __setitem__(self, key: Any, value: Any) -> NoReturn:
         del value
-        self._refuse(f"table[{key!r}] = ...")
+        self._raise_unsupported(f"table[{key!r}] = ...")
 
     def __delitem__(self, key: Any) -> NoReturn:
-        self._refuse(f"del table[{key!r}]")
+        self._raise_unsupported(f"del table[{key!r}]")
 
     def pop(self, key: Any, *default: Any) -> NoReturn:
         """Not supported. Use `table[key].clear()` to empty a set.
@@ -438,9 +462,9 @@ class _SetTable(Table):
             NotImplementedError: Always.
         """
         del default
-        self._refuse(f"table.pop({key!r})")
+        self._raise_unsupported(f"table.pop({key!r})")
 
-    def _refuse(self, operation: str) -> NoReturn:
+    def _raise_unsupported(self, operation: str) -> NoReturn:
         raise NotImplementedError(
             f"Set table {self.name}: {operation} is not supported (nor is it in Faust). Nothing "
             "was written. Modify the set with table[key].add(member), .discard(member) or .clear()."
@@ -451,7 +475,7 @@ class _SetTable(Table):
         """Empty all sets in the partition of the current record."""
         part = self.part_for_write()
         for key, _ in list(part.items()):
-            part.delete(part.cell(key))
+            part.delete(part.cell_to_write(key))
 
 
 class SetTable(  # pyright: ignore[reportIncompatibleMethodOverride, reportIncompatibleVariableOverride]
@@ -467,22 +491,22 @@ class SetTable(  # pyright: ignore[reportIncompatibleMethodOverride, reportIncom
 
 
 class SetGlobalTable(  # pyright: ignore[reportIncompatibleMethodOverride, reportIncompatibleVariableOverride]
-    _SetTable, GlobalReads, faust_sets.SetGlobalTable
+    _SetTable, ReplicatedTable, faust_sets.SetGlobalTable
 ):
     """A `SetTable` that every worker can read in full. `app.SetGlobalTable` returns it.
 
     The set of a key is the union of its members in all partitions.
     """
 
-    def _member_rows(self, prefix: bytes) -> Iterable[bytes]:
+    def _member_store_keys(self, prefix: bytes) -> Iterable[bytes]:
         rows: dict[bytes, None] = {}
         part = self.part_for_read()
-        stop = after_prefix(prefix)
+        stop = set_range_end(prefix)
         for each in self.parts.values():
             if part is None:
                 rows.update(dict.fromkeys(each.store.scan_keys(self.name, prefix, stop)))
             else:
-                rows.update(dict.fromkeys(cast("SetPartition", each).members(prefix)))
+                rows.update(dict.fromkeys(cast("SetPartition", each).iter_member_keys(prefix)))
         if self.replica is not None:
             rows.update(dict.fromkeys(self.replica.scan_keys(prefix, stop, self.parts)))
         return rows

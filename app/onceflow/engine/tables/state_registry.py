@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable
 from typing import TYPE_CHECKING, cast
 
 from onceflow.engine.joins.table_join import JoinRegistry
-from onceflow.engine.stores.expiry import Clock
+from onceflow.engine.stores.expiry import TimeSource
 from onceflow.engine.tables.aggregate import AggregateRegistry, WindowedAggregate
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ class StateRegistry:
     """The stateful operators of one application.
 
     Lower layers use it through `topology.dataflow_graph.DeclaredState` and
-    `event_time.state_view.StateView`.
+    `event_time.state_view.EventTimeStateView`.
 
     Attributes:
         aggregates: the columnar aggregates, in the order of their declaration.
@@ -31,31 +31,31 @@ class StateRegistry:
         self.aggregates = AggregateRegistry()
         self.table_joins = JoinRegistry()
 
-    def tables(self) -> list[StoredTable]:
+    def list_tables(self) -> list[StoredTable]:
         """Return the tables, which Faust registers with the app."""
         return list(cast("Iterable[StoredTable]", self._app.tables.values()))
 
-    def sources(self) -> list[StoredTable | WindowedAggregate]:
+    def list_state_sources(self) -> list[StoredTable | WindowedAggregate]:
         """Return all state that has a changelog: the tables, then the aggregates."""
-        return [*self.tables(), *self.aggregates]
+        return [*self.list_tables(), *self.aggregates]
 
-    def changelog_topics(self) -> list[str]:
+    def list_changelog_topics(self) -> list[str]:
         """Return the names of the changelog topics of all tables and aggregates."""
-        return [str(source.changelog_topic_name) for source in self.sources()]
+        return [str(source.changelog_topic_name) for source in self.list_state_sources()]
 
     @property
-    def followed(self) -> frozenset[str]:
+    def materialized_topics(self) -> frozenset[str]:
         """The topics from which tables are materialized."""
-        return frozenset[str]().union(*(each.followed for each in self.tables()))
+        return frozenset[str]().union(*(each.materialized_topics for each in self.list_tables()))
 
-    def names_with_backlog(self, excluded: Container[str]) -> list[str]:
-        """Return the tables and joins that the next epoch changes even without new input."""
+    def list_state_with_pending_work(self, excluded: Container[str]) -> list[str]:
+        """Return the names of the tables and joins that have work left even without new input."""
         expiring = [
             table.name
-            for table in self.tables()
+            for table in self.list_tables()
             if table.name not in excluded
-            and table.kind.clock is Clock.PARTITION
+            and table.kind.time_source is TimeSource.PARTITION
             and any(part.expiry.backlog for part in table.parts.values())
         ]
         joins = (each for each in self.table_joins if each.name not in excluded)
-        return expiring + [each.name for each in joins if each.is_busy()]
+        return expiring + [each.name for each in joins if each.has_pending_output()]

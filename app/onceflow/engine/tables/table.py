@@ -1,4 +1,4 @@
-"""The tables that ``app.Table`` makes: the methods by which users choose their kinds."""
+"""The table class that ``app.Table`` returns, with the methods that select a table's kind."""
 
 from __future__ import annotations
 
@@ -10,14 +10,18 @@ from faust.types.windows import WindowT
 from faust.windows import HoppingWindow, TumblingWindow
 
 from onceflow.decisions.event_time.fixed_windows import HoppingWindows
-from onceflow.engine.event_time.grace_window_table import with_grace
-from onceflow.engine.event_time.session_table import SessionWindowType, with_sessions
-from onceflow.engine.event_time.sliding_table import SlidingWindowType, with_sliding
-from onceflow.engine.event_time.windowed_table import WINDOWS, WindowWrapper, expiring
-from onceflow.engine.joins.foreign_key_join import JoinWish, join_tables
-from onceflow.engine.stores.query_lookup import Lookups
+from onceflow.engine.event_time.grace_window_table import configure_grace_period
+from onceflow.engine.event_time.session_table import SessionWindowType, configure_sessions
+from onceflow.engine.event_time.sliding_table import SlidingWindowType, configure_sliding_windows
+from onceflow.engine.event_time.windowed_table import (
+    WINDOWED_KIND,
+    WindowWrapper,
+    with_window_expiry,
+)
+from onceflow.engine.joins.foreign_key_join import JoinOptions, join_tables
+from onceflow.engine.stores.query_lookup import LookupMixin
 from onceflow.engine.stores.stored_table import StoredTable, TableKind
-from onceflow.engine.stores.topic_materialization import follow_topic, keep_latest
+from onceflow.engine.stores.topic_materialization import materialize_topic, write_latest_values
 from onceflow.engine.stores.window_type import WindowType
 from onceflow.errors import ConfigError
 
@@ -27,7 +31,7 @@ WINDOW_TYPES: Final[dict[str, type[WindowType]]] = {
 """The window types by name, for tools that have a table's manifest but not its declaration."""
 
 
-class Table(Lookups, StoredTable):
+class Table(LookupMixin, StoredTable):
     """Partitioned key-value state with the interface of a dict. `App.Table` returns it.
 
     Use `table[key]`, `table[key] = value`, `del table[key]`, `key in table` and `len(table)`. An
@@ -40,25 +44,27 @@ class Table(Lookups, StoredTable):
     callback raises `OutsideRecord`.
 
     Internal:
-        windowed: the kind of tables whose windows do not close for good.
+        windowed: the kind of tables whose windows do not close permanently.
     """
 
     WindowWrapper = WindowWrapper
-    windowed: ClassVar[TableKind] = WINDOWS
+    windowed: ClassVar[TableKind] = WINDOWED_KIND
 
     def __init__(self, app: AppT, **options: Any) -> None:
         super().__init__(app, **options)
         if self.window is not None:
-            self._take(self.window)
+            self._set_window(self.window)
 
-    def _take(self, window: Any) -> None:
-        """Use windows from now on."""
+    def _set_window(self, window: Any) -> None:
+        """Make this a windowed table with one of Faust's window objects."""
         try:
             windows = HoppingWindows(window.size, window.step, window.expires or 0.0)
         except ConfigError as error:
             raise ConfigError(f"Table {self.name}: {error}") from error
         self.window, self.windows = window, windows
-        self.become(expiring(self.windowed, windows) if windows.expires_s else self.windowed)
+        self.set_kind(
+            with_window_expiry(self.windowed, windows) if windows.expires_s else self.windowed
+        )
 
     def using_window(self, window: WindowT, *, key_index: bool = False) -> Any:
         """Return a windowed view of the table for one of Faust's window objects.
@@ -76,7 +82,7 @@ class Table(Lookups, StoredTable):
                 f"Table {self.name}: the window type {type(window).__name__} is not supported. No "
                 "records were processed. Use tumbling(), hopping() or sliding()."
             )
-        self._take(window)
+        self._set_window(window)
         self._changelog_topic = None
         return self.WindowWrapper(self, key_index=key_index)
 
@@ -125,7 +131,9 @@ class Table(Lookups, StoredTable):
                     revenue[shop] += cents
             ```
         """
-        return self._windowed(TumblingWindow(size, expires), grace, key_index=key_index)
+        return self._create_window_wrapper(
+            TumblingWindow(size, expires), grace, key_index=key_index
+        )
 
     def hopping(  # pyright: ignore[reportIncompatibleMethodOverride] - one argument more
         self,
@@ -155,7 +163,9 @@ class Table(Lookups, StoredTable):
         Returns:
             A `WindowWrapper`.
         """
-        return self._windowed(HoppingWindow(size, step, expires), grace, key_index=key_index)
+        return self._create_window_wrapper(
+            HoppingWindow(size, step, expires), grace, key_index=key_index
+        )
 
     def sliding(self, size: Any, *, merge: Callable[[Any, Any], Any], grace: Any = 0) -> Any:
         """Return a view of the table with sliding windows, which end at each record.
@@ -175,9 +185,9 @@ class Table(Lookups, StoredTable):
             deleted.
         """
         self.using_window(TumblingWindow(size))
-        return with_sliding(self, merge, grace)
+        return configure_sliding_windows(self, merge, grace)
 
-    def _windowed(self, window: WindowT, grace: Any, *, key_index: bool) -> Any:
+    def _create_window_wrapper(self, window: WindowT, grace: Any, *, key_index: bool) -> Any:
         if grace is None:
             if self.late is not None:
                 raise ConfigError(
@@ -187,7 +197,7 @@ class Table(Lookups, StoredTable):
                 )
             return self.using_window(window, key_index=key_index)
         self.using_window(window)
-        return with_grace(self, grace, has_key_index=key_index)
+        return configure_grace_period(self, grace, has_key_index=key_index)
 
     def session(self, gap: Any, *, merge: Callable[[Any, Any], Any], grace: Any = 0) -> Any:
         """Return a view of the table with session windows.
@@ -206,7 +216,7 @@ class Table(Lookups, StoredTable):
         Returns:
             A windowed table that is used like a `WindowWrapper`.
         """
-        return with_sessions(self, gap, grace, merge)
+        return configure_sessions(self, gap, grace, merge)
 
     def follow(self, topic: Any) -> Self:
         """Materialize a topic in this table: keep the latest value of each key.
@@ -236,7 +246,7 @@ class Table(Lookups, StoredTable):
                     await valued.send(key=item, value=count * prices.get(item, 0))
             ```
         """
-        follow_topic(self, topic, keep_latest)
+        materialize_topic(self, topic, write_latest_values)
         return self
 
     def join(  # pyright: ignore[reportIncompatibleMethodOverride] - Faust's does nothing
@@ -259,10 +269,10 @@ class Table(Lookups, StoredTable):
             A `Topic` for agents to read, with this table's keys. Each value is a `(left, right)`
             tuple, or None if the key no longer has a result.
         """
-        return join_tables(self, other, JoinWish(by, how, name))
+        return join_tables(self, other, JoinOptions(by, how, name))
 
     def _join(self, join_strategy: Any) -> NoReturn:
-        """Refuse ``left_join`` and others."""
+        """Reject Faust's ``left_join`` and similar methods."""
         self.combine(join_strategy)
 
     def combine(self, *_: Any, **_options: Any) -> NoReturn:

@@ -1,7 +1,7 @@
-"""Timers that live in the state: one per key, which fires once, whatever happens to the worker.
+"""Per-key timers that are stored as state, and fire exactly once even if the worker fails.
 
-The callback, its sends and writes, and the deletion of the timer are one transaction. Timers go by
-the clock of event time as windows with grace do, or by the wall clock.
+The callback, its sends and writes, and the deletion of the timer are one transaction. Timers follow
+either the watermark, like windows with a grace period, or the wall clock.
 """
 
 from __future__ import annotations
@@ -11,22 +11,26 @@ from typing import Any, NamedTuple, NoReturn, cast
 
 from faust.types import AppT
 
-from onceflow.decisions.event_time.timer_index import Span, timer_due_ms
+from onceflow.decisions.event_time.timer_index import TimerOrSession, timer_due_ms
 from onceflow.engine.event_time.callbacks import CallbackArguments
-from onceflow.engine.event_time.timer_partition import TimedCodec, TimedPartition, kind_of
-from onceflow.engine.event_time.windowed_table import seconds_of
+from onceflow.engine.event_time.timer_partition import (
+    TimerOrSessionCodec,
+    TimerOrSessionPartition,
+    timed_table_kind,
+)
+from onceflow.engine.event_time.windowed_table import to_unix_seconds
 from onceflow.engine.execution.engine_loop import from_any_thread
-from onceflow.engine.stores.expiry import Clock
-from onceflow.engine.stores.stored_table import given_ms
+from onceflow.engine.stores.expiry import TimeSource
+from onceflow.engine.stores.stored_table import parse_duration_ms
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
 
-_TIMES_S = 253_402_300_800.0
-"""Seconds from 1970 to the year 10000. A larger number was given in milliseconds."""
+_TIMESTAMP_S_MAX = 253_402_300_800.0
+"""The year 10000 in Unix seconds. A larger timestamp is probably in milliseconds."""
 
 
-_CLOCKS = {"event": Clock.TASK, "wall": Clock.WALL}
-"""The clocks that timers go by, as users name them."""
+_TIME_SOURCES = {"event": TimeSource.TASK, "wall": TimeSource.WALL}
+"""The time sources of timers, by the name that users pass as ``clock=``."""
 
 
 class Timer(NamedTuple):
@@ -41,36 +45,36 @@ class Timer(NamedTuple):
     value: Any
 
 
-class TimerPartition(TimedPartition):
+class TimerPartition(TimerOrSessionPartition):
     """One partition of timers."""
 
     __slots__ = ("reach_ms",)
 
-    alarm = b"timer"
-    written_by = "Use set() and cancel() to change timers."
+    index_entry_value = b"timer"
+    write_hint = "Use set() and cancel() to change timers."
 
-    def __init__(self, reach_ms: int, codec: TimedCodec, number: int, store: Any) -> None:
+    def __init__(self, reach_ms: int, codec: TimerOrSessionCodec, number: int, store: Any) -> None:
         super().__init__(codec, number, store)
         self.reach_ms = reach_ms
 
-    def waits_since(self, moment_ms: int) -> bool:
-        """Return whether a timer is stored: the clock has to reach it, however late it is due."""
-        del moment_ms
-        return self.first_alarm_ms() is not None
+    def has_pending_rows(self, timestamp_ms: int) -> bool:
+        """Return whether any timer is stored, however far in the future it is due."""
+        del timestamp_ms
+        return self.first_index_time_ms() is not None
 
-    def _value(self, span: Span) -> Any:
+    def _decode_value(self, span: TimerOrSession) -> Any:
         return None if span.row is None else self.codec.value_of(span.row)
 
-    def arguments(self, key: Any, span: Span) -> CallbackArguments:
-        """Return key and value; the callback runs at the time that the timer was set for."""
+    def build_arguments(self, key: Any, span: TimerOrSession) -> CallbackArguments:
+        """Return the callback's arguments. Their timestamp is the time the timer was set for."""
         set_ms = span.first_ms
         return CallbackArguments(
-            key, self._value(span), set_ms, self.codec.text_of(key), span.row, set_ms
+            key, self._decode_value(span), set_ms, self.codec.text_of(key), span.row, set_ms
         )
 
-    def shown(self, key: Any, span: Span) -> tuple[Any, Timer]:
+    def span_to_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Timer]:
         """Return the key with its timer."""
-        return key, Timer(span.first_ms / 1000, self._value(span))
+        return key, Timer(span.first_ms / 1000, self._decode_value(span))
 
 
 class Timers(Table):
@@ -80,11 +84,11 @@ class Timers(Table):
     whose values are `Timer` objects: with `get`, `items`, `lookup` or `key in timers`.
 
     Internal:
-        ahead_ms: how long after its record each timer is set for, if that is always the same.
+        ahead_ms: the fixed delay from a record to its timer's time, if all timers have the same.
     """
 
     callback = "on_due"
-    turn = 1
+    firing_rank = 1
 
     def __init__(
         self, app: AppT, *, grace: Any, clock: str, ahead_ms: int = 0, **options: Any
@@ -95,9 +99,9 @@ class Timers(Table):
                 f"Timers {self.name}: on_due must be a function, not None. No records were "
                 "processed. Pass a callback that takes the timer's key and value."
             )
-        self._ahead_ms, self._grace_ms = ahead_ms, given_ms(self.name, grace=grace)
-        by_clock = _CLOCKS.get(str(clock))
-        if by_clock is None:
+        self._ahead_ms, self._grace_ms = ahead_ms, parse_duration_ms(self.name, grace=grace)
+        time_source = _TIME_SOURCES.get(str(clock))
+        if time_source is None:
             raise ConfigError(
                 f"Timers {self.name}: clock={clock!r} is not a valid clock. No records were "
                 "processed. Use 'event' or 'wall'."
@@ -108,15 +112,17 @@ class Timers(Table):
                 "records were processed. Use 0, or the maximum delay of out-of-order records."
             )
         part = partial(TimerPartition, ahead_ms + self._grace_ms)
-        self.become(kind_of(part, clock=by_clock))
+        self.set_kind(timed_table_kind(part, time_source=time_source))
 
     @property
-    def called_later_ms(self) -> int:
-        """How long after its time a timer fires, or after its record if ``ahead_ms`` is given."""
+    def callback_delay_ms(self) -> int:
+        """The delay until a timer fires, counted from the time for which it was set. If
+        ``ahead_ms`` is set, the delay is counted from the record that set the timer.
+        """
         return self._ahead_ms + self._grace_ms
 
     def using_window(self, *_: Any, **_options: Any) -> NoReturn:
-        """Refuse windows."""
+        """Raise `ConfigError`, because timers cannot be windowed."""
         raise ConfigError(
             f"Timers {self.name} cannot be windowed. No records were processed. Use a table for "
             "windows."
@@ -136,23 +142,25 @@ class Timers(Table):
             ValueError: `at` is not a valid time.
             OutsideRecord: The method was called outside an agent or callback.
         """
-        at_s = seconds_of(at)
-        if not abs(at_s) < _TIMES_S:
+        at_s = to_unix_seconds(at)
+        if not abs(at_s) < _TIMESTAMP_S_MAX:
             raise ValueError(
                 f"Timers {self.name}: {at!r} is not a valid time. The timer was not set. Pass a "
                 "Unix timestamp in seconds, or a datetime."
             )
         part = cast("TimerPartition", self.part_for_write())
-        part.keep(part.timed_cell(key), (self._span(part, round(at_s * 1000), value),))
+        part.store_timers_or_sessions(
+            part.get_timed_cell(key), (self._build_stored_timer(part, round(at_s * 1000), value),)
+        )
 
     def set_new(self, key: Any, at_ms: int, value: Any) -> None:
-        """Set the timer of a key that never had one, which spares looking for it."""
+        """Set the timer of a key that never had one, without reading the store."""
         part = cast("TimerPartition", self.part_for_write())
-        part.begin(key, self._span(part, at_ms, value))
+        part.store_first_span(key, self._build_stored_timer(part, at_ms, value))
 
-    def _span(self, part: TimerPartition, at_ms: int, value: Any) -> Span:
-        due_ms = timer_due_ms(at_ms + self._grace_ms, part.clock_ms, part.closing_ms)
-        return Span(at_ms, due_ms, None if value is None else part.codec.row_of(value))
+    def _build_stored_timer(self, part: TimerPartition, at_ms: int, value: Any) -> TimerOrSession:
+        due_ms = timer_due_ms(at_ms + self._grace_ms, part.watermark_ms, part.closing_ms)
+        return TimerOrSession(at_ms, due_ms, None if value is None else part.codec.row_of(value))
 
     @from_any_thread
     def cancel(self, key: Any) -> None:
@@ -162,12 +170,14 @@ class Timers(Table):
             key: The key of the timer.
         """
         part = cast("TimerPartition", self.part_for_write())
-        part.keep(part.timed_cell(key), ())
+        part.store_timers_or_sessions(part.get_timed_cell(key), ())
 
 
-class RestingTimers(Timers):
-    """Timers of an earlier program. They can be cancelled, and fire when that program is back."""
+class DormantTimers(Timers):
+    """Timers left by an earlier application version. They can be cancelled, but fire only if that
+    version is deployed again.
+    """
 
     def __init__(self, app: AppT, **options: Any) -> None:
         super().__init__(app, **options)
-        self.kind = self.kind._replace(clock=None)
+        self.kind = self.kind._replace(time_source=None)

@@ -1,8 +1,8 @@
 """Tables with a history: ``app.Table(..., history=86400).follow(changes)``.
 
-`decisions.event_time.versioned_values` says in which rows the versions of a key lie, and
-`state.versioned_rows` how they are stored. Old rows are deleted by the clock of their task, like
-windows with grace, but without a callback.
+`decisions.event_time.versioned_values` assigns a key's versions to rows, and `state.versioned_rows`
+defines their format. Old rows are deleted by their task's watermark, like windows with grace, but
+without a callback.
 """
 
 from __future__ import annotations
@@ -16,230 +16,254 @@ from faust.types import AppT
 from mode.utils.times import want_seconds
 
 from onceflow.decisions.event_time.versioned_values import (
-    GRAVE,
-    NOTHING,
-    Changes,
-    Head,
-    History,
-    Node,
-    Place,
-    Version,
-    version_at,
+    NO_VERSION,
+    TOMBSTONE_LEVEL,
+    HistoryRetention,
+    ValueVersion,
+    VersionNode,
+    VersionNodeAddress,
+    VersionTreeHead,
+    VersionTreeWriter,
+    find_version_at,
 )
 from onceflow.engine.clients.faust_internals import relative_now
 from onceflow.engine.event_time.due_rows import DueWindows
-from onceflow.engine.event_time.grace_window_table import GracePartition, has_several
-from onceflow.engine.event_time.windowed_table import CLOSING, WindowedCodec, seconds_of
+from onceflow.engine.event_time.grace_window_table import GraceWindowPartition, is_part_of_batch
+from onceflow.engine.event_time.windowed_table import (
+    CLOSING_WINDOWED_KIND,
+    WindowedCodec,
+    to_unix_seconds,
+)
 from onceflow.engine.execution.engine_loop import WrongThread
 from onceflow.engine.execution.event import current_record
-from onceflow.engine.serde.topic_codecs import Codecs
-from onceflow.engine.stores.stored_table import StoredTable, given_ms
-from onceflow.engine.stores.table_codec import PlainCodec
-from onceflow.engine.stores.table_partition import ABSENT, Cell
-from onceflow.engine.stores.topic_materialization import follow_topic, key_of
+from onceflow.engine.serde.topic_codecs import TopicCodecs
+from onceflow.engine.stores.stored_table import StoredTable, parse_duration_ms
+from onceflow.engine.stores.table_cell import ABSENT, TableCell
+from onceflow.engine.stores.table_codec import PlainTableCodec
+from onceflow.engine.stores.topic_materialization import decode_change_key, materialize_topic
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError, HistoryGone
 from onceflow.observe import catalogue
 from onceflow.state.keys import split_window_key
-from onceflow.state.versioned_rows import HEADS_FROM, pack, row_key, split_row_key, unpack
+from onceflow.state.versioned_rows import (
+    HEADS_FROM,
+    node_store_key,
+    pack_version_row,
+    split_node_key,
+    unpack_version_row,
+)
 
 if TYPE_CHECKING:
     from onceflow.columns.batch import RecordBatch
 
-_BYTES_KEPT: Final = 8_000_000
-"""Memory that a partition's rows may take after an epoch, to save reading them again."""
+_CACHE_BYTES_MAX: Final = 8_000_000
+"""The memory limit for the rows that a partition keeps cached between epochs."""
 
-_BEHIND_DATES_S: Final = 253_402_300_800.0
-"""The year 10000. A later time was given in milliseconds."""
+_TIMESTAMP_S_MAX: Final = 253_402_300_800.0
+"""The year 10000 in Unix seconds. A larger timestamp is probably in milliseconds."""
 
 _INEXACT_S: Final = 5e-7
-"""How far a float may fall short of its millisecond; clocks are not as exact."""
+"""The floating-point error that is ignored when a time is rounded down to milliseconds.
+
+No clock is precise enough for such a small difference to be real.
+"""
 
 _HEADS = split_window_key(HEADS_FROM)[1:]
-"""The window in the store keys of heads."""
+"""The placeholder window bounds in the store key of the row with a key's latest version."""
 
 
-class VersionedPartition(GracePartition):
-    """One partition of a table with a history. The value of a cell is a `Head` or a `Node`."""
+class VersionedPartition(GraceWindowPartition):
+    """One partition of a versioned table. Cells hold a `VersionTreeHead` or `VersionNode`."""
 
-    __slots__ = ("_history", "_kept_bytes", "_kept_from_ms", "_missed", "clock_ms")
+    __slots__ = ("_cached_bytes", "_history", "_missed", "_retained_from_ms", "watermark_ms")
 
     codec: WindowedCodec
     rows_from = HEADS_FROM
     has_contents = True
 
-    def __init__(self, history: History, codec: Any, number: int, store: Any) -> None:
+    def __init__(self, history: HistoryRetention, codec: Any, number: int, store: Any) -> None:
         super().__init__(history, codec, number, store)
-        self.clock_ms: int | None = None
+        self.watermark_ms: int | None = None
         self._history = history
-        self._kept_bytes = 0
-        self._kept_from_ms = -math.inf
+        self._cached_bytes = 0
+        self._retained_from_ms = -math.inf
         self._missed = b""
 
-    def judge_by(self, clock_ms: int | None) -> None:
-        """Set the clock by which old rows are deleted."""
-        self.clock_ms = clock_ms
-        # The clock is later if an earlier program kept a shorter history.
-        judging_ms = self.judging_ms(clock_ms)
-        if judging_ms is not None:
-            # During a callback the clock shows its window's time, but deleted rows stay deleted.
-            self._kept_from_ms = max(self._kept_from_ms, judging_ms - self._history.grace_ms)
+    def set_watermark(self, watermark_ms: int | None) -> None:
+        """Set the watermark by which old versions expire."""
+        self.watermark_ms = watermark_ms
+        # This is later than the watermark if an earlier application version retained a shorter
+        # history.
+        lateness_ms = self.lateness_watermark_ms(watermark_ms)
+        if lateness_ms is not None:
+            # During a callback the watermark is its window's time, but deleted rows stay deleted.
+            self._retained_from_ms = max(
+                self._retained_from_ms, lateness_ms - self._history.grace_ms
+            )
 
     # -- rows --
 
-    def cell(self, key: Any) -> NoReturn:
-        """Refuse to write a row as that of any table."""
+    def cell_to_write(self, key: Any) -> NoReturn:
+        """Raise an error, because a versioned table is written only from its topic."""
         message = (
             f"{self.codec.name}[{key!r}]: nothing was written. A versioned table (history=) is "
             "updated only from the topic that it follows. Send the change to that topic."
         )
         raise NotImplementedError(message)
 
-    def _content(self, store_key: bytes) -> Any:
-        cell = self.cell_at(store_key)
+    def _read_content(self, store_key: bytes) -> Any:
+        cell = self.find_cell_by_store_key(store_key)
         if cell is None:
             return None
-        content = cell.value if cell.fresh else self.read(cell)
+        content = cell.value if cell.fresh else self.decode_cell(cell)
         return None if content is ABSENT else content
 
-    def read(self, cell: Cell) -> Any:
-        """Decode a cell's row, once."""
-        self._kept_bytes += len(cell.row or b"")
-        return super().read(cell)
+    def decode_cell(self, cell: TableCell) -> Any:
+        """Decode a cell's row, and count its size towards the cache limit."""
+        self._cached_bytes += len(cell.row or b"")
+        return super().decode_cell(cell)
 
-    def _put(self, store_key: bytes, content: Head | Node, mark: bytes = b"") -> None:
-        cell = self.cell_at(store_key)
+    def _write_content(
+        self, store_key: bytes, content: VersionTreeHead | VersionNode, mark: bytes = b""
+    ) -> None:
+        cell = self.find_cell_by_store_key(store_key)
         if cell is None:
-            cell = self.by_store_key[store_key] = Cell(store_key, None, mark)
-        self.hold(cell, content)
+            cell = self.by_store_key[store_key] = TableCell(store_key, None, mark)
+        self.set_content(cell, content)
 
-    def _node(self, text: bytes, place: Place) -> Node | None:
-        return self._content(row_key(place, text))
+    def _read_node(self, text: bytes, address: VersionNodeAddress) -> VersionNode | None:
+        return self._read_content(node_store_key(address, text))
 
-    def _put_node(self, text: bytes, place: Place, node: Node) -> None:
-        self._put(row_key(place, text), node)
+    def _write_node(self, text: bytes, address: VersionNodeAddress, node: VersionNode) -> None:
+        self._write_content(node_store_key(address, text), node)
 
-    def text_of(self, key: Any) -> bytes:
-        """Return the JSON under which a key, or an equal one, has its versions."""
-        text = self.codec.inner_key(key)
-        if key.__class__ is str or self.cell_at(HEADS_FROM + text) is not None:
+    def find_key_json(self, key: Any) -> bytes:
+        """Return the JSON under which a key's versions are stored. This may be the JSON of an equal
+        key.
+        """
+        text = self.codec.encode_inner_key(key)
+        if key.__class__ is str or self.find_cell_by_store_key(HEADS_FROM + text) is not None:
             return text
         seek = self.store_keys.seek
-        found = self.equal_key((key, _HEADS), HEADS_FROM + text, seek, self._known_mark)
+        found = self.find_equal_key((key, _HEADS), HEADS_FROM + text, seek, self._current_type_hint)
         return found[len(HEADS_FROM) :]
 
-    def committed_text_of(self, key: Any) -> bytes:
-        """Return the same as of the last commit; it touches no cell, so any thread may call it."""
-        return self.committed_key((key, _HEADS))[len(HEADS_FROM) :]
+    def find_committed_key_json(self, key: Any) -> bytes:
+        """Return a key's stored JSON as of the last commit. Thread-safe: it uses no cells."""
+        return self.find_committed_key((key, _HEADS))[len(HEADS_FROM) :]
 
     # -- versions --
 
-    def add(self, key: Any, versions: Iterable[Version]) -> None:
-        """Add versions of a key, in the order in which they came."""
-        text = self.text_of(key)
-        head: Head | None = self._content(HEADS_FROM + text)
-        if head is not None and self.clock_ms is not None:
-            head.forget(self.clock_ms - self._history.grace_ms + 1)
-        changes = Changes(
+    def add_versions(self, key: Any, versions: Iterable[ValueVersion]) -> None:
+        """Add versions of a key, in arrival order."""
+        text = self.find_key_json(key)
+        head: VersionTreeHead | None = self._read_content(HEADS_FROM + text)
+        if head is not None and self.watermark_ms is not None:
+            head.drop_expired_nodes(self.watermark_ms - self._history.grace_ms + 1)
+        changes = VersionTreeWriter(
             self._history,
-            self.clock_ms,
-            partial(self._node, text),
-            partial(self._put_node, text),
+            self.watermark_ms,
+            partial(self._read_node, text),
+            partial(self._write_node, text),
         )
         for version in versions:
             head = changes.add(head, version)
             self.changed_bytes += len(version.row or b"")
-        self._put(HEADS_FROM + text, cast("Head", head), self.codec.key_mark((key,)))
+        self._write_content(
+            HEADS_FROM + text, cast("VersionTreeHead", head), self.codec.key_type_hint((key,))
+        )
 
-    def version_at(self, key: Any, at_ms: int) -> Version | None:
-        """Return the version at a time as the epoch sees it; as
-        `decisions.event_time.versioned_values.version_at`.
-        """
-        text = self.text_of(key)
-        head = self._content(HEADS_FROM + text)
+    def find_version_at(self, key: Any, at_ms: int) -> ValueVersion | None:
+        """Return a key's version at a time, as the epoch sees it; None if it has expired."""
+        text = self.find_key_json(key)
+        head = self._read_content(HEADS_FROM + text)
         if head is None:
             self._missed = HEADS_FROM + text
-        return version_at(head, at_ms, self._kept_from_ms, partial(self._node, text))
+        return find_version_at(head, at_ms, self._retained_from_ms, partial(self._read_node, text))
 
-    def committed_at(self, text: bytes, at_ms: int) -> Version | None:
+    def find_committed_version(self, text: bytes, at_ms: int) -> ValueVersion | None:
         """Return the committed version of a key, given as JSON, at a time."""
         name = self.codec.name
 
-        def stored(store_key: bytes) -> Any:
+        def read_stored(store_key: bytes) -> Any:
             row = self.store.get(name, store_key)
-            return None if row is None else unpack(row)
+            return None if row is None else unpack_version_row(row)
 
-        def read(place: Place) -> Node | None:
-            return stored(row_key(place, text))
+        def read_node(place: VersionNodeAddress) -> VersionNode | None:
+            return read_stored(node_store_key(place, text))
 
-        return version_at(stored(HEADS_FROM + text), at_ms, self._kept_from_ms, read)
+        return find_version_at(
+            read_stored(HEADS_FROM + text), at_ms, self._retained_from_ms, read_node
+        )
 
-    def pairs(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Iterator[tuple[Any, Any]]:
+    def iter_pairs(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Iterator[tuple[Any, Any]]:
         """Iterate over keys and their latest values."""
         codec = self.codec
         for store_key, row, content in rows:
-            if isinstance(content, Head) and content.latest.row is not None:
-                yield codec.key_of(store_key, row)[0], codec.value_of(content.latest.row)
+            if isinstance(content, VersionTreeHead) and content.latest.row is not None:
+                yield codec.decode_key(store_key, row)[0], codec.value_of(content.latest.row)
 
-    # -- by the clock --
+    # -- expiry --
 
-    def bury(self, text: bytes, end_ms: int) -> None:
-        """Delete the head of a deleted key if all of its versions ended by ``end_ms``."""
-        head: Head | None = self._content(HEADS_FROM + text)
-        if head is not None and head.is_over(end_ms):
-            self.delete(cast("Cell", self.cell_at(HEADS_FROM + text)))
+    def purge_deleted_key(self, text: bytes, end_ms: int) -> None:
+        """Remove the last row of a deleted key, if all its versions ended by ``end_ms``."""
+        head: VersionTreeHead | None = self._read_content(HEADS_FROM + text)
+        if head is not None and head.is_expired(end_ms):
+            self.delete(cast("TableCell", self.find_cell_by_store_key(HEADS_FROM + text)))
 
-    def missed(self) -> Iterator[bytes]:
-        """Yield the last key that was looked up and has no versions, if there is one."""
+    def take_missed_keys(self) -> Iterator[bytes]:
+        """Yield the last key that was looked up and had no versions, if any, and reset it."""
         missed, self._missed = self._missed, b""
         if missed:
             yield missed
 
-    def settle(self) -> None:
-        self._kept_bytes += self.changed_bytes
-        super().settle()
-        if self._kept_bytes > _BYTES_KEPT:
+    def on_commit(self) -> None:
+        self._cached_bytes += self.changed_bytes
+        super().on_commit()
+        if self._cached_bytes > _CACHE_BYTES_MAX:
             self.by_store_key.clear()
-            self._kept_bytes = 0
+            self._cached_bytes = 0
 
-    def drop(self) -> None:
-        super().drop()
-        self._kept_from_ms = -math.inf
+    def on_abort(self) -> None:
+        super().on_abort()
+        self._retained_from_ms = -math.inf
 
 
-class DueVersions(DueWindows):
-    """Rows of versions that are older than the table's history."""
+class DueVersionRows(DueWindows):
+    """The version rows that are older than the table's history retention."""
 
     part: VersionedPartition
 
-    def take(self, row_key: bytes) -> None:
-        """Delete a row; the row of a deleted key may delete the key's head as well."""
-        super().take(row_key)
-        place, text = split_row_key(row_key)
-        if place.level == GRAVE:
-            self.part.bury(text, place.end_ms)
+    def pop_due(self, row_key: bytes) -> None:
+        """Delete an expired row of versions. If the row marks a deleted key, also remove the root
+        of that key's version tree.
+        """
+        super().pop_due(row_key)
+        address, text = split_node_key(row_key)
+        if address.level == TOMBSTONE_LEVEL:
+            self.part.purge_deleted_key(text, address.end_ms)
 
 
-def keep_versions(table: StoredTable, part: Any, batch: RecordBatch, codecs: Codecs) -> None:
-    """Add the changes of a batch, each at its time. A change without a value deletes its key."""
+def write_versions(table: StoredTable, part: Any, batch: RecordBatch, codecs: TopicCodecs) -> None:
+    """Add each record of a batch as a version at its timestamp. A tombstone deletes its key."""
     encode = part.codec.row_of
-    by_key: dict[bytes, tuple[Any, list[Version]]] = {}
-    forms: dict[bytes | None, list[Version]] = {}
-    """The same lists by encoded key: a key may come in several forms, such as JSON with blanks."""
+    by_key: dict[bytes, tuple[Any, list[ValueVersion]]] = {}
+    forms: dict[bytes | None, list[ValueVersion]] = {}
+    """The same lists by encoded key: a key may come in several forms, such as JSON with spaces."""
     for sent, row, at_ms in zip(batch.keys, batch.values, batch.timestamps, strict=True):
         versions = forms.get(sent)
         if versions is None:
-            key = key_of(table, sent, codecs)
-            versions = by_key.setdefault(part.codec.inner_key(key), (key, []))[1]
+            key = decode_change_key(table, sent, codecs)
+            versions = by_key.setdefault(part.codec.encode_inner_key(key), (key, []))[1]
             forms[sent] = versions
         value = None if row is None else codecs.decode_value(row)
-        versions.append(Version(at_ms, None if value is None else encode(value)))
+        versions.append(ValueVersion(at_ms, None if value is None else encode(value)))
     for key, versions in by_key.values():
-        part.add(key, versions)
+        part.add_versions(key, versions)
 
 
-def _ms_until(at_s: float) -> int:
-    """Return the last whole millisecond that has begun at a moment."""
+def _floor_to_ms(at_s: float) -> int:
+    """Round a time in seconds down to whole milliseconds, allowing for floating-point error."""
     at_ms = round(at_s * 1000)
     return at_ms - 1 if at_ms / 1000 - at_s > _INEXACT_S else at_ms
 
@@ -269,7 +293,7 @@ class KeyVersions:
         return self._table.value_at(self._key, moment)
 
     def value(self) -> Any:
-        """Return the value at the current record's event time, or outside an agent as `now`."""
+        """Return the value at the current record's event time. Outside an agent, see `now`."""
         return self.at(self._table.moment())
 
     def now(self) -> Any:
@@ -318,20 +342,26 @@ class VersionedTable(Table):
                 "cannot be combined with history=. No records were processed. Remove these options."
             )
         try:
-            kept = self.history = History(given_ms(self.name, history=history))
+            retention = self.history = HistoryRetention(
+                parse_duration_ms(self.name, history=history)
+            )
         except ConfigError as error:
             raise ConfigError(f"Table {self.name}: {error}") from error
-        part = partial(VersionedPartition, kept)
-        codec = partial(WindowedCodec, encode=pack, decode=unpack)
-        self.become(CLOSING._replace(part=part, codec=codec, grace=kept, due=DueVersions))
-        self.split_keys = None  # rows are no values
+        part = partial(VersionedPartition, retention)
+        codec = partial(WindowedCodec, encode=pack_version_row, decode=unpack_version_row)
+        self.set_kind(
+            CLOSING_WINDOWED_KIND._replace(
+                part=part, codec=codec, grace=retention, due=DueVersionRows
+            )
+        )
+        self.split_keys = None  # its rows are tree nodes, not values
 
     @cached_property
-    def _values(self) -> PlainCodec:
-        return PlainCodec(self)
+    def _value_codec(self) -> PlainTableCodec:
+        return PlainTableCodec(self)
 
-    def check_declared(self) -> None:
-        if not self.followed:
+    def validate_declaration(self) -> None:
+        if not self.materialized_topics:
             raise ConfigError(
                 f"Table {self.name} has history= but does not follow a topic. A versioned table "
                 "gets its versions from the records of a topic. No records were processed. Use "
@@ -354,26 +384,28 @@ class VersionedTable(Table):
         Returns:
             This table.
         """
-        follow_topic(self, topic, keep_versions)
+        materialize_topic(self, topic, write_versions)
         return self
 
     def settle(self) -> None:
-        self.stray_reads.look(self.parts, self.partition_count, VersionedPartition.missed)
+        self.misrouted_reads.check_missed_keys(
+            self.parts, self.partition_count, VersionedPartition.take_missed_keys
+        )
         super().settle()
 
     def __getitem__(self, key: Any) -> KeyVersions:
         return KeyVersions(self, key)
 
     def found(self, key: Any) -> Any:
-        """Return the versions of a key that has a value at the time of the current record."""
-        return ABSENT if self._row_at(key, self.moment()) is None else self[key]
+        """Return a key's versions, or ABSENT if it has no value at the current record's time."""
+        return ABSENT if self._find_row_at(key, self.moment()) is None else self[key]
 
     def moment(self) -> float:
-        """Return the time of the current record, or else of the system clock."""
+        """Return the current record's timestamp, or the wall-clock time outside of records."""
         event = current_record()
         if event is None:
             return self._relative_now()
-        if has_several(event):
+        if is_part_of_batch(event):
             raise ConfigError(
                 f"Table {self.name} was read as of the current record's timestamp, but the agent "
                 "is processing a list or batch of records. The current transaction was not "
@@ -384,39 +416,45 @@ class VersionedTable(Table):
 
     def value_at(self, key: Any, moment: Any) -> Any:
         """Return the value of a key at a time; see `KeyVersions.at`."""
-        row = self._row_at(key, moment)
+        row = self._find_row_at(key, moment)
         if row is None:
             return None if self.default is None else self.default()
-        return self._values.decode_value(row)
+        return self._value_codec.decode_value(row)
 
-    def _row_at(self, key: Any, moment: Any) -> bytes | None:
-        at_s = moment if moment.__class__ is float else seconds_of(moment)
-        if not abs(at_s) < _BEHIND_DATES_S:  # nor is NaN
+    def _find_row_at(self, key: Any, timestamp: Any) -> bytes | None:
+        at_s = timestamp if timestamp.__class__ is float else to_unix_seconds(timestamp)
+        if not abs(at_s) < _TIMESTAMP_S_MAX:  # also rejects NaN
             raise ValueError(
-                f"Table {self.name}: {moment!r} is not a valid time. Pass a Unix timestamp in "
+                f"Table {self.name}: {timestamp!r} is not a valid time. Pass a Unix timestamp in "
                 "seconds, or a datetime."
             )
         try:
             part = cast("VersionedPartition | None", self.part_for_read())
         except WrongThread as wrong:
-            return wrong.loop.call(self._row_at, key, moment)
-        at_ms = _ms_until(at_s)
-        found = self._committed_at(key, at_ms) if part is None else part.version_at(key, at_ms)
+            return wrong.loop.call(self._find_row_at, key, timestamp)
+        at_ms = _floor_to_ms(at_s)
+        found = (
+            self._find_committed_version(key, at_ms)
+            if part is None
+            else part.find_version_at(key, at_ms)
+        )
         if found is None:
-            raise self._gone(key, moment)
+            raise self._history_gone_error(key, timestamp)
         return found.row
 
-    def _committed_at(self, key: Any, at_ms: int) -> Version | None:
+    def _find_committed_version(self, key: Any, at_ms: int) -> ValueVersion | None:
         """Return a version from whichever partition of this worker has one."""
         parts = cast("Iterable[VersionedPartition]", self.parts.values())
-        found = [each.committed_at(each.committed_text_of(key), at_ms) for each in parts]
+        found = [
+            each.find_committed_version(each.find_committed_key_json(key), at_ms) for each in parts
+        ]
         having = (each for each in found if each is not None and each.row is not None)
-        return next(having, None if None in found else NOTHING)
+        return next(having, None if None in found else NO_VERSION)
 
-    def _gone(self, key: Any, moment: Any) -> HistoryGone:
+    def _history_gone_error(self, key: Any, timestamp: Any) -> HistoryGone:
         self.context.metrics.update(catalogue.LATE_LOOKUPS, 1, self.name)
         return HistoryGone(
-            f"Table {self.name}: the value of {key!r} at {moment} is no longer available, because "
-            f"the table has retained at most {self.history.grace_ms / 1000} s of history. Increase "
-            "history= if records can be this old."
+            f"Table {self.name}: the value of {key!r} at {timestamp} is no longer available, "
+            f"because the table has retained at most {self.history.grace_ms / 1000} s of history. "
+            "Increase history= if records can be this old."
         )

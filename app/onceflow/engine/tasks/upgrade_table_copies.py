@@ -4,9 +4,9 @@ A background task reads the active version's changelogs, for the tasks of this w
 appends the buffered records to the standby's own changelogs, and applies them to its stores like
 any other change. So restoration, global tables and a later upgrade need no special case.
 
-The position in the source is committed as a note, with the records or after them. A new owner
-resumes there, and may copy some records twice. That sets entries back for a moment, which is why
-a cutover requires the *recorded* position to be at the end of the source.
+The position in the source is committed as a metadata record, with the records or after them. A new
+owner resumes there, and may copy some records twice. That sets entries back for a moment, which is
+why a cutover requires the *recorded* position to be at the end of the source.
 
 A copy that could have missed tombstones, because Kafka removes them after a while, is cleared and
 begins again.
@@ -23,35 +23,39 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from onceflow.decisions.upgrade.cutover import Role, Stage
-from onceflow.decisions.upgrade.manifest import CopyPosition, TablePlan
+from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
+from onceflow.decisions.upgrade.manifest import ChangelogCopyPosition, TablePlan
 from onceflow.engine.clients.context import wall_ms
-from onceflow.engine.clients.upgrade_metadata import Note, copy_note, copy_position_in
-from onceflow.engine.execution.epoch_inbox import EndsWithEpoch, EpochEnded
+from onceflow.engine.clients.upgrade_metadata import (
+    MetadataRecord,
+    build_copy_position_record,
+    find_copy_position,
+)
+from onceflow.engine.execution.epoch_inbox import EpochEnded, EpochListener
 from onceflow.engine.stores.epoch_seal import SealedRows
 from onceflow.engine.stores.store_manager import DELETE_RETENTION_MS
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import Partition, is_same_topic
-from onceflow.limits import REPLICA_POLL_S, RESTORE_POLL_RECORDS, SWITCH_S_MAX
+from onceflow.limits import CUTOVER_S_MAX, REPLICA_POLL_S, RESTORE_POLL_RECORDS
 from onceflow.observe import catalogue
-from onceflow.observe.health import task_name
+from onceflow.observe.health import format_task_name
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.state.keys import to_changelog_many
-from onceflow.state.restore import KeyLayout, store_rows
+from onceflow.state.keys import to_changelog_keys
+from onceflow.state.restore import KeyLayout, to_store_rows
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
-    from onceflow.engine.clients.kafka_clients import Clients
-    from onceflow.engine.clients.offset_backup import Positions
-    from onceflow.engine.execution.epoch_inbox import Inbox
-    from onceflow.engine.stores.store_manager import Stores
+    from onceflow.engine.clients.context import WorkerContext
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.execution.epoch_inbox import EpochInbox
+    from onceflow.engine.stores.store_manager import StoreManager
     from onceflow.engine.stores.task import OpenTasks, Task
     from onceflow.engine.tables.state_registry import StateRegistry
-    from onceflow.kafka.blocking_requests import Watermarks
+    from onceflow.kafka.blocking_requests import LogOffsets
     from onceflow.kafka.changelog_reader import ChangelogReader
-    from onceflow.kafka.records import Run
+    from onceflow.kafka.records import RecordRun
 
 log = EventLogger(__name__)
 
@@ -59,25 +63,30 @@ T = TypeVar("T")
 
 EPOCH_RECORDS_MAX: Final = 50_000
 EPOCH_BYTES_MAX: Final = 16_000_000
-"""How much one epoch copies; the event loop is busy with it for about 0.2 s. Twice as much is
-buffered."""
+"""The maximum number of bytes that one epoch copies.
 
-_NOTE_S: Final = 10.0
-"""How often a position is recorded outside of a cutover. Every worker reads all notes."""
+Copying that much occupies the event loop for about 0.2 s. Twice as much is buffered.
+"""
+
+_RECORD_INTERVAL_S: Final = 10.0
+"""How often the progress of a table copy is saved in Kafka, outside a cutover.
+
+The interval is long, because every worker reads all of these metadata records.
+"""
 
 _MEASURE_S: Final = 5.0
-"""How often the ends of the sources are looked up."""
+"""The interval at which the end offsets of the source changelogs are fetched."""
 
 
 @dataclass(slots=True, eq=False)
-class _Copy:
+class _ChangelogPartitionCopy:
     """The copy of one changelog partition.
 
     Attributes:
         is_global: whether other workers need to know its position, because they read the table.
         position: how far committed epochs have copied; None until the source has been checked.
-        noted: the position that Kafka has.
-        noted_s: when this worker recorded that.
+        recorded: the last position that was committed as a metadata record.
+        recorded_s: when this worker recorded that.
         requested: the last role number with which it recorded a position, and when it first did.
         clearing_from: the store key at which clearing continues; None if the table is not cleared.
         is_outdated: whether it has to be replaced by a copy that clears the table.
@@ -92,13 +101,13 @@ class _Copy:
     plan: TablePlan
     layout: KeyLayout
     is_global: bool
-    position: CopyPosition | None = None
-    noted: CopyPosition | None = None
-    noted_s: float = float("-inf")
+    position: ChangelogCopyPosition | None = None
+    recorded: ChangelogCopyPosition | None = None
+    recorded_s: float = float("-inf")
     requested: tuple[int, float] = (-1, float("-inf"))
     clearing_from: bytes | None = None
     is_outdated: bool = False
-    runs: deque[Run] = field(default_factory=deque["Run"])
+    runs: deque[RecordRun] = field(default_factory=deque["RecordRun"])
     read_to: int = 0
     end: tuple[int, int] | None = None
     trusted_ms: int = DELETE_RETENTION_MS // 2
@@ -107,33 +116,35 @@ class _Copy:
     def source(self) -> Partition:
         return Partition(self.plan.source_changelog, self.task.id.number)
 
-    def position_after(self, known: CopyPosition, runs: int) -> CopyPosition:
+    def compute_position_after(
+        self, known: ChangelogCopyPosition, runs: int
+    ) -> ChangelogCopyPosition:
         """Return the position once the first ``runs`` of the buffer are committed."""
         offset = self.runs[runs].offsets[0] if runs < len(self.runs) else self.read_to
         if self.end is not None and offset >= self.end[0]:
             return replace(known, offset=offset, complete_ms=self.end[1])
         return replace(known, offset=offset)
 
-    def is_note_due(self, position: CopyPosition, role: Role) -> bool:
-        """Return whether to record a position.
+    def should_record_position(self, position: ChangelogCopyPosition, role: UpgradeRole) -> bool:
+        """Return whether a position should be written as a metadata record.
 
-        A new role number is a command's request for positions. It lasts as long as a cutover can,
-        because the active version still commits while it drains.
+        A command requests positions by raising the role number. The request lasts as long as a
+        cutover can, because the active version still commits while it drains.
         """
-        noted, (number, requested_s), now_s = self.noted, self.requested, env.monotonic()
-        if noted is None or position.complete_ms - noted.complete_ms > self.trusted_ms // 8:
+        recorded, (number, requested_s), now_s = self.recorded, self.requested, env.monotonic()
+        if recorded is None or position.complete_ms - recorded.complete_ms > self.trusted_ms // 8:
             return True
-        is_requested = role.number != number or now_s - requested_s < SWITCH_S_MAX
-        is_awaited = self.is_global or role.stage is Stage.READY or is_requested
-        is_old = now_s - self.noted_s > _NOTE_S
-        return position.offset != noted.offset and (is_awaited or is_old)
+        is_requested = role.number != number or now_s - requested_s < CUTOVER_S_MAX
+        is_awaited = self.is_global or role.stage is UpgradeStage.READY or is_requested
+        is_old = now_s - self.recorded_s > _RECORD_INTERVAL_S
+        return position.offset != recorded.offset and (is_awaited or is_old)
 
-    def may_miss_tombstones(self, position: CopyPosition, end: int) -> bool:
+    def may_miss_tombstones(self, position: ChangelogCopyPosition, end: int) -> bool:
         """Return whether compaction may have removed a deletion between a position and the end."""
         is_old = wall_ms() - position.complete_ms > self.trusted_ms
         return is_old and 0 < position.offset < end and not self.layout.has_sets
 
-    def can_resume(self, position: CopyPosition, topic_id: str, marks: Watermarks) -> bool:
+    def can_resume(self, position: ChangelogCopyPosition, topic_id: str, marks: LogOffsets) -> bool:
         """Return whether the source still has every deletion from a position on.
 
         The changelog of a windowed table may have a retention time, if Faust created it.
@@ -144,19 +155,19 @@ class _Copy:
         )
 
 
-class _Progress(NamedTuple):
-    """What the open epoch does to one copy."""
+class _CopyProgress(NamedTuple):
+    """The progress that the open epoch makes on one partition copy."""
 
-    copy: _Copy
+    copy: _ChangelogPartitionCopy
     runs: int
-    position: CopyPosition
-    is_noted: bool = False
+    position: ChangelogCopyPosition
+    is_recorded: bool = False
     clearing_from: bytes | None = None
 
 
 @dataclass(slots=True)
 class CopiedTable:
-    """The records that an epoch copies into one table; a `Sealable`."""
+    """The changelog records that one epoch copies into a table. Implements `Sealable`."""
 
     name: str
     changelog_topic_name: str
@@ -167,39 +178,45 @@ class CopiedTable:
 
 
 @dataclass(eq=False)
-class TableCopies(EndsWithEpoch):
-    """Copies the carried tables of this worker's tasks.
+class TableCopier(EpochListener):
+    """Copies tables from the active version to a standby during a blue/green upgrade.
 
     Attributes:
         wake: called when there is something to commit.
     """
 
-    context: Context
+    context: WorkerContext
     state_registry: StateRegistry
-    clients: Clients
-    inbox: Inbox
-    positions: Positions
-    stores: Stores
+    clients: KafkaClients
+    inbox: EpochInbox
+    offset_backup: OffsetBackup
+    stores: StoreManager
     tasks: OpenTasks
     wake: Callable[[], None]
 
     def __post_init__(self) -> None:
-        self._copies: dict[Partition, _Copy] = {}
-        self._sealed: list[_Progress] = []
+        self._copies: dict[Partition, _ChangelogPartitionCopy] = {}
+        self._sealed: list[_CopyProgress] = []
         self._job: asyncio.Task[None] | None = None
-        self._has_room = asyncio.Event()
+        self._has_space = asyncio.Event()
 
-    def follow_tasks(self) -> None:
-        """Copy the carried tables of exactly the running tasks; call it between two epochs."""
-        succession = self.context.succession
-        if not (succession.is_silent or self._copies):
+    def sync_with_tasks(self) -> None:
+        """Start and stop table copies so that they match this worker's running tasks.
+
+        Call it between two epochs.
+        """
+        upgrade = self.context.upgrade
+        if not (upgrade.is_shadow or self._copies):
             return
-        # Until the notes were read after a claim, they may lack the last owner's position.
-        is_settled = succession.is_sure and succession.heard is succession.role
-        carried = succession.plan.carried if succession.is_silent else {}
-        sources = {source.name: source for source in self.state_registry.sources()}
-        global_tables = {table.name for table in self.state_registry.tables() if table.is_global}
-        copies: dict[Partition, _Copy] = {}
+        # Until the metadata records were read after a claim, they may lack the last owner's
+        # position.
+        is_settled = upgrade.is_role_verified and upgrade.latest_role is upgrade.role
+        carried = upgrade.plan.carried if upgrade.is_shadow else {}
+        sources = {source.name: source for source in self.state_registry.list_state_sources()}
+        global_tables = {
+            table.name for table in self.state_registry.list_tables() if table.is_global
+        }
+        copies: dict[Partition, _ChangelogPartitionCopy] = {}
         for name, plan in carried.items():
             for task in self.tasks.values():
                 if task.is_running and task.id.partition_count == plan.definition.partitions:
@@ -209,77 +226,82 @@ class TableCopies(EndsWithEpoch):
                         copies[source] = known
                     elif is_settled:
                         layout = sources[name].layout
-                        copies[source] = _Copy(task, name, plan, layout, name in global_tables)
+                        copies[source] = _ChangelogPartitionCopy(
+                            task, name, plan, layout, name in global_tables
+                        )
         if copies != self._copies:
             for gone in self._copies.values():
-                self._show_lag(gone, 0)
+                self._report_lag(gone, 0)
             if self._job is not None:
                 self._job.cancel()
             self._copies = copies
-            self._job = self.inbox.spawn(self._run(copies)) if copies else None
+            self._job = self.inbox.spawn(self._run_reader(copies)) if copies else None
 
-    def has_reached(self, ends: Mapping[Partition, int]) -> bool:
-        """Return whether the copies, here or on other workers, have these source offsets."""
-        period = self.context.succession.plan.period
+    def has_reached_offsets(self, ends: Mapping[Partition, int]) -> bool:
+        """Return whether the copies on all workers have reached these source offsets."""
+        period = self.context.upgrade.plan.period
         for source, end in ends.items():
             copy = self._copies.get(source)
             if copy is not None and self.tasks.get(copy.task.id) is copy.task:
                 position = copy.position if copy.clearing_from is None else None
             else:
-                position = copy_position_in(self.positions.seen, source, period)
+                position = find_copy_position(self.offset_backup.cached_records, source, period)
             if end and (position is None or position.offset < end):
                 return False
         return True
 
     # -- reading --
 
-    async def _run(self, copies: Mapping[Partition, _Copy]) -> None:
+    async def _run_reader(self, copies: Mapping[Partition, _ChangelogPartitionCopy]) -> None:
         """Fill the buffers until the job is cancelled. Retries transient errors."""
         while True:
             try:
-                await self._start([each for each in copies.values() if each.position is None])
-                await self._read(copies)
+                await self._init_positions(
+                    [each for each in copies.values() if each.position is None]
+                )
+                await self._read_changelogs(copies)
             except OnceflowError as error:
-                self.context.trouble.note_or_raise(error)
+                self.context.transient_errors.record_or_raise(error)
                 await asyncio.sleep(REPLICA_POLL_S)
 
-    async def _start(self, copies: list[_Copy]) -> None:
+    async def _init_positions(self, copies: list[_ChangelogPartitionCopy]) -> None:
         """Find out where new copies resume, and check that they can."""
         if not copies:
             return
-        admin, period = self.clients.admin, self.context.succession.plan.period
+        admin, period = self.clients.admin, self.context.upgrade.plan.period
         names = {each.source.topic for each in copies}
-        marks = await admin.watermarks([each.source for each in copies])
-        topics = await admin.topics(names)
-        configs = await self.clients.features.topic_configs(names)
-        noted = {
-            each: copy_position_in(self.positions.seen, each.source, period) for each in copies
+        marks = await admin.fetch_watermarks([each.source for each in copies])
+        topics = await admin.describe_topics(names)
+        configs = await self.clients.features.fetch_topic_configs(names)
+        recorded = {
+            each: find_copy_position(self.offset_backup.cached_records, each.source, period)
+            for each in copies
         }
-        for copy, position in noted.items():
+        for copy, position in recorded.items():
             retention = configs.get(copy.source.topic, {}).get("delete.retention.ms")
             copy.trusted_ms = int(retention or DELETE_RETENTION_MS) // 2
             if position is None:
                 continue
             if copy.can_resume(position, topics[copy.source.topic].topic_id, marks[copy.source]):
-                copy.noted, copy.read_to = position, position.offset
+                copy.recorded, copy.read_to = position, position.offset
             else:
                 log.warning(
                     LogEvent.STORE_REBUILT,
-                    task=task_name(copy.task.id),
+                    task=format_task_name(copy.task.id),
                     table=copy.table,
                     reason=f"{copy.source.topic} was recreated, or may have lost tombstones that "
                     "this copy lacks; see its delete.retention.ms and retention.ms",
                     meaning="the carried table is cleared, and copied again from the beginning",
                 )
         cut = [each for each in copies if each.read_to < marks[each.source].low]
-        if lasting := {each.table: each.source.topic for each in cut if each.layout.is_lasting}:
-            await self.stores.check_beginnings(lasting)
+        if permanent := {each.table: each.source.topic for each in cut if each.layout.is_permanent}:
+            await self.stores.check_truncated_changelogs(permanent)
         for copy in copies:
             topic_id = topics[copy.source.topic].topic_id
-            copy.position = copy.noted or CopyPosition(period, topic_id, 0, wall_ms())
-            copy.clearing_from = b"" if copy.noted is None else None
+            copy.position = copy.recorded or ChangelogCopyPosition(period, topic_id, 0, wall_ms())
+            copy.clearing_from = b"" if copy.recorded is None else None
 
-    async def _read(self, copies: Mapping[Partition, _Copy]) -> None:
+    async def _read_changelogs(self, copies: Mapping[Partition, _ChangelogPartitionCopy]) -> None:
         thread, loop = env.executor(1, "onceflow-copies"), asyncio.get_running_loop()
         opened: list[ChangelogReader] = []
 
@@ -292,11 +314,11 @@ class TableCopies(EndsWithEpoch):
             reader, measured_s = opened[0], float("-inf")
             while True:
                 if env.monotonic() - measured_s > _MEASURE_S:
-                    await self._measure(copies)
+                    await self._measure_lag(copies)
                     measured_s = env.monotonic()
-                while self._buffered_share() >= 2:  # noqa: PLR2004 - epochs
-                    self._has_room.clear()
-                    await self._has_room.wait()
+                while self._count_buffered_epochs() >= 2:  # noqa: PLR2004 - epochs
+                    self._has_space.clear()
+                    await self._has_space.wait()
                 runs = await on_thread(lambda: reader.poll(RESTORE_POLL_RECORDS, REPLICA_POLL_S))
                 for run in runs:
                     copies[run.partition].runs.append(run)
@@ -308,78 +330,93 @@ class TableCopies(EndsWithEpoch):
             thread.submit(lambda: [each.close() for each in opened])
             thread.shutdown(wait=False)
 
-    async def _measure(self, copies: Mapping[Partition, _Copy]) -> None:
+    async def _measure_lag(self, copies: Mapping[Partition, _ChangelogPartitionCopy]) -> None:
         """Update the lag, and notice copies that have been behind for too long."""
         now_ms = wall_ms()
-        ends = await self.clients.admin.end_offsets(copies)
+        ends = await self.clients.admin.fetch_end_offsets(copies)
         for source, copy in copies.items():
             if (position := copy.position) is not None:
-                self._show_lag(copy, max(0, ends[source] - position.offset))
+                self._report_lag(copy, max(0, ends[source] - position.offset))
                 copy.is_outdated = copy.may_miss_tombstones(position, ends[source])
                 if copy.end is None or position.offset >= copy.end[0]:
                     copy.end = ends[source], now_ms
 
-    def _show_lag(self, copy: _Copy, offsets: int) -> None:
+    def _report_lag(self, copy: _ChangelogPartitionCopy, offsets: int) -> None:
         if self.tasks.get(copy.task.id) is copy.task:
-            task = task_name(copy.task.id)
+            task = format_task_name(copy.task.id)
             self.context.metrics.update(catalogue.COPY_LAG, offsets, task, copy.table)
 
-    def _buffered_share(self) -> float:
-        """Return how many full epochs the buffers hold."""
-        return sum(_share(run) for copy in self._copies.values() for run in copy.runs)
+    def _count_buffered_epochs(self) -> float:
+        """Return how many epochs it would take to copy the buffered records."""
+        return sum(
+            _compute_copy_limit_share(run) for copy in self._copies.values() for run in copy.runs
+        )
 
     # -- epochs --
 
     def has_effects(self) -> bool:
         """Return whether an epoch would copy records or record a position."""
-        role = self.context.succession.role
+        role = self.context.upgrade.role
         return any(
             copy.position is not None
-            and (copy.runs or copy.is_note_due(copy.position_after(copy.position, 0), role))
+            and (
+                copy.runs
+                or copy.should_record_position(copy.compute_position_after(copy.position, 0), role)
+            )
             for copy in self._copies.values()
         )
 
     def has_backlog(self) -> bool:
         """Return whether the next epoch should end without waiting for the commit interval."""
-        if self.context.succession.role.stage is Stage.READY:
+        if self.context.upgrade.role.stage is UpgradeStage.READY:
             return self.has_effects()
-        return self._buffered_share() >= 1
+        return self._count_buffered_epochs() >= 1
 
     def is_clearing(self) -> bool:
-        """Return whether a table may have entries that its recorded position does not cover."""
-        return any(each.noted is None or each.is_outdated for each in self._copies.values())
+        """Return whether a copied table may still hold old entries that must be deleted first."""
+        return any(each.recorded is None or each.is_outdated for each in self._copies.values())
 
-    def take(self) -> tuple[list[CopiedTable], list[Note]]:
-        """Return the records and notes of the open epoch. They stay buffered until it commits."""
-        room = 1.0
+    def take_epoch_records(self) -> tuple[list[CopiedTable], list[MetadataRecord]]:
+        """Return the open epoch's copied and metadata records. They stay buffered until commit."""
+        budget = 1.0
         tables: dict[str, CopiedTable] = {}
         self._sealed = []
         for copy in sorted(self._copies.values(), key=lambda each: len(each.runs)):
-            if copy.position is None or room <= 0:
+            if copy.position is None or budget <= 0:
                 continue
-            if keys := self._keys_to_clear(copy):
-                rows, room = _tombstones(copy, keys), room - len(keys) / _records_max()
-                self._sealed.append(_Progress(copy, 0, copy.position, False, keys[-1] + b"\0"))
+            if keys := self._find_keys_to_clear(copy):
+                rows, budget = (
+                    _build_tombstones(copy, keys),
+                    budget - len(keys) / _get_records_limit(),
+                )
+                self._sealed.append(_CopyProgress(copy, 0, copy.position, False, keys[-1] + b"\0"))
             else:
-                runs: list[Run] = []
-                while room > 0 and len(runs) < len(copy.runs):
+                runs: list[RecordRun] = []
+                while budget > 0 and len(runs) < len(copy.runs):
                     runs.append(copy.runs[len(runs)])
-                    room -= _share(runs[-1])
-                rows, position = _rows(copy, runs), copy.position_after(copy.position, len(runs))
-                is_noted = copy.is_note_due(position, self.context.succession.role)
-                self._sealed.append(_Progress(copy, len(runs), position, is_noted))
+                    budget -= _compute_copy_limit_share(runs[-1])
+                rows, position = (
+                    _build_sealed_rows(copy, runs),
+                    copy.compute_position_after(copy.position, len(runs)),
+                )
+                is_recorded = copy.should_record_position(position, self.context.upgrade.role)
+                self._sealed.append(_CopyProgress(copy, len(runs), position, is_recorded))
             if len(rows):
                 table = CopiedTable(copy.table, copy.plan.definition.changelog)
                 tables.setdefault(copy.table, table).rows[copy.source.number] = rows
-        noted = [each for each in self._sealed if each.is_noted]
-        return [*tables.values()], [copy_note(each.copy.source, each.position) for each in noted]
+        recorded = [each for each in self._sealed if each.is_recorded]
+        return [*tables.values()], [
+            build_copy_position_record(each.copy.source, each.position) for each in recorded
+        ]
 
-    def _keys_to_clear(self, copy: _Copy) -> list[bytes]:
+    def _find_keys_to_clear(self, copy: _ChangelogPartitionCopy) -> list[bytes]:
         """Return the next store keys that must be deleted before the copy can begin."""
         store = copy.task.store
         if copy.clearing_from is None or store is None:
             return []
-        keys = list(islice(store.scan_keys(copy.table, copy.clearing_from or None), _records_max()))
+        keys = list(
+            islice(store.scan_keys(copy.table, copy.clearing_from or None), _get_records_limit())
+        )
         if keys and copy.layout.has_sets:
             raise DataAtRisk(
                 f"Set table {copy.table} of {self.context.app.conf.id} has members that were not "
@@ -389,46 +426,46 @@ class TableCopies(EndsWithEpoch):
             )
         return keys
 
-    def committed(self, ended: EpochEnded) -> None:
+    def on_commit(self, ended: EpochEnded) -> None:
         """Advance the positions, and free the buffered records of the epoch."""
         del ended
-        for copy, runs, position, is_noted, clearing_from in self._sealed:
+        for copy, runs, position, is_recorded, clearing_from in self._sealed:
             for _ in range(runs):
                 copy.runs.popleft()
             copy.position, copy.clearing_from = position, clearing_from
-            if is_noted:
-                copy.noted, copy.noted_s = position, env.monotonic()
-                if (number := self.context.succession.role.number) != copy.requested[0]:
-                    copy.requested = number, copy.noted_s
+            if is_recorded:
+                copy.recorded, copy.recorded_s = position, env.monotonic()
+                if (number := self.context.upgrade.role.number) != copy.requested[0]:
+                    copy.requested = number, copy.recorded_s
         self._sealed = []
-        self._has_room.set()
+        self._has_space.set()
 
-    def aborted(self, ended: EpochEnded) -> None:
+    def on_abort(self, ended: EpochEnded) -> None:
         """Keep the records of the epoch for the next one."""
         del ended
         self._sealed = []
 
 
-def _records_max() -> int:
+def _get_records_limit() -> int:
     return env.limit("copied_records", EPOCH_RECORDS_MAX)
 
 
-def _share(run: Run) -> float:
-    """Return how much of an epoch's limits a run takes."""
-    return max(len(run) / _records_max(), run.size_bytes / EPOCH_BYTES_MAX)
+def _compute_copy_limit_share(run: RecordRun) -> float:
+    """Return which fraction of one epoch's copy limit these records use."""
+    return max(len(run) / _get_records_limit(), run.size_bytes / EPOCH_BYTES_MAX)
 
 
-def _tombstones(copy: _Copy, store_keys: list[bytes]) -> SealedRows:
+def _build_tombstones(copy: _ChangelogPartitionCopy, store_keys: list[bytes]) -> SealedRows:
     rows, is_windowed = SealedRows(), copy.layout is KeyLayout.WINDOWED
     rows.store_keys, rows.values = store_keys, [None] * len(store_keys)
-    rows.changelog_keys = to_changelog_many(store_keys) if is_windowed else store_keys
+    rows.changelog_keys = to_changelog_keys(store_keys) if is_windowed else store_keys
     return rows
 
 
-def _rows(copy: _Copy, runs: list[Run]) -> SealedRows:
+def _build_sealed_rows(copy: _ChangelogPartitionCopy, runs: list[RecordRun]) -> SealedRows:
     keys = [key for run in runs for key in run.keys]
     values = [value for run in runs for value in run.values]
-    changes = store_rows(copy.table, copy.layout, keys, values)
+    changes = to_store_rows(copy.table, copy.layout, keys, values)
     rows = SealedRows()
     rows.store_keys, rows.values = list(changes), list(changes.values())
     rows.changelog_keys, rows.changelog_values = [key or b"" for key in keys], values

@@ -1,12 +1,13 @@
 """Finds which topics, tables and agents the code of an agent or a callback uses.
 
-`mentioned_by` reads the bytecode of the agent's function, of nested functions, and of the functions
-that these use from the same top-level package. It never runs them. `connections_of` adds what Faust
-knows: what the agent reads, and where its yields go. Topics that a send names by a string, or that
-are reached through attributes of anything but a module, are not found.
+`find_objects_used_by` reads the bytecode of the agent's function, of nested functions, and of the
+functions that these use from the same top-level package. It never runs them.
+`find_agent_connections` adds what Faust knows: what the agent reads, and where its yields go.
+Topics that a send names by a string, or that are reached through attributes of anything but a
+module, are not found.
 
-That is enough to show an application. `reached_by` must not miss anything: if code could get at a
-table in any other way, the answer is "not known".
+That is enough to display an application. `find_reachable_objects` must not miss anything: if code
+could reach a table in any other way, the result is "unknown".
 """
 
 from __future__ import annotations
@@ -35,46 +36,48 @@ from faust.types.models import FieldDescriptorT
 from faust.types.tables import WindowWrapperT
 
 _FUNCTIONS_MAX = 500
-"""Most functions to read for one agent; more would be a library."""
+"""The most functions to inspect for one agent. More than that suggests a library."""
 
 _LOADS_OF_NAMES = frozenset(
     {"LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF"}
 )
 _LOADS_OF_ATTRIBUTES = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
-"""Instructions of all Python versions since 3.11."""
-_DERIVING = frozenset({"group_by", "through"})
+"""The opcodes that load attributes, in all Python versions since 3.11."""
+_DERIVING_METHODS = frozenset({"group_by", "through"})
 
 
-_PARTS_MAX: Final = 2_000
-"""Most functions, classes and values that are looked at for one function."""
+_OBJECTS_MAX: Final = 2_000
+"""The most functions, classes and values that `find_reachable_objects` inspects per function."""
 
 _VALUES_MAX: Final = 100_000
-"""Most members of a collection that are looked at, which takes some hundredths of a second: a
-program may have a cache of millions."""
+"""The largest collection to inspect, which takes tens of milliseconds. A program may have a cache
+with millions of entries.
+"""
 
 _COLLECTIONS = (dict, list, tuple, set, frozenset)
 
-_PLAIN = (
+_LEAF_TYPES = (
     *(str, bytes, int, float, complex, Decimal, date, time, timedelta, tzinfo, UUID, Enum),
     *(type(None), Logger, re.Pattern, BuiltinFunctionType, ModuleType, FieldDescriptorT),
 )
-"""Classes of values that lead to nothing else. What code loads from a module is inspected by
-itself."""
+"""The types whose values cannot lead to tables or topics. Attributes that code loads from a module
+are inspected separately.
+"""
 
 _LIBRARIES: Final = sys.stdlib_module_names | {
     *("faust", "mode", "orjson", "msgspec", "pydantic", "attr"),
     *("numpy", "pyarrow", "polars", "pandas", "duckdb"),
 }
-"""Top-level packages that use no application's objects."""
+"""The top-level packages whose code is assumed not to use the application's objects."""
 
-_LEADING: Final = frozenset(
+_UNBOUNDED_NAMES: Final = frozenset(
     {"app", "tables", "forward", "channel", "current_event", "current_agent"}
     | {"eval", "exec", "globals", "vars", "locals", "__import__", "import_module"}
 )
-"""Names by which code gets at everything that the application has."""
+"""Names through which code can reach any object of the application."""
 
 
-class Grouping(NamedTuple):
+class GroupByCall(NamedTuple):
     """A ``group_by`` with an internal topic, whose name contains ``name``."""
 
     name: str
@@ -82,7 +85,7 @@ class Grouping(NamedTuple):
 
 
 @dataclass(slots=True)
-class Mentioned:
+class ObjectsUsedByCode:
     """The objects that the code of an agent uses.
 
     Attributes:
@@ -94,15 +97,15 @@ class Mentioned:
     """
 
     objects: list[Any] = field(default_factory=list[Any])
-    groupings: list[Grouping] = field(default_factory=list[Grouping])
+    groupings: list[GroupByCall] = field(default_factory=list[GroupByCall])
     has_unknown_groups: bool = False
     has_derived_streams: bool = False
     may_feed_others: bool = False
 
 
-def mentioned_by(function: Callable[..., Any]) -> Mentioned:
+def find_objects_used_by(function: Callable[..., Any]) -> ObjectsUsedByCode:
     """Return the objects that a function uses, directly or through functions of its package."""
-    found = Mentioned()
+    found = ObjectsUsedByCode()
     root = inspect.unwrap(function)
     if not isinstance(root, FunctionType):
         return found
@@ -110,15 +113,15 @@ def mentioned_by(function: Callable[..., Any]) -> Mentioned:
     waiting, seen = [root], {id(root)}
     while waiting and len(seen) < _FUNCTIONS_MAX:
         looked_into = waiting.pop(0)
-        codes = list(codes_of(looked_into.__code__))
-        known = scope_of(looked_into)
+        codes = list(iter_code_objects(looked_into.__code__))
+        known = get_function_scope(looked_into)
         if any("group_by" in code.co_names for code in codes):
-            _read_groupings(looked_into, known, found)
-        if any(not _DERIVING.isdisjoint(code.co_names) for code in codes):
+            _collect_group_by_calls(looked_into, known, found)
+        if any(not _DERIVING_METHODS.isdisjoint(code.co_names) for code in codes):
             found.has_derived_streams = True
         if any("through" in code.co_names for code in codes):
             found.may_feed_others = True
-        for value in chain.from_iterable(values_of(code, known) for code in codes):
+        for value in chain.from_iterable(iter_loaded_values(code, known) for code in codes):
             if id(value) in seen:
                 continue
             seen.add(id(value))
@@ -130,39 +133,39 @@ def mentioned_by(function: Callable[..., Any]) -> Mentioned:
     return found
 
 
-def codes_of(code: CodeType) -> Iterator[CodeType]:
+def iter_code_objects(code: CodeType) -> Iterator[CodeType]:
     """Yield the code and that of all nested functions."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from codes_of(constant)
+            yield from iter_code_objects(constant)
 
 
-def values_of(code: CodeType, known: dict[str, Any]) -> Iterator[Any]:
+def iter_loaded_values(code: CodeType, known: dict[str, Any]) -> Iterator[Any]:
     """Yield the values of names and of module attributes that the code loads.
 
     Other attributes are skipped, because they may be named like an agent: ``add`` of a set, say.
-    Those of libraries' modules belong to the libraries.
+    The attributes of library modules are skipped too.
     """
-    for name, *attributes in _bytecode_of(code).loads:
+    for name, *attributes in _scan_bytecode(code).loads:
         value = known.get(name)
         while value is not None:
             yield value
-            is_own = isinstance(value, ModuleType) and not _is_library(value.__name__)
+            is_own = isinstance(value, ModuleType) and not _is_known_library_module(value.__name__)
             value = vars(value).get(attributes.pop(0)) if is_own and attributes else None
 
 
-class _Bytecode(NamedTuple):
+class _BytecodeSummary(NamedTuple):
     """The dotted names that a code object loads, such as `["shop", "orders"]`, and its imports."""
 
     loads: list[list[str]]
     imports: list[str]
 
 
-@lru_cache(maxsize=_PARTS_MAX)
-def _bytecode_of(code: CodeType) -> _Bytecode:
-    """Disassemble a code object. This is slow, and the same code is inspected for each table."""
-    found, dotted = _Bytecode([], []), list[str]()
+@lru_cache(maxsize=_OBJECTS_MAX)
+def _scan_bytecode(code: CodeType) -> _BytecodeSummary:
+    """Summarize a code object's bytecode. Cached, since each table inspects the same code."""
+    found, dotted = _BytecodeSummary([], []), list[str]()
     for each in dis.get_instructions(code):
         if each.opname in _LOADS_OF_NAMES:
             found.loads.append(dotted := [each.argval])
@@ -175,7 +178,7 @@ def _bytecode_of(code: CodeType) -> _Bytecode:
     return found
 
 
-def scope_of(function: FunctionType) -> dict[str, Any]:
+def get_function_scope(function: FunctionType) -> dict[str, Any]:
     """Return the globals and closure variables of a function; empty cells are left out."""
     known: dict[str, Any] = dict(function.__globals__)
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
@@ -186,7 +189,9 @@ def scope_of(function: FunctionType) -> dict[str, Any]:
     return known
 
 
-def _read_groupings(function: FunctionType, known: dict[str, Any], found: Mentioned) -> None:
+def _collect_group_by_calls(
+    function: FunctionType, known: dict[str, Any], found: ObjectsUsedByCode
+) -> None:
     try:
         tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
     except (OSError, SyntaxError):
@@ -199,31 +204,31 @@ def _read_groupings(function: FunctionType, known: dict[str, Any], found: Mentio
             and isinstance(node.func, ast.Attribute)
             and node.func.attr == "group_by"
         ):
-            _read_grouping(node, known, found)
+            _parse_group_by_call(node, known, found)
 
 
-def _read_grouping(call: ast.Call, known: dict[str, Any], found: Mentioned) -> None:
+def _parse_group_by_call(call: ast.Call, known: dict[str, Any], found: ObjectsUsedByCode) -> None:
     keywords = {each.arg: each.value for each in call.keywords}
     # Keywords without a name are those of ``**options``.
     found.may_feed_others |= not keywords.keys().isdisjoint({"topic", None})
     if "topic" in keywords:
         # The user's own topic; it is among `objects`.
         return
-    name = _constant(keywords.get("name"), known)
+    name = _evaluate_constant(keywords.get("name"), known)
     if name is None and call.args:
-        key = _constant(call.args[0], known)
+        key = _evaluate_constant(call.args[0], known)
         # A field of a record, as in Order.customer, has the name.
         name = cast("FieldDescriptorT", key).ident if hasattr(key, "ident") else None
-    partitions = _constant(keywords.get("partitions"), known)
+    partitions = _evaluate_constant(keywords.get("partitions"), known)
     if not isinstance(name, str) or ("partitions" in keywords and not isinstance(partitions, int)):
         found.has_unknown_groups = True
         return
-    grouping = Grouping(name, partitions if isinstance(partitions, int) else None)
+    grouping = GroupByCall(name, partitions if isinstance(partitions, int) else None)
     if grouping not in found.groupings:
         found.groupings.append(grouping)
 
 
-def _constant(node: ast.expr | None, known: dict[str, Any]) -> object:
+def _evaluate_constant(node: ast.expr | None, known: dict[str, Any]) -> object:
     """Return the value of a constant, a name or an attribute; None for other expressions."""
     match node:
         case ast.Constant(value):
@@ -231,12 +236,12 @@ def _constant(node: ast.expr | None, known: dict[str, Any]) -> object:
         case ast.Name(name):
             return known.get(name)
         case ast.Attribute(inner, attribute):
-            return vars_of(_constant(inner, known)).get(attribute)
+            return get_static_attributes(_evaluate_constant(inner, known)).get(attribute)
         case _:
             return None
 
 
-def vars_of(value: object) -> dict[str, Any]:
+def get_static_attributes(value: object) -> dict[str, Any]:
     """Return the attributes of an object or a class by name, without calling descriptors."""
     if value is None:
         return {}
@@ -249,7 +254,7 @@ def vars_of(value: object) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class Connections:
+class AgentConnections:
     """The topics and tables of one agent, each in the order of its code.
 
     ``sends`` has a topic that the agent reads only if it sends to itself.
@@ -260,52 +265,52 @@ class Connections:
     tables: tuple[Any, ...]
 
 
-def connections_of(agent: Any, sources: Iterable[Any]) -> Connections:
+def find_agent_connections(agent: Any, sources: Iterable[Any]) -> AgentConnections:
     """Return the topics of an agent, and the tables and aggregates (``sources``) that it uses."""
     known = {id(source) for source in sources}
-    reads = topic_names(agent.channel)
+    reads = get_topic_names(agent.channel)
     sends: list[str] = []
     tables: dict[int, Any] = {}
-    for found in (*agent.mentioned.objects, *agent._sinks):  # noqa: SLF001 - Faust has no other way
-        table = _unwrapped(found)
+    for found in (*agent.referenced_objects.objects, *agent._sinks):  # noqa: SLF001 - Faust has no other way
+        table = _unwrap_table(found)
         if id(table) in known:
             tables[id(table)] = table
         elif isinstance(found, AgentT):
-            sends += topic_names(found.channel)
+            sends += get_topic_names(found.channel)
         else:
-            sends += [name for name in topic_names(found) if name not in reads]
-    return Connections(tuple(reads), tuple(dict.fromkeys(sends)), tuple(tables.values()))
+            sends += [name for name in get_topic_names(found) if name not in reads]
+    return AgentConnections(tuple(reads), tuple(dict.fromkeys(sends)), tuple(tables.values()))
 
 
-def tables_in(mentioned: Mentioned, tables: Iterable[Any]) -> list[Any]:
-    """Return those of the ``tables`` that some code uses."""
-    used = {id(_unwrapped(found)) for found in mentioned.objects}
+def select_referenced_tables(mentioned: ObjectsUsedByCode, tables: Iterable[Any]) -> list[Any]:
+    """Return the members of ``tables`` that the inspected code refers to."""
+    used = {id(_unwrap_table(found)) for found in mentioned.objects}
     return [table for table in tables if id(table) in used]
 
 
-def _unwrapped(found: Any) -> Any:
-    """Return the table of a window wrapper, by which code names a windowed table."""
+def _unwrap_table(found: Any) -> Any:
+    """Return the table inside a Faust window wrapper. Other objects are returned unchanged."""
     return found.table if isinstance(found, WindowWrapperT) else found
 
 
-def callback_sends(table: Any) -> tuple[str, ...]:
-    """Return the topics that a table's ``on_window_close``, or ``on_due`` of timers, sends to."""
+def find_callback_topics(table: Any) -> tuple[str, ...]:
+    """Return the topics that a table's ``on_window_close`` or ``on_due`` callback sends to."""
     sends: list[str] = []
-    for found in table.mentioned.objects:
-        sends += topic_names(found.channel if isinstance(found, AgentT) else found)
+    for found in table.callback_references.objects:
+        sends += get_topic_names(found.channel if isinstance(found, AgentT) else found)
     return tuple(dict.fromkeys(sends))
 
 
-def topic_names(channel: Any) -> list[str]:
-    """Return the topics of a channel; none for a channel in memory or anything else."""
+def get_topic_names(channel: Any) -> list[str]:
+    """Return a channel's topic names, or an empty list if it is not a Kafka topic."""
     return [str(name) for name in channel.topics] if isinstance(channel, TopicT) else []
 
 
-def reached_by(function: Any, known: Iterable[Any]) -> list[Any] | None:
+def find_reachable_objects(function: Any, known: Iterable[Any]) -> list[Any] | None:
     """Return the tables, topics and agents that a function can reach; None if that is not known.
 
     Args:
-        function: that of an agent or a callback.
+        function: the function of an agent or a callback.
         known: the tables and aggregates of the application.
     """
     tables = {id(each) for each in known}
@@ -313,36 +318,36 @@ def reached_by(function: Any, known: Iterable[Any]) -> list[Any] | None:
     waiting, seen = [function], dict[int, Any]()
     while waiting:
         value = waiting.pop()
-        if id(value) in seen or isinstance(value, _PLAIN):
+        if id(value) in seen or isinstance(value, _LEAF_TYPES):
             continue
         seen[id(value)] = value
         if id(value) in tables or isinstance(value, (AgentT, TopicT)):
             found.append(value)
             continue
-        inside = _inside(value)
-        if inside is None or len(seen) > _PARTS_MAX:
+        inside = _get_referents(value)
+        if inside is None or len(seen) > _OBJECTS_MAX:
             return None
         waiting += inside
     return found
 
 
-def _inside(value: Any) -> list[Any] | None:
+def _get_referents(value: Any) -> list[Any] | None:
     """Return the values that a value refers to; None if they are not known."""
     if isinstance(value, FunctionType):
-        return [] if _is_library(value.__module__) else _used(value)
+        return [] if _is_known_library_module(value.__module__) else _get_loaded_values(value)
     if isinstance(value, WindowWrapperT):
         return [value.table]
     if isinstance(value, type):
-        return _of_class(value)
+        return _get_class_members(value)
     is_too_large = isinstance(value, _COLLECTIONS) and len(value) > _VALUES_MAX
     if is_too_large or isinstance(value, AppT):
         return None
     return [type(value), *gc.get_referents(value)]
 
 
-def _of_class(value: type) -> list[Any]:
+def _get_class_members(value: type) -> list[Any]:
     """Return the members that a class defines itself, and its bases."""
-    if _is_library(value.__module__):
+    if _is_known_library_module(value.__module__):
         return []
     is_model = issubclass(value, ModelT)  # its other attributes belong to Faust
     own = [
@@ -354,21 +359,27 @@ def _of_class(value: type) -> list[Any]:
     return [*own, *value.__bases__]
 
 
-def _used(function: FunctionType) -> list[Any] | None:
-    """Return the values that a function loads; None if it may get at more."""
-    codes = list(codes_of(function.__code__))
-    if any(not _LEADING.isdisjoint(code.co_names) or _imports(code) for code in codes):
+def _get_loaded_values(function: FunctionType) -> list[Any] | None:
+    """Return the values that a function's code loads by name.
+
+    Return None if the function may also reach values that cannot be determined.
+    """
+    codes = list(iter_code_objects(function.__code__))
+    if any(
+        not _UNBOUNDED_NAMES.isdisjoint(code.co_names) or _has_non_library_import(code)
+        for code in codes
+    ):
         return None
-    known = scope_of(function)
-    loaded = [value for code in codes for value in values_of(code, known)]
+    known = get_function_scope(function)
+    loaded = [value for code in codes for value in iter_loaded_values(code, known)]
     defaults = function.__defaults__ or (), (function.__kwdefaults__ or {}).values()
     return [*loaded, *chain(*defaults)]
 
 
-def _imports(code: CodeType) -> bool:
+def _has_non_library_import(code: CodeType) -> bool:
     """Return whether code imports anything but libraries when it runs."""
-    return not all(map(_is_library, _bytecode_of(code).imports))
+    return not all(map(_is_known_library_module, _scan_bytecode(code).imports))
 
 
-def _is_library(module: str | None) -> bool:
+def _is_known_library_module(module: str | None) -> bool:
     return (module or "").partition(".")[0] in _LIBRARIES

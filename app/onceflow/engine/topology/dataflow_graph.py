@@ -1,8 +1,9 @@
-"""Which topics, agents, tables and callbacks of an application feed each other.
+"""The dataflow graph that connects an application's topics, agents, tables and callbacks.
 
-Built from their code when the worker starts. What a stream finds out later, such as the topic of a
-``group_by``, is added by `Graph.add_origins`. There are two answers to most questions: what the
-code names, which is enough to show it, and what it may reach, which must not miss anything.
+The graph is built from their code when the worker starts. Edges that streams discover later, such
+as the topic of a ``group_by``, are added by `DataflowGraph.add_forwarding_edges`. Most relations
+have two forms: the objects that the code names, which is enough for display, and the objects that
+it may reach, which must be complete.
 """
 
 from __future__ import annotations
@@ -16,26 +17,26 @@ from faust.types import AgentT, AppT
 
 from onceflow.engine.clients.components import components_of
 from onceflow.engine.topology.agent_inspection import (
-    Connections,
-    Mentioned,
-    callback_sends,
-    connections_of,
-    reached_by,
-    tables_in,
-    topic_names,
+    AgentConnections,
+    ObjectsUsedByCode,
+    find_agent_connections,
+    find_callback_topics,
+    find_reachable_objects,
+    get_topic_names,
+    select_referenced_tables,
 )
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.context import Context
+    from onceflow.engine.clients.context import WorkerContext
 
 
-class Causes(NamedTuple):
-    """What makes the application send to one of its own topics.
+class UpstreamTopicSources(NamedTuple):
+    """The input topics whose records make the application send to one of its own topics.
 
     Fields:
-        topics: whose records do, also by way of a table that closes a window.
-        later_ms: how much later than its event time a record may be sent.
+        topics: the topics whose records cause these sends, directly or by closing a window.
+        later_ms: how long after its event time a record may be sent.
     """
 
     topics: frozenset[str]
@@ -48,7 +49,7 @@ class DeclaredTable(Protocol):
     name: str
 
     @property
-    def followed(self) -> frozenset[str]:
+    def materialized_topics(self) -> frozenset[str]:
         """The topics from which the table is materialized."""
         ...
 
@@ -63,12 +64,12 @@ class DeclaredTable(Protocol):
         ...
 
     @property
-    def called_later_ms(self) -> int:
+    def callback_delay_ms(self) -> int:
         """How long after a row's event time the callback may run."""
         ...
 
     @cached_property
-    def mentioned(self) -> Mentioned:
+    def callback_references(self) -> ObjectsUsedByCode:
         """The objects that the code of the callback refers to."""
         ...
 
@@ -81,33 +82,32 @@ class DeclaredState(Protocol):
         """The columnar aggregates."""
         ...
 
-    def tables(self) -> Sequence[DeclaredTable]:
+    def list_tables(self) -> Sequence[DeclaredTable]:
         """Return the tables."""
         ...
 
-    def sources(self) -> Sequence[object]:
+    def list_state_sources(self) -> Sequence[object]:
         """Return the tables, then the aggregates."""
         ...
 
 
-class Graph:
-    """The connections of one application.
+class DataflowGraph:
+    """The connections between the topics, agents, tables and callbacks of one application.
 
     Fields:
-        origins: per topic that streams of the app go through, as by ``group_by``, the topics that
-            its records come from.
-        caused: the topics of `find_causes`, for the sender.
+        origins: the source topics of each intermediate topic, such as that of a ``group_by``.
+        caused: the topics of `find_internal_topic_sources`, for the sender.
         groupings: the ``key`` and ``partitions`` arguments of each `App.group_by`, by agent name.
     """
 
-    def __init__(self, context: Context, state: DeclaredState, caused: set[str]) -> None:
+    def __init__(self, context: WorkerContext, state: DeclaredState, caused: set[str]) -> None:
         self.caused = caused
         self.origins: dict[str, set[str]] = {}
         self.groupings: dict[str, tuple[object, int | None]] = {}
         self._context = context
         self._state = state
         self._feeds: dict[int, frozenset[str]] = {}
-        self._causes: dict[str, Causes] | None = None
+        self._causes: dict[str, UpstreamTopicSources] | None = None
         self._topics_known = 0
 
     @property
@@ -116,100 +116,109 @@ class Graph:
 
     # -- what the code names --
 
-    def connections(self, agent: Any) -> Connections:
+    def get_connections(self, agent: Any) -> AgentConnections:
         """Return the topics and tables that the code of an agent names."""
-        return connections_of(agent, self._state.sources())
+        return find_agent_connections(agent, self._state.list_state_sources())
 
-    def sent_by(self, source: Any) -> list[str]:
+    def get_output_topics(self, source: Any) -> list[str]:
         """Return the topics that a table or aggregate sends to, by itself or by a callback."""
         sent_to = (
-            [name for each in source.outputs.values() for name in topic_names(each.topic)]
+            [name for each in source.outputs.values() for name in get_topic_names(each.topic)]
             if source in self._state.aggregates
-            else callback_sends(source)
+            else find_callback_topics(source)
         )
         return [*sent_to, *filter(None, [source.late])]
 
-    def sends(self) -> set[str]:
+    def get_sent_topics(self) -> set[str]:
         """Return the topics that the application sends to, as far as its code names them."""
-        agents = [self.connections(agent).sends for agent in self._agents.values()]
-        return set[str]().union(*agents, *map(self.sent_by, self._state.sources()))
+        agents = [self.get_connections(agent).sends for agent in self._agents.values()]
+        return set[str]().union(
+            *agents, *map(self.get_output_topics, self._state.list_state_sources())
+        )
 
-    def written_by_agents(self) -> dict[str, set[str]]:
-        """Return per agent the changelogs and outputs of the tables and aggregates that it uses."""
+    def map_agent_written_topics(self) -> dict[str, set[str]]:
+        """Return, per agent, the changelog and output topics of its tables and aggregates."""
         return {
-            name: set().union(*map(self._written_by, self.connections(agent).tables))
+            name: set().union(*map(self._get_written_topics, self.get_connections(agent).tables))
             for name, agent in self._agents.items()
         }
 
-    def _written_by(self, source: Any) -> set[str]:
+    def _get_written_topics(self, source: Any) -> set[str]:
         outputs = source.outputs if source in self._state.aggregates else {}
-        sent_to = [name for each in outputs.values() for name in topic_names(each.topic)]
+        sent_to = [name for each in outputs.values() for name in get_topic_names(each.topic)]
         return {str(source.changelog_topic_name), *sent_to}
 
-    def sources_of_tables(self) -> dict[str, set[str]]:
+    def map_table_sources(self) -> dict[str, set[str]]:
         """Return per table or aggregate the topics of the agents that use it.
 
         Agents that use a table on a stream derived by ``group_by`` or ``through`` are left out:
-        which topic's records reach it is known only when they run. Tables that follow topics have
-        only these.
+        which topic's records reach it is known only when they run. For a materialized table, only
+        its source topics count.
         """
         found: dict[str, set[str]] = {}
         unknown: set[str] = set()
         for agent in self._agents.values():
-            connections = self.connections(agent)
+            connections = self.get_connections(agent)
             names = {str(table.name) for table in connections.tables}
-            if agent.mentioned.has_derived_streams or not connections.reads:
-                unknown |= names.difference([str(each.name) for each in agent.joining])
+            if agent.referenced_objects.has_derived_streams or not connections.reads:
+                unknown |= names.difference([str(each.name) for each in agent.join_tables])
             for name in names:
                 found.setdefault(name, set()).update(connections.reads)
-        followed = {
-            table.name: set(table.followed) for table in self._state.tables() if table.followed
+        materialized = {
+            table.name: set(table.materialized_topics)
+            for table in self._state.list_tables()
+            if table.materialized_topics
         }
-        return {name: each for name, each in found.items() if name not in unknown} | followed
+        return {name: each for name, each in found.items() if name not in unknown} | materialized
 
     # -- what the code may reach --
 
     @cached_property
-    def reached(self) -> Mapping[str, list[Any] | None]:
-        """Per agent the tables, topics and agents that its code can reach; None if unknown."""
+    def reachable_by_agent(self) -> Mapping[str, list[Any] | None]:
+        """The tables, topics and agents that each agent's code can reach; None if unknown."""
         return {
-            name: self._reach([agent.fun, *agent.joining, *agent._sinks])  # noqa: SLF001 - Faust has no other way
+            name: self._find_reachable([agent.fun, *agent.join_tables, *agent._sinks])  # noqa: SLF001 - Faust has no other way
             for name, agent in self._agents.items()
         }
 
-    def _reach(self, functions: Iterable[Any]) -> list[Any] | None:
-        sources, found = self._state.sources(), list[Any]()
+    def _find_reachable(self, functions: Iterable[Any]) -> list[Any] | None:
+        sources, found = self._state.list_state_sources(), list[Any]()
         for function in functions:
-            reached = reached_by(function, sources)
+            reached = find_reachable_objects(function, sources)
             if reached is None:
                 return None
             found += reached
         return found
 
     @cached_property
-    def reached_by_callbacks(self) -> list[Any] | None:
-        """What ``on_window_close`` and ``on_due`` of the application's tables can reach."""
-        callbacks = [each.callback_function for each in self._state.tables()]
-        return self._reach([each for each in callbacks if not is_ours(each)])
+    def reachable_by_callbacks(self) -> list[Any] | None:
+        """Objects that ``on_window_close`` and ``on_due`` callbacks can reach; None if unknown."""
+        callbacks = [each.callback_function for each in self._state.list_tables()]
+        return self._find_reachable([each for each in callbacks if not is_onceflow_function(each)])
 
-    def used_by_callback(self, table: Any) -> list[Any]:
+    def find_callback_tables(self, table: Any) -> list[Any]:
         """Return the other tables that a table's callback uses, as far as its code shows."""
-        tables = self._state.tables()
-        reached = {id(each) for each in self._reach([table.callback_function]) or ()}
-        reached |= {id(each) for each in tables_in(table.mentioned, tables)}
+        tables = self._state.list_tables()
+        reached = {id(each) for each in self._find_reachable([table.callback_function]) or ()}
+        reached |= {
+            id(each) for each in select_referenced_tables(table.callback_references, tables)
+        }
         return [each for each in tables if id(each) in reached and each is not table]
 
     # -- event time --
 
-    def add_origins(self, topics: Iterable[str], sources: Iterable[str]) -> None:
-        """Record that streams carry the records of ``sources`` on to ``topics``."""
+    def add_forwarding_edges(self, topics: Iterable[str], sources: Iterable[str]) -> None:
+        """Record that streams forward the records of ``sources`` to ``topics``."""
         added = {*sources}
         for topic in topics:
-            if not added <= self.origins.get(topic, frozenset()):  # else an agent began again
+            if not added <= self.origins.get(topic, frozenset()):  # else an agent just restarted
                 self._feeds.clear()
                 self._causes = None
             self.origins.setdefault(topic, set()).update(added)
-            if topic in self.before(self.origins[topic]) and self._context.has_event_time:
+            if (
+                topic in self.find_origin_topics(self.origins[topic])
+                and self._context.has_event_time
+            ):
                 raise ConfigError(
                     f"The topology has a cycle: records of {topic} return to that topic through "
                     "group_by() or through(). Its watermark could never advance, so tables with "
@@ -218,162 +227,191 @@ class Graph:
                     f"send() on {topic}."
                 )
 
-    def before(self, topics: Iterable[str]) -> set[str]:
-        """Return these topics, and all whose records streams carry on to them."""
-        return _upstream(topics, self.origins)
+    def find_origin_topics(self, topics: Iterable[str]) -> set[str]:
+        """Return these topics, and all topics that streams forward or repartition into them."""
+        return _transitive_closure(topics, self.origins)
 
-    def upstream(self, topics: Iterable[str]) -> set[str]:
-        """Return these topics, and all whose records the application's own ones in them follow."""
-        causes = {topic: each.topics for topic, each in self.find_causes().items()}
-        return _upstream(topics, causes, self.origins)
+    def find_upstream_topics(self, topics: Iterable[str]) -> set[str]:
+        """Return these topics, and all topics whose records make the application write to them."""
+        causes = {topic: each.topics for topic, each in self.find_internal_topic_sources().items()}
+        return _transitive_closure(topics, causes, self.origins)
 
-    def downstream(self, source: Any) -> set[str]:
+    def find_downstream_topics(self, source: Any) -> set[str]:
         """Return the topics that the results of a table or aggregate can reach, by any path."""
-        steps = [({name for name, _ in found}, {topic}) for topic, found in self._sent().items()]
+        steps = [
+            ({name for name, _ in found}, {topic})
+            for topic, found in self._collect_internal_sends().items()
+        ]
         steps += [(sources, {topic}) for topic, sources in self.origins.items()]
-        steps += [({*self.feeds(e)}, self._results_of(e, set())) for e in self._state.sources()]
+        steps += [
+            ({*self.get_feeding_topics(e)}, self._find_result_topics(e, set()))
+            for e in self._state.list_state_sources()
+        ]
         targets: dict[str, set[str]] = {}
         for sources, topics in steps:
             for name in sources:
                 targets.setdefault(name, set()).update(topics)
-        return _upstream(self._results_of(source, set()), targets)  # the edges are reversed
+        return _transitive_closure(
+            self._find_result_topics(source, set()), targets
+        )  # the edges are reversed
 
-    def _results_of(self, source: Any, seen: set[int]) -> set[str]:
-        """Return the topics that get the results of closed windows, also through other tables."""
+    def _find_result_topics(self, source: Any, seen: set[int]) -> set[str]:
+        """Return the topics that receive closed windows' results, directly or via other tables."""
         seen.add(id(source))
         if source in self._state.aggregates:
             return {
                 each for each in self._context.partition_counts if source.sends_results_to({each})
             }
-        if is_ours(source.callback_function):
+        if is_onceflow_function(source.callback_function):
             return set()
-        reached = self._reach([source.callback_function])
+        reached = self._find_reachable([source.callback_function])
         found: set[str] = set()
-        for each in source.mentioned.objects if reached is None else reached:
-            if id(each) not in seen and any(each is other for other in self._state.sources()):
-                found |= self._results_of(each, seen)
-            found.update(topic_names(each.channel if isinstance(each, AgentT) else each))
+        for each in source.callback_references.objects if reached is None else reached:
+            if id(each) not in seen and any(
+                each is other for other in self._state.list_state_sources()
+            ):
+                found |= self._find_result_topics(each, seen)
+            found.update(get_topic_names(each.channel if isinstance(each, AgentT) else each))
         return found
 
     @cached_property
     def result_topics(self) -> frozenset[str]:
-        """The topics to which callbacks of windows, sessions and timers send, including joins'."""
-        tables = [each for each in self._state.tables() if each.follows_clock]
+        """The topics that the callbacks of windows, sessions, timers and joins send to."""
+        tables = [each for each in self._state.list_tables() if each.follows_clock]
         return frozenset[str]().union(
-            *(self._results_of(each, set()) for each in tables), *map(callback_sends, tables)
+            *(self._find_result_topics(each, set()) for each in tables),
+            *map(find_callback_topics, tables),
         )
 
-    def _renew(self) -> None:
-        """Forget what was found while Kafka had not yet described all topics."""
+    def _invalidate_if_stale(self) -> None:
+        """Clear the cached results if the number of known topics has changed."""
         count = len(self._context.partition_counts)
         if count != self._topics_known:
             self._topics_known = count
             self._feeds.clear()
             self._causes = None
 
-    def feeds(self, table: Any) -> frozenset[str]:
-        """Return the topics whose records may change a table: its windows wait for them.
+    def get_feeding_topics(self, table: Any) -> frozenset[str]:
+        """Return the topics whose records may change a table. The table's windows close by the
+        watermarks of these topics.
 
-        Where that cannot be seen in the code, these are all topics.
+        If the code does not reveal these topics, all topics are returned.
         """
-        self._renew()
+        self._invalidate_if_stale()
         known = self._feeds.get(id(table))
         if known is None:
-            found = self._fed_by(table, set()) or self._context.partition_counts
+            found = self._find_feeding_topics(table, set()) or self._context.partition_counts
             known = self._feeds[id(table)] = frozenset(found)
         return known
 
-    def find_causes(self) -> Mapping[str, Causes]:
-        """The topics that agents and callbacks send to, and that feed tables with a clock.
+    def find_internal_topic_sources(self) -> Mapping[str, UpstreamTopicSources]:
+        """Return the source topics of each topic that the app writes and reads into windows.
 
-        Causes that lie behind the topic itself are left out: nothing can wait for them.
+        This covers the topics that feed any event-time table. A source that is itself downstream of
+        the topic is omitted, because waiting for it would be circular.
         """
-        self._renew()
+        self._invalidate_if_stale()
         if self._causes is None:
-            sent = self._sent()
-            feeding = [self.feeds(each) for each in self._state.tables() if each.follows_clock]
+            sent = self._collect_internal_sends()
+            feeding = [
+                self.get_feeding_topics(each)
+                for each in self._state.list_tables()
+                if each.follows_clock
+            ]
             sources = {topic: {name for name, _ in found} for topic, found in sent.items()}
             self._causes = {}
-            for topic in _upstream(set().union(*feeding), sources, self.origins) & sent.keys():
+            for topic in (
+                _transitive_closure(set().union(*feeding), sources, self.origins) & sent.keys()
+            ):
                 found = {
                     name: later_ms
                     for name, later_ms in sent[topic]
-                    if topic not in _upstream({name}, sources, self.origins)
+                    if topic not in _transitive_closure({name}, sources, self.origins)
                 }
                 if found:
-                    self._causes[topic] = Causes(frozenset(found), max(found.values()))
+                    self._causes[topic] = UpstreamTopicSources(
+                        frozenset(found), max(found.values())
+                    )
             self.caused.clear()
             self.caused.update(self._causes)
         return self._causes
 
-    def _sent(self) -> dict[str, set[tuple[str, int]]]:
-        """Return per topic that the application reads what it sends there for, and how late."""
+    def _collect_internal_sends(self) -> dict[str, set[tuple[str, int]]]:
+        """Return the source topics and send delays of each topic that the app writes and reads."""
         found: dict[str, set[tuple[str, int]]] = {}
 
-        def note(objects: Iterable[Any], sources: Iterable[str], later_ms: int) -> None:
+        def add_sends(objects: Iterable[Any], sources: Iterable[str], later_ms: int) -> None:
             for each in objects:
-                for topic in topic_names(each.channel if isinstance(each, AgentT) else each):
+                for topic in get_topic_names(each.channel if isinstance(each, AgentT) else each):
                     if topic in self._context.partition_counts and topic not in self.origins:
                         found.setdefault(topic, set()).update((name, later_ms) for name in sources)
 
         for name, agent in self._agents.items():
-            reached = self.reached[name]
-            named = [*agent.mentioned.objects, *agent._sinks]  # noqa: SLF001 - as above
-            note(named if reached is None else reached, self._read_by(agent), 0)
-        for table in self._state.tables():
+            reached = self.reachable_by_agent[name]
+            named = [*agent.referenced_objects.objects, *agent._sinks]  # noqa: SLF001 - as above
+            add_sends(named if reached is None else reached, self._find_agent_inputs(agent), 0)
+        for table in self._state.list_tables():
             callback = table.callback_function
-            if callback is not None and not is_ours(callback):
-                reached = self._reach([callback])
-                named = table.mentioned.objects if reached is None else reached
-                note(named, self.feeds(table), table.called_later_ms)
+            if callback is not None and not is_onceflow_function(callback):
+                reached = self._find_reachable([callback])
+                named = table.callback_references.objects if reached is None else reached
+                add_sends(named, self.get_feeding_topics(table), table.callback_delay_ms)
         return found
 
-    def _fed_by(self, table: Any, seen: set[int]) -> set[str]:
-        if table.fed_by is not None or table.followed:
-            return {*(table.fed_by or ()), *table.followed}
+    def _find_feeding_topics(self, table: Any, seen: set[int]) -> set[str]:
+        if table.fed_by is not None or table.materialized_topics:
+            return {*(table.fed_by or ()), *table.materialized_topics}
         seen.add(id(table))
         found: set[str] = set()
         has_writer = False
         for name, agent in self._agents.items():
-            reached = self.connections(agent).tables if is_ours(agent.fun) else self.reached[name]
+            reached = (
+                self.get_connections(agent).tables
+                if is_onceflow_function(agent.fun)
+                else self.reachable_by_agent[name]
+            )
             if reached is None or any(each is table for each in reached):
-                found |= self._read_by(agent)
-        for other in self._state.tables():
+                found |= self._find_agent_inputs(agent)
+        for other in self._state.list_tables():
             callback = other.callback_function
-            if other is table or is_ours(callback):
+            if other is table or is_onceflow_function(callback):
                 continue
-            reached = self._reach([callback])
+            reached = self._find_reachable([callback])
             if reached is None or any(each is table for each in reached):
                 has_writer = True  # if it was seen, its topics were found on another path
-                found |= set() if id(other) in seen else self._fed_by(other, seen)
+                found |= set() if id(other) in seen else self._find_feeding_topics(other, seen)
         return found if found or has_writer else {*self._context.partition_counts}
 
-    def _read_by(self, agent: Any) -> set[str]:
-        """Return the topics whose records an agent gets, also behind several ``group_by``."""
-        reads = topic_names(agent.channel)
+    def _find_agent_inputs(self, agent: Any) -> set[str]:
+        """Return the topics that an agent reads, including those of chained ``group_by`` calls."""
+        reads = get_topic_names(agent.channel)
         if not reads:  # a channel in memory, which any agent may fill
             return {*self._context.partition_counts}
         derived = [
             topic
             for topic in self.origins
-            if agent.mentioned.has_derived_streams and not self.before({topic}).isdisjoint(reads)
+            if agent.referenced_objects.has_derived_streams
+            and not self.find_origin_topics({topic}).isdisjoint(reads)
         ]
         return {*reads, *derived}
 
 
-def may_be_shared(graph: Graph, table: Any, agents: Mapping[str, Any]) -> bool:
+def is_used_by_agents_of_same_topic(
+    graph: DataflowGraph, table: Any, agents: Mapping[str, Any]
+) -> bool:
     """Return whether two agents of the same topic may use a table, as far as their code shows."""
     readers = Counter(
         topic
         for name, agent in agents.items()
-        if (reached := graph.reached[name]) is None or any(each is table for each in reached)
-        for topic in topic_names(agent.channel)
+        if (reached := graph.reachable_by_agent[name]) is None
+        or any(each is table for each in reached)
+        for topic in get_topic_names(agent.channel)
     )
     return any(count > 1 for count in readers.values())
 
 
-def _upstream(topics: Iterable[str], *sources: Mapping[str, Iterable[str]]) -> set[str]:
-    """Return these topics, and all that they follow from."""
+def _transitive_closure(topics: Iterable[str], *sources: Mapping[str, Iterable[str]]) -> set[str]:
+    """Return these topics, and all that are reachable from them through the given edges."""
     found, waiting = set[str](), {*topics}
     while waiting:
         found |= waiting
@@ -381,14 +419,16 @@ def _upstream(topics: Iterable[str], *sources: Mapping[str, Iterable[str]]) -> s
     return found
 
 
-def is_ours(function: Any) -> bool:
-    """Return whether a function is part of onceflow, and so uses no table but its own."""
+def is_onceflow_function(function: Any) -> bool:
+    """Return whether a function is onceflow's own code, or None. Such a function uses no table but
+    its own.
+    """
     if function is None:
         return True
     # A method of a list has no module.
     return hasattr(function, "__module__") and str(function.__module__).startswith("onceflow.")
 
 
-def graph_of(app: AppT) -> Graph:
+def graph_of(app: AppT) -> DataflowGraph:
     """Return the graph of an app whose broker is ``onceflow://``."""
-    return components_of(app)[Graph]
+    return components_of(app)[DataflowGraph]

@@ -1,7 +1,7 @@
-"""Looks where the newest records of an application's topics lie.
+"""Checks that the newest input records are in the partitions that their keys hash to.
 
-State belongs to a partition. A producer that puts keys elsewhere than Java's and ours splits what
-belongs together, and nothing fails.
+State is partitioned. A producer whose partitioner differs from that of Java and onceflow splits
+the state of a key across partitions, without any error.
 """
 
 from __future__ import annotations
@@ -10,51 +10,61 @@ import asyncio
 from collections.abc import Collection, Mapping
 from contextlib import closing
 
-from onceflow.engine.stores.key_warnings import KEYS_PLACED, OTHER_PRODUCER, misplaced
+from onceflow.engine.stores.key_warnings import (
+    PARTITIONER_ADVICE,
+    PLACEMENT_SAMPLE_SIZE,
+    find_misplaced_key,
+)
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka import changelog_reader
-from onceflow.kafka.admin import Admin
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.broker_probe import TopicFacts
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.records import Run
-from onceflow.operate.check.rules import About, Finding
+from onceflow.kafka.records import RecordRun
+from onceflow.operate.check.rules import Finding, FindingFactory
 
 
-async def look_at_keys(
-    admin: Admin, config: ClientConfig, sources: Collection[TopicFacts]
+async def check_key_placement(
+    admin: KafkaAdmin, config: ClientConfig, sources: Collection[TopicFacts]
 ) -> list[Finding]:
-    """Return a warning for each topic with a key in a partition where it does not belong."""
+    """Return a warning for each topic that has a recent record in the wrong partition."""
     counts = {each.name: each.partition_count for each in sources if each.partition_count > 1}
-    every = [Partition(name, number) for name, count in counts.items() for number in range(count)]
+    partitions = [
+        Partition(name, number) for name, count in counts.items() for number in range(count)
+    ]
     try:
-        ends = await admin.end_offsets(every) if every else {}
-        starts = {place: max(0, end - KEYS_PLACED) for place, end in ends.items() if end}
-        runs = await asyncio.to_thread(_newest, config, starts)
+        ends = await admin.fetch_end_offsets(partitions) if partitions else {}
+        starts = {
+            partition: max(0, end - PLACEMENT_SAMPLE_SIZE) for partition, end in ends.items() if end
+        }
+        runs = await asyncio.to_thread(_read_newest_records, config, starts)
     except OnceflowError as error:
-        return [About("keys").skipped(f"the newest records could not be read: {error}")]
-    found = {
+        return [FindingFactory("keys").skipped(f"the newest records could not be read: {error}")]
+    misplaced = {
         run.topic: (run.number, *where)
         for run in runs
-        if (where := misplaced(run, counts[run.topic]))
+        if (where := find_misplaced_key(run, counts[run.topic]))
     }
     warnings = [
-        About("keys", topic).warning(
+        FindingFactory("keys", topic).warning(
             f"{key} is in partition {number}, but the Java producer and onceflow would put it in "
             f"partition {chosen}: the state of one key can be split across partitions",
-            OTHER_PRODUCER[0].upper() + OTHER_PRODUCER[1:] + ".",
+            PARTITIONER_ADVICE[0].upper() + PARTITIONER_ADVICE[1:] + ".",
         )
-        for topic, (number, key, chosen) in found.items()
+        for topic, (number, key, chosen) in misplaced.items()
     ]
     return warnings or [
-        About("keys").ok("the newest records are in the partitions that their keys hash to")
+        FindingFactory("keys").ok(
+            "the newest records are in the partitions that their keys hash to"
+        )
     ]
 
 
-def _newest(config: ClientConfig, starts: Mapping[Partition, int]) -> list[Run]:
-    """Return the records behind these offsets, those of open transactions as well. Blocks."""
+def _read_newest_records(config: ClientConfig, starts: Mapping[Partition, int]) -> list[RecordRun]:
+    """Return the records from these offsets on, including those of open transactions. Blocks."""
     if not starts:
         return []
     reader = changelog_reader.ChangelogReader(config, starts, isolation="read_uncommitted")
     with closing(reader):
-        return [run for runs in changelog_reader.poll_on(reader) for run in runs]
+        return [run for runs in changelog_reader.poll_until_end(reader) for run in runs]

@@ -2,68 +2,74 @@
 
 from __future__ import annotations
 
-from onceflow.engine.intake.schema_prefetch import parts_in_use
+from onceflow.engine.intake.schema_prefetch import iter_schema_uses
 from onceflow.engine.runtime.runtime import Runtime
-from onceflow.engine.serde.schema_codec import SchemaPart
+from onceflow.engine.serde.schema_codec import SchemaSerde
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.operate.check.rules import About, Finding
-from onceflow.schemas.registered_schema import Registered, Use
-from onceflow.schemas.schema_cache import Schemas, Wish
+from onceflow.operate.check.rules import Finding, FindingFactory
+from onceflow.schemas.registered_schema import RegisteredSchema, SchemaUsage
+from onceflow.schemas.schema_cache import SchemaCache, SchemaWriterSpec
 
 
-def check_schemas(runtime: Runtime) -> list[Finding]:
-    """Check the classes of an application's topics against the registry. Blocks."""
-    if not runtime.topic_registry.naming:
+def check_schema_compatibility(runtime: Runtime) -> list[Finding]:
+    """Check the declared classes of all topics against the schema registry. Blocks."""
+    if not runtime.topic_registry.schema_topics:
         return []
     try:
         registry = runtime.context.schemas.registry
-        registry.check()
+        registry.check_connection()
         return [
-            About("schemas", registry.where).ok("the schema registry is reachable"),
+            FindingFactory("schemas", registry.address).ok("the schema registry is reachable"),
             *(
-                _check_part(runtime.context.schemas, *part)
-                for part in parts_in_use(runtime.app, runtime.graph, runtime.topic_registry.naming)
+                _check_subject_schema(runtime.context.schemas, *serde)
+                for serde in iter_schema_uses(
+                    runtime.app, runtime.graph, runtime.topic_registry.schema_topics
+                )
             ),
         ]
     except OnceflowError as error:
-        return [About("schemas").of_error(error)]
+        return [FindingFactory("schemas").from_error(error)]
     finally:
         runtime.context.schemas.close()
 
 
-def _text(schemas: Schemas, wish: Wish, latest: Registered | None) -> str | None:
-    """Return the schema of a class; None if a worker needs none, as for types without a schema."""
+def _get_schema_text(
+    schemas: SchemaCache, request: SchemaWriterSpec, latest: RegisteredSchema | None
+) -> str | None:
+    """Return the schema generated from a topic's class, or None if a worker needs none."""
     try:
-        return wish.text(None if latest is None else latest.schema)
+        return request.generate_schema(None if latest is None else latest.schema)
     except ConfigError:
         if schemas.registration == "allow":
             raise
         return None
 
 
-def _check_part(schemas: Schemas, part: SchemaPart, uses: frozenset[Use]) -> Finding:
-    wish = part.wish()
+def _check_subject_schema(
+    schemas: SchemaCache, serde: SchemaSerde, uses: frozenset[SchemaUsage]
+) -> Finding:
+    request = serde.build_writer_spec()
     try:
-        schemas.check_rules(wish, uses)
-        subject = wish.subject(schemas.subjects)
-        latest = schemas.registry.latest(subject)
-        text = _text(schemas, wish, latest)
+        schemas.check_no_required_data_rules(request, uses)
+        subject = request.resolve_subject(schemas.subjects)
+        latest = schemas.registry.fetch_latest(subject)
+        text = _get_schema_text(schemas, request, latest)
     except ConfigError as error:
-        return About("schemas", wish.topic).of_error(error)
-    about = About("schemas", subject)
+        return FindingFactory("schemas", request.topic).from_error(error)
+    report = FindingFactory("schemas", subject)
     if latest is None:
-        return about.warning(
+        return report.warning(
             "the registry has no schema for this subject: the topic can be read, but a worker "
             "that writes to it stops",
             "Register a schema before you start workers that write to the topic.",
         )
     if text is None:
-        return about.ok(f"{latest.schema.kind}, written with the latest schema")
-    if not schemas.registry.is_compatible(subject, wish.kind, text):
-        return about.warning(
+        return report.ok(f"{latest.schema.kind}, written with the latest schema")
+    if not schemas.registry.is_compatible(subject, request.kind, text):
+        return report.warning(
             "the schema of the topic's class is not compatible with the latest registered schema: "
             "a field that exists in only one of them needs a default, and field types must be "
             "compatible",
             "Change the class, or register a schema that is compatible with both.",
         )
-    return about.ok("the topic's class is compatible with the latest schema")
+    return report.ok("the topic's class is compatible with the latest schema")

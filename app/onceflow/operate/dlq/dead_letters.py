@@ -1,19 +1,19 @@
-"""Reads and parses the dead letters of an application, and finds late ones.
+"""Reads and parses an application's dead letters, and finds those that would be late on replay.
 
-A dead letter has the value, key and headers of the record that was given up. Headers of onceflow
-follow them. They say where the record came from, and why it was given up. A record without these
-headers was written by another program. It is shown, but cannot be sent back.
+A dead letter has the key, value and headers of the failed record, followed by onceflow's headers,
+which say where the record came from and why it failed. A record without these headers was written
+by another program. It is listed, but cannot be replayed.
 
-When a letter is sent back, the same transaction writes a note to the topic
-``<app>-dead-letter-replayed``. The key of the note is the id of the dead-letter topic, the
-partition and the offset of the letter. So if the dead-letter topic is deleted and created again,
-old notes do not match new letters. The topic of the notes is compacted, which keeps them for ever.
-Committed offsets could not replace the notes. They cannot name single letters, and Kafka deletes
-those of a group without members after a week.
+The transaction that replays a dead letter also writes a receipt to the topic
+``<app>-dead-letter-replayed``. The receipt's key is the id of the dead-letter topic plus the
+partition and offset of the dead letter, so old receipts do not match new records if the topic is
+recreated. The receipt topic is compacted, so receipts are kept forever. Committed offsets could not
+replace them: they cannot mark individual records, and Kafka deletes the offsets of an empty group
+after a week.
 
-A letter is late if the windows that its record belongs to are closed by now. The committed offsets
-contain the clocks of event time. Where nothing is read, these clocks run on, so that more letters
-may be late when they arrive.
+A dead letter is late if the windows that its record belongs to have closed. The watermarks are read
+from the committed offsets. They keep advancing on idle partitions, so more records may be late by
+the time they arrive.
 """
 
 from __future__ import annotations
@@ -27,16 +27,21 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from onceflow.decisions.event_time.grace_period import closed_by
+from onceflow.decisions.event_time.grace_period import compute_closed_window_bounds
 from onceflow.decisions.topic_identity import KnownTopic
-from onceflow.engine.clients.context import dead_letter_topic
-from onceflow.engine.clients.offset_backup import known_topics
-from onceflow.engine.clients.upgrade_lineage import ObsoleteLetters, repair_id_in
-from onceflow.engine.clients.upgrade_metadata import manifest_in, plan_in
-from onceflow.engine.execution.timestamp_extraction import TopicTime, take_times
+from onceflow.engine.clients.context import dead_letter_topic_name
+from onceflow.engine.clients.offset_backup import find_known_topics
+from onceflow.engine.clients.upgrade_lineage import ObsoleteDeadLetters, get_shadow_replay_id
+from onceflow.engine.clients.upgrade_metadata import find_manifest, find_standby_plan
+from onceflow.engine.execution.timestamp_extraction import TimestampExtractor, assign_event_times
 from onceflow.engine.failures import dead_letters as named
-from onceflow.engine.runtime.runtime import Runtime, runtime_of
-from onceflow.engine.runtime.topology_description import Edge, EdgeKind, reached, topology_of
+from onceflow.engine.runtime.runtime import Runtime, get_runtime
+from onceflow.engine.runtime.topology_description import (
+    EdgeKind,
+    TopologyEdge,
+    describe_topology,
+    find_reachable_nodes,
+)
 from onceflow.engine.tables.aggregate import WindowedAggregate
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
@@ -44,20 +49,24 @@ from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import Committed
-from onceflow.kafka.records import Headers, Run
+from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.kafka.records import Headers, RecordRun
 from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX
-from onceflow.operate.lag import asking, read_decided, read_marker
-from onceflow.operate.upgrade_lineage import Family, family_of
+from onceflow.operate.lag import (
+    fetch_committed_offsets,
+    open_admin_clients,
+    try_parse_commit_marker,
+)
+from onceflow.operate.upgrade_lineage import AppVersionFamily, read_version_family
 
 
-def notes_topic(dead_letters: str) -> str:
-    """Return the name of the topic that records which dead letters were sent back."""
+def receipt_topic_name(dead_letters: str) -> str:
+    """Return the name of the topic that records which dead letters were replayed."""
     return f"{dead_letters}-replayed"
 
 
-class LetterId(NamedTuple):
-    """Place of a letter in the dead-letter topic, shown as ``partition:offset``."""
+class DeadLetterId(NamedTuple):
+    """The position of a record in the dead-letter topic, formatted as ``partition:offset``."""
 
     number: int
     offset: int
@@ -66,8 +75,8 @@ class LetterId(NamedTuple):
         return f"{self.number}:{self.offset}"
 
 
-class Origin(NamedTuple):
-    """Place of the record that was given up, and its timestamp if the letter has it."""
+class RecordOrigin(NamedTuple):
+    """The position of the failed record in its input topic, and its timestamp if known."""
 
     topic: str
     partition: int
@@ -76,22 +85,23 @@ class Origin(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Letter:
-    """A dead letter.
+class DeadLetter:
+    """A record of the dead-letter topic, with onceflow's headers parsed.
 
     Attributes:
-        origin: place of the record; None if another program wrote the letter.
-        agent: agent that gave the record up; empty for rows that a sink refused.
-        sink: sink that refused the rows; empty for records.
-        error, stack: the error and its stack. For refused rows, the stack is the text of the rows.
-        is_whole: False if the record was too large for a letter. The letter then has only its
-            place.
-        readers: header that returns the record to the agents that gave it up; None in old letters.
+        origin: where the failed record came from; None if another program wrote the dead letter.
+        agent: the agent that failed on the record; empty for rows that a sink rejected.
+        sink: the sink that rejected the rows; empty for records.
+        error, stack: the error and its stack trace. For rejected rows, ``stack`` is the rows as
+            text.
+        is_whole: False if the record was too large to copy, so that only its origin is known.
+        readers: the header that addresses a replayed record to the agents that failed on it; None
+            in dead letters from old releases.
     """
 
-    place: LetterId
+    place: DeadLetterId
     timestamp_ms: int
-    origin: Origin | None
+    origin: RecordOrigin | None
     agent: str
     sink: str
     error: str
@@ -104,56 +114,56 @@ class Letter:
     readers: str | None = None
 
 
-def letters_of(run: Run) -> Iterator[Letter]:
-    """Parse the letters in a run of records from the dead-letter topic."""
-    every = run.headers or [None] * len(run)
+def parse_dead_letters(run: RecordRun) -> Iterator[DeadLetter]:
+    """Parse polled records of the dead-letter topic into `DeadLetter` objects."""
+    all_headers = run.headers or [None] * len(run)
     for index, (key, value) in enumerate(zip(run.keys, run.values, strict=True)):
-        ours, original = split_headers(every[index] or [])
-        yield Letter(
-            LetterId(run.number, run.offsets[index]),
+        own_headers, original = split_dead_letter_headers(all_headers[index] or [])
+        yield DeadLetter(
+            DeadLetterId(run.number, run.offsets[index]),
             run.kafka_timestamps[index],
-            _origin(ours),
-            ours.get(named.AGENT, ""),
-            ours.get(named.SINK, ""),
-            ours.get(named.ERROR, ""),
-            ours.get(named.STACK, ours.get(named.ROWS, "")),
+            _parse_origin(own_headers),
+            own_headers.get(named.AGENT, ""),
+            own_headers.get(named.SINK, ""),
+            own_headers.get(named.ERROR, ""),
+            own_headers.get(named.STACK, own_headers.get(named.ROWS, "")),
             key,
             value,
             original,
             len(key or b"") + len(value or b""),
-            # Both kinds of letters lack these headers if the rest did not fit.
-            named.STACK in ours or named.ROWS in ours,
-            ours.get(named.READERS),
+            # Both kinds of dead letter lack these headers if the contents did not fit.
+            named.STACK in own_headers or named.ROWS in own_headers,
+            own_headers.get(named.READERS),
         )
 
 
-def split_headers(headers: Headers) -> tuple[dict[str, str], Headers]:
-    """Split headers into those of onceflow, by name, and those of the record.
+def split_dead_letter_headers(headers: Headers) -> tuple[dict[str, str], Headers]:
+    """Separate the headers that onceflow added to a dead letter from the original ones.
 
-    The record may have been a letter itself that somebody sent back with its headers. So only the
-    last header of each name belongs to this letter.
+    The added headers are returned by name. The failed record may itself be a dead letter that
+    someone resent with its headers. Therefore only the last header of each name counts as added.
     """
-    ours: dict[str, str] = {}
+    own_headers: dict[str, str] = {}
     original: Headers = []
     for name, value in reversed(headers):
-        if name in named.HEADERS and name not in ours:
-            ours[name] = (value or b"").decode(errors="replace")
+        if name in named.HEADERS and name not in own_headers:
+            own_headers[name] = (value or b"").decode(errors="replace")
         else:
             original.append((name, value))
     original.reverse()
-    return ours, original
+    return own_headers, original
 
 
-def _origin(ours: dict[str, str]) -> Origin | None:
-    number, offset = ours.get(named.PARTITION, ""), ours.get(named.OFFSET, "")
-    stamp = ours.get(named.TIMESTAMP, "")
-    if not ours.get(named.TOPIC) or not (_is_number(number) and _is_number(offset)):
+def _parse_origin(own_headers: dict[str, str]) -> RecordOrigin | None:
+    number, offset = own_headers.get(named.PARTITION, ""), own_headers.get(named.OFFSET, "")
+    timestamp = own_headers.get(named.TIMESTAMP, "")
+    if not own_headers.get(named.TOPIC) or not (_is_number(number) and _is_number(offset)):
         return None
-    return Origin(
-        ours[named.TOPIC],
+    return RecordOrigin(
+        own_headers[named.TOPIC],
         int(number),
         int(offset),
-        int(stamp) if _is_number(stamp) else None,
+        int(timestamp) if _is_number(timestamp) else None,
     )
 
 
@@ -161,16 +171,17 @@ def _is_number(text: str) -> bool:
     return text.isascii() and text.isdigit()
 
 
-def source_of(letter: Letter) -> Partition | None:
-    """Return the partition that the letter's record came from."""
-    origin = letter.origin
+def get_source_partition(dead_letter: DeadLetter) -> Partition | None:
+    """Return the partition that the failed record came from, or None if it is unknown."""
+    origin = dead_letter.origin
     return None if origin is None else Partition(origin.topic, origin.partition)
 
 
-class Replayed(NamedTuple):
-    """Note about a letter that was sent back: when, and by whom.
+class RedriveReceipt(NamedTuple):
+    """Records when and by whom a dead letter was replayed.
 
-    ``offset`` is that of the copy; it is recorded only if the application has several versions.
+    ``offset`` is that of the replayed copy; it is stored only if the application has several
+    versions.
     """
 
     unix_ms: int
@@ -179,86 +190,106 @@ class Replayed(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Routing:
-    """Where the records in the dead-letter queue of version ``owner`` belong.
+class RedriveRouting:
+    """Decides which application version receives a replayed dead letter.
 
-    `engine.clients.upgrade_lineage` has the rules. A record that failed in the active version goes
-    to the version that is active now, and a record that failed in shadow mode only to its own
-    standby.
+    ``owner`` is the version in whose dead-letter queue the record is. A record that failed in an
+    active version goes to the version that is active now. A record that failed in shadow mode goes
+    only to the standby in which it failed. `engine.clients.upgrade_lineage` has the rules.
     """
 
-    family: Family
+    family: AppVersionFamily
     owner: str
 
     @cached_property
-    def obsolete(self) -> ObsoleteLetters:
-        return ObsoleteLetters(self.family.bequest)
+    def obsolete(self) -> ObsoleteDeadLetters:
+        return ObsoleteDeadLetters(self.family.inherited_metadata)
 
     @cached_property
     def is_shared(self) -> bool:
         """Whether other versions may read the replayed records."""
         family = self.family
-        return len({self.owner, *family.former, *family.standbys()}) > 1
+        return len({self.owner, *family.former, *family.list_standbys()}) > 1
 
-    def is_repair(self, letter: Letter) -> bool:
+    def failed_in_shadow_mode(self, dead_letter: DeadLetter) -> bool:
         """Return whether a record failed in shadow mode."""
         # Release c43723ae does not record the mode.
-        return _says_shadow(letter) or not self.family.was_active(self.owner)
+        return _is_marked_as_shadow(dead_letter) or not self.family.was_active(self.owner)
 
-    def is_too_late(self, letter: Letter) -> bool:
-        """Return whether a record failed in the shadow mode of a version that is now active."""
-        return _says_shadow(letter) and self.owner == self.family.active
+    def is_stale_shadow_failure(self, dead_letter: DeadLetter) -> bool:
+        """Return whether a record failed in shadow mode, in a version that is now active."""
+        return _is_marked_as_shadow(dead_letter) and self.owner == self.family.active
 
-    def recipient(self, letter: Letter) -> str:
+    def get_recipient_version(self, dead_letter: DeadLetter) -> str:
         """Return the id of the version that has to process the replayed record."""
-        return self.owner if letter.sink or self.is_repair(letter) else self.family.active
+        return (
+            self.owner
+            if dead_letter.sink or self.failed_in_shadow_mode(dead_letter)
+            else self.family.active
+        )
 
-    def address(self, letter: Letter) -> str:
-        """Return the address in the header of the replayed record."""
-        if _says_shadow(letter):
-            return repair_id_in(self.owner, self.family.notes[self.owner])
-        return self.recipient(letter)
+    def get_recipient_header_id(self, dead_letter: DeadLetter) -> str:
+        """Return the id by which a replayed record's header names the version to process it."""
+        if _is_marked_as_shadow(dead_letter):
+            return get_shadow_replay_id(self.owner, self.family.notes[self.owner])
+        return self.get_recipient_version(dead_letter)
 
-    def is_read(self, letter: Letter, topic: str) -> bool:
-        """Return whether the recipient of a record has read its topic."""
-        return topic in self._topics[self.recipient(letter)]
-
-    @cached_property
-    def _topics(self) -> dict[str, dict[str, KnownTopic]]:
-        return {name: known_topics(notes) for name, notes in self.family.notes.items()}
-
-    def redirected(self, letter: Letter) -> Letter:
-        """Return a letter from a repartition topic as if it came from the recipient's, if possible.
-
-        Headers of onceflow name the topic that they are valid in, and cannot be moved.
-        """
-        origin = letter.origin
-        topic = None if origin is None else self._counterparts.get(origin.topic)
-        if origin is None or topic is None or self.recipient(letter) == self.owner:
-            return letter
-        ours = {name for name, _ in letter.headers if name.startswith("onceflow-")}
-        if not letter.is_whole or letter.readers is None or ours - {"onceflow-replay-of"}:
-            return letter
-        readers = orjson.dumps([topic, *orjson.loads(letter.readers)[1:]]).decode()
-        return replace(letter, origin=origin._replace(topic=topic), readers=readers)
+    def is_read_by_recipient(self, dead_letter: DeadLetter, topic: str) -> bool:
+        """Return whether the version that would receive the record has ever read ``topic``."""
+        return topic in self._topics_by_version[self.get_recipient_version(dead_letter)]
 
     @cached_property
-    def _counterparts(self) -> dict[str, str]:
-        """The active version's repartition topics, by the owner's that they replace.
+    def _topics_by_version(self) -> dict[str, dict[str, KnownTopic]]:
+        return {name: find_known_topics(metadata) for name, metadata in self.family.notes.items()}
 
-        There are none if the active version has computed a table: it has then repartitioned and
-        processed the original itself, because dead letters do not name the upstream record.
+    def redirect_to_recipient(self, dead_letter: DeadLetter) -> DeadLetter:
+        """Redirect a dead letter to the repartition topic of the version that will process it.
+
+        Each version has its own repartition topics. The result is a copy whose origin is the
+        corresponding topic of the recipient. If that is impossible, the dead letter is returned
+        unchanged.
+
+        A record with other onceflow headers is not redirected, because those headers are valid only
+        in the topic that they name.
         """
-        active, notes = self.family.active, self.family.notes
-        plan = plan_in(notes[active])
-        if self.family.role(self.owner).other != active or plan is None or plan.computed:
+        origin = dead_letter.origin
+        topic = None if origin is None else self._repartition_topic_map.get(origin.topic)
+        if origin is None or topic is None or self.get_recipient_version(dead_letter) == self.owner:
+            return dead_letter
+        own_headers = {name for name, _ in dead_letter.headers if name.startswith("onceflow-")}
+        if (
+            not dead_letter.is_whole
+            or dead_letter.readers is None
+            or own_headers - {"onceflow-replay-of"}
+        ):
+            return dead_letter
+        readers = orjson.dumps([topic, *orjson.loads(dead_letter.readers)[1:]]).decode()
+        return replace(dead_letter, origin=origin._replace(topic=topic), readers=readers)
+
+    @cached_property
+    def _repartition_topic_map(self) -> dict[str, str]:
+        """Maps the repartition topics of the DLQ's version to those of the active version.
+
+        The map is empty if the active version has computed a table from the input. That version has
+        then repartitioned and processed the original record itself, because a dead letter does not
+        name the upstream record.
+        """
+        active, metadata = self.family.active, self.family.notes
+        plan = find_standby_plan(metadata[active])
+        if self.family.get_role(self.owner).other != active or plan is None or plan.computed:
             return {}
-        old, new = self._repartition_topics(self.owner), self._repartition_topics(active)
+        old, new = (
+            self._index_repartition_topics(self.owner),
+            self._index_repartition_topics(active),
+        )
         return {old[each]: new[each] for each in old.keys() & new.keys()}
 
-    def _repartition_topics(self, version: str) -> dict[tuple[str, int], str]:
-        """Return a version's repartition topics, by their name without its id and their size."""
-        manifest, known = manifest_in(self.family.notes[version]), self._topics[version]
+    def _index_repartition_topics(self, version: str) -> dict[tuple[str, int], str]:
+        """Return a version's repartition topics, keyed by unprefixed name and partition count."""
+        manifest, known = (
+            find_manifest(self.family.notes[version]),
+            self._topics_by_version[version],
+        )
         return {
             (name.removeprefix(f"{version}-"), known[name].partition_count): name
             for name in (() if manifest is None else manifest.repartition_topics)
@@ -266,15 +297,18 @@ class Routing:
         }
 
 
-def _says_shadow(letter: Letter) -> bool:
-    return letter.origin is not None and named.is_shadow_failure(
-        letter.origin.topic, letter.readers
+def _is_marked_as_shadow(dead_letter: DeadLetter) -> bool:
+    return dead_letter.origin is not None and named.is_shadow_dead_letter(
+        dead_letter.origin.topic, dead_letter.readers
     )
 
 
 @dataclass(frozen=True, slots=True)
-class LetterBox:
-    """The dead letters of an application; ``app_id`` is the version whose code is at hand."""
+class DeadLetterQueue:
+    """An application's dead-letter topic, and the receipts of its replayed records.
+
+    ``app_id`` is the application version whose code this process has imported.
+    """
 
     app_id: str
     config: ClientConfig
@@ -283,25 +317,27 @@ class LetterBox:
     partition_count: int
     replayed_topic: str
     has_notes: bool
-    routing: Routing | None = None
+    routing: RedriveRouting | None = None
 
     @property
-    def shared(self) -> Routing | None:
-        """The routing, if the application has several versions."""
+    def shared_routing(self) -> RedriveRouting | None:
+        """The redrive routing if the application has several versions; otherwise None."""
         return self.routing if self.routing is not None and self.routing.is_shared else None
 
-    def is_obsolete(self, letter: Letter) -> bool:
-        """Return whether a reset has made the application process the original record again."""
+    def is_reprocessed_by_reset(self, dead_letter: DeadLetter) -> bool:
+        """Return whether a dead letter's original record was processed again after a reset."""
         routing = self.routing
-        if routing is None or not letter.agent:
+        if routing is None or not dead_letter.agent:
             return False
-        return routing.obsolete.has(routing.owner, self.topic_id or "", letter.place)
+        return routing.obsolete.is_obsolete(routing.owner, self.topic_id or "", dead_letter.place)
 
-    def letters(self, start: LetterId | None, tell: Callable[[int, int], None]) -> Iterator[Letter]:
-        """Yield letters, ordered by partition and offset. Blocks.
+    def read_dead_letters(
+        self, start: DeadLetterId | None, on_progress: Callable[[int, int], None]
+    ) -> Iterator[DeadLetter]:
+        """Yield the dead letters, ordered by partition and offset. Blocks.
 
-        With ``start``, the first letter, only its partition is read, and nothing if it is beyond
-        the end. ``tell`` is called with the number of records read, and of offsets left.
+        With ``start``, read only that partition from that offset, and nothing if it is beyond the
+        end. ``on_progress`` is called with the number of records read and of offsets left.
         """
         read = 0
         for number in range(self.partition_count):
@@ -311,215 +347,245 @@ class LetterBox:
             try:
                 for runs, reading in read_to_end(self.config, Partition(self.topic, number), first):
                     for run in runs:
-                        yield from letters_of(run)
+                        yield from parse_dead_letters(run)
                     read += sum(map(len, runs))
-                    tell(read, reading.left)
+                    on_progress(read, reading.left)
             except DataAtRisk:
                 if start is None:
                     raise
 
-    def notes(self) -> dict[LetterId, Replayed]:
-        """Return the notes about letters that were sent back. Blocks."""
-        found: dict[LetterId, Replayed] = {}
+    def read_receipts(self) -> dict[DeadLetterId, RedriveReceipt]:
+        """Return the receipts of the dead letters that were replayed. Blocks."""
+        receipts: dict[DeadLetterId, RedriveReceipt] = {}
         if not self.has_notes:
-            return found
+            return receipts
         for runs, _ in read_to_end(self.config, Partition(self.replayed_topic, 0)):
             for run in runs:
                 for key, value in zip(run.keys, run.values, strict=True):
                     topic_id, number, offset = orjson.loads(key or b"[null,0,0]")
                     if value is not None and is_same_topic(topic_id, self.topic_id or ""):
-                        note = orjson.loads(value)
-                        replay = Replayed(note["unix_ms"], note["by"], note.get("offset"))
-                        found[LetterId(number, offset)] = replay
-        return found
+                        fields = orjson.loads(value)
+                        receipt = RedriveReceipt(
+                            fields["unix_ms"], fields["by"], fields.get("offset")
+                        )
+                        receipts[DeadLetterId(number, offset)] = receipt
+        return receipts
 
-    def note_key(self, place: LetterId) -> bytes:
-        return orjson.dumps([self.topic_id, place.number, place.offset])
-
-
-async def open_letter_box(app: Any, version: str | None = None) -> LetterBox:
-    """Find the dead letters of an application, or of another ``version`` of it."""
-    runtime = runtime_of(app)
-    family = await family_of(runtime, version or "")
-    return await letter_box_of(runtime, family, version or app.conf.id)
+    def build_receipt_key(self, dead_letter_id: DeadLetterId) -> bytes:
+        return orjson.dumps([self.topic_id, dead_letter_id.number, dead_letter_id.offset])
 
 
-async def letter_box_of(runtime: Runtime, family: Family, version: str) -> LetterBox:
-    """Find the dead letters of one of the versions of an application."""
-    topic = dead_letter_topic(version)
-    replayed_topic = notes_topic(topic)
-    found = await runtime.clients.admin.topics([topic, replayed_topic])
-    letters = found.get(topic)
-    return LetterBox(
+async def open_dead_letter_queue(app: Any, version: str | None = None) -> DeadLetterQueue:
+    """Look up the dead-letter queue of an application, or of another ``version`` of it."""
+    runtime = get_runtime(app)
+    family = await read_version_family(runtime, version or "")
+    return await open_dlq_of_version(runtime, family, version or app.conf.id)
+
+
+async def open_dlq_of_version(
+    runtime: Runtime, family: AppVersionFamily, version: str
+) -> DeadLetterQueue:
+    """Look up the dead-letter queue of one version of an application."""
+    topic = dead_letter_topic_name(version)
+    replayed_topic = receipt_topic_name(topic)
+    found = await runtime.clients.admin.describe_topics([topic, replayed_topic])
+    description = found.get(topic)
+    return DeadLetterQueue(
         runtime.app.conf.id,
         runtime.clients.config,
         topic,
-        None if letters is None else letters.topic_id,
-        0 if letters is None else letters.partition_count,
+        None if description is None else description.topic_id,
+        0 if description is None else description.partition_count,
         replayed_topic,
         replayed_topic in found,
-        Routing(family, version),
+        RedriveRouting(family, version),
     )
 
 
-class Fate(StrEnum):
-    """What happens to a late record."""
+class LateRecordOutcome(StrEnum):
+    """The way in which a table or its timers handle a late record."""
 
     LATE_TOPIC = "late_topic"
-    """It goes to the table's late topic."""
+    """The record goes to the table's late topic."""
     ONLY_COUNTED = "only_counted"
     """The table has no late topic: the record is counted in a metric, and changes nothing."""
     FIRES_AT_ONCE = "fires_at_once"
-    """The record sets timers for a time that is over, so they fire at once."""
+    """The record sets timers for a time that has passed, so they fire immediately."""
 
 
-class LateFor(NamedTuple):
-    """A table for which some letters are late."""
+class TableLateness(NamedTuple):
+    """The number of dead letters that would be late for one table, and what happens to them."""
 
     table: str
     letters: int
-    fate: Fate
+    fate: LateRecordOutcome
     late_topic: str | None
 
 
-class Late(NamedTuple):
-    """The late letters, with the names of the tables, and the tables."""
+class LateRedriveReport(NamedTuple):
+    """Lists the dead letters that would arrive too late for a table if replayed now.
 
-    letters: Mapping[LetterId, tuple[str, ...]]
-    tables: Sequence[LateFor]
+    ``letters`` has the names of the affected tables for each dead letter. ``tables`` has a summary
+    for each table.
+    """
+
+    letters: Mapping[DeadLetterId, tuple[str, ...]]
+    tables: Sequence[TableLateness]
 
 
-async def find_late(app: Any, letters: Sequence[Letter], time_ms: int | None = None) -> Late:
-    """Find out for which tables letters would be late if they were sent back now."""
-    runtime = runtime_of(app)
+async def find_late_dead_letters(
+    app: Any, dead_letters: Sequence[DeadLetter], time_ms: int | None = None
+) -> LateRedriveReport:
+    """Determine the tables for which each dead letter would be late if it were replayed now."""
+    runtime = get_runtime(app)
     sources = {
         str(each.name): each
-        for each in runtime.state_registry.sources()
+        for each in runtime.state_registry.list_state_sources()
         if each.follows_clock and not isinstance(each, VersionedTable)
     }
-    if not sources or not letters:
-        return Late({}, ())
-    topology = topology_of(runtime)
-    async with asking(runtime.clients.config) as (admin, offsets):
-        known = await admin.partitions()
+    if not sources or not dead_letters:
+        return LateRedriveReport({}, ())
+    topology = describe_topology(runtime)
+    async with open_admin_clients(runtime.clients.config) as (admin, offsets):
+        known = await admin.list_partitions()
         read = [each for each in known if each.topic in topology.read_topics]
-        committed, _ = await read_decided(offsets, app.conf.id, read, OFFSETS_S_MAX, ADMIN_S_MAX)
-    # Records that an agent sends by itself have the present time.
-    passing = {
+        committed, _ = await fetch_committed_offsets(
+            offsets, app.conf.id, read, OFFSETS_S_MAX, ADMIN_S_MAX
+        )
+    # Records that an agent sends explicitly get the current time, so they cannot be late.
+    forwarding = {
         f"agent:{each.name}"
         for each in app.agents.values()
-        if each.mentioned.has_derived_streams or each._sinks  # noqa: SLF001 - Faust has no other way
+        if each.referenced_objects.has_derived_streams or each._sinks  # noqa: SLF001 - Faust has no other way
     }
-    ways = [e for e in topology.edges if e.kind is not EdgeKind.SENDS or e.start in passing]
+    edges = [e for e in topology.edges if e.kind is not EdgeKind.SENDS or e.start in forwarding]
     partitions = Counter(each.topic for each in known)
-    judge = _Judge(ways, sources, partitions, _clocks_of(committed))
+    checker = _LateRedriveChecker(edges, sources, partitions, _read_watermarks(committed))
     late = {
-        each.place: judge.tables(
-            each, _event_ms(each, runtime.topic_registry.times) if time_ms is None else time_ms
+        each.place: checker.find_late_tables(
+            each,
+            _get_event_time_ms(each, runtime.topic_registry.time_extractors)
+            if time_ms is None
+            else time_ms,
         )
-        for each in letters
+        for each in dead_letters
     }
     counts = Counter(name for names in late.values() for name in names)
-    return Late(
-        {place: names for place, names in late.items() if names},
-        [_late_for(sources[name], count) for name, count in sorted(counts.items())],
+    return LateRedriveReport(
+        {dead_letter_id: names for dead_letter_id, names in late.items() if names},
+        [_describe_table_lateness(sources[name], count) for name, count in sorted(counts.items())],
     )
 
 
-def _event_ms(letter: Letter, times: Mapping[str, TopicTime]) -> int | None:
-    """Return the event time that a worker would give the record of a letter, if that is known."""
-    origin = letter.origin
+def _get_event_time_ms(
+    dead_letter: DeadLetter, extractors: Mapping[str, TimestampExtractor]
+) -> int | None:
+    """Return the event time that a worker would assign to the replayed record; None if unknown."""
+    origin = dead_letter.origin
     if origin is None or origin.timestamp_ms is None:
         return None
-    if origin.topic in times and not letter.is_whole:
+    if origin.topic in extractors and not dead_letter.is_whole:
         return None
-    record = [origin.offset], [letter.key], [letter.value], [origin.timestamp_ms]
-    run = Run(Partition(origin.topic, origin.partition), *record, [letter.headers], 0, 0)
-    take_times(run, times)
+    record = [origin.offset], [dead_letter.key], [dead_letter.value], [origin.timestamp_ms]
+    run = RecordRun(Partition(origin.topic, origin.partition), *record, [dead_letter.headers], 0, 0)
+    assign_event_times(run, extractors)
     return None if run.untimed else run.event_times[0]
 
 
-def _late_for(source: Any, letters: int) -> LateFor:
+def _describe_table_lateness(source: Any, count: int) -> TableLateness:
     if isinstance(source, Timers):
-        return LateFor(source.name, letters, Fate.FIRES_AT_ONCE, None)
-    fate = Fate.ONLY_COUNTED if source.late is None else Fate.LATE_TOPIC
-    return LateFor(source.name, letters, fate, source.late)
+        return TableLateness(source.name, count, LateRecordOutcome.FIRES_AT_ONCE, None)
+    outcome = (
+        LateRecordOutcome.ONLY_COUNTED if source.late is None else LateRecordOutcome.LATE_TOPIC
+    )
+    return TableLateness(source.name, count, outcome, source.late)
 
 
-def _clocks_of(committed: Mapping[Partition, Committed]) -> dict[Partition, int]:
-    """Return the event time of each partition that has one, as the committed offsets have it."""
-    found: dict[Partition, int] = {}
+def _read_watermarks(committed: Mapping[Partition, OffsetAndMetadata]) -> dict[Partition, int]:
+    """Return the watermark of each partition whose commit marker has one."""
+    watermarks: dict[Partition, int] = {}
     for partition, at in committed.items():
-        marker, _ = read_marker(at.metadata)
+        marker, _ = try_parse_commit_marker(at.metadata)
         if marker is not None and marker.clock is not None:
-            found[partition] = marker.clock.clock_ms
-    return found
+            watermarks[partition] = marker.clock.clock_ms
+    return watermarks
 
 
 @dataclass(frozen=True, slots=True)
-class _Judge:
-    """Finds the tables that a letter's record reaches, and the event time there."""
+class _LateRedriveChecker:
+    """Finds the tables for which a replayed dead letter would be late.
 
-    ways: Sequence[Edge]
+    It follows the topology to the tables that the record reaches. It then compares the record's
+    event time with the watermark of each table.
+    """
+
+    ways: Sequence[TopologyEdge]
     sources: Mapping[str, Any]
     counts: Mapping[str, int]
     clocks: Mapping[Partition, int]
 
-    def tables(self, letter: Letter, at_ms: int | None) -> tuple[str, ...]:
-        """Return the names of the tables for which a letter with this event time is late."""
-        origin = letter.origin
+    def find_late_tables(self, dead_letter: DeadLetter, at_ms: int | None) -> tuple[str, ...]:
+        """Return the names of the tables for which a record with this event time is late."""
+        origin = dead_letter.origin
         if origin is None or at_ms is None:
             return ()
-        agents = self._agents(letter)
+        agents = self._find_recipient_agents(dead_letter)
         tables = {f"table:{name}": name for name in self.sources}
-        found = reached(agents, self.ways)
+        found = find_reachable_nodes(agents, self.ways)
         return tuple(
             name
             for node, name in sorted(tables.items())
             if node in found
-            and at_ms < self._late_before_ms(name, self._number(node, agents, origin.partition))
+            and at_ms
+            < self._find_late_threshold_ms(
+                name, self._find_table_partition(node, agents, origin.partition)
+            )
         )
 
-    def _agents(self, letter: Letter) -> list[str]:
-        """Return the agents that get the record, as `take_readers` decides."""
-        topic = "" if letter.origin is None else letter.origin.topic
+    def _find_recipient_agents(self, dead_letter: DeadLetter) -> list[str]:
+        """Return the agents that would receive the replayed record; see `pop_readers_header`."""
+        topic = "" if dead_letter.origin is None else dead_letter.origin.topic
         readers = {
             edge.end
             for edge in self.ways
             if edge.kind is EdgeKind.READS and edge.start == f"topic:{topic}"
         }
-        named = orjson.loads(letter.readers or "[null]")[1:]
+        named = orjson.loads(dead_letter.readers or "[null]")[1:]
         return sorted(readers.intersection([f"agent:{name}" for name in named]) or readers)
 
-    def _number(self, table: str, agents: Collection[str], number: int) -> int | None:
+    def _find_table_partition(self, table: str, agents: Collection[str], number: int) -> int | None:
         """Return the record's partition in a table; None if its key determines the partition."""
-        ways = [each for each in self.ways if each.start in agents]
-        users = {each.start for each in ways if each.end == table and each.kind is EdgeKind.USES}
-        regroups = any(e.kind is EdgeKind.REPARTITIONS and e.start in users for e in ways)
-        return number if users and not regroups else None
+        edges = [each for each in self.ways if each.start in agents]
+        users = {each.start for each in edges if each.end == table and each.kind is EdgeKind.USES}
+        is_repartitioned = any(e.kind is EdgeKind.REPARTITIONS and e.start in users for e in edges)
+        return number if users and not is_repartitioned else None
 
-    def _late_before_ms(self, name: str, number: int | None) -> float:
-        """Return the time before which records are late for a table."""
+    def _find_late_threshold_ms(self, name: str, number: int | None) -> float:
+        """Return the event time below which records are late for a table."""
         source = self.sources[name]
         count = self.counts.get(source.changelog_topic_name, 0)
         users = {e.start for e in self.ways if e.kind is EdgeKind.USES and e.end == f"table:{name}"}
         feeding = {e.start for e in self.ways if e.kind is EdgeKind.READS and e.end in users}
         slowest_ms: dict[int, int] = {}
-        for partition, clock_ms in self.clocks.items():
+        for partition, watermark_ms in self.clocks.items():
             topic, at = partition
             if f"topic:{topic}" in feeding and self.counts[topic] == count:
-                slowest_ms[at] = min(clock_ms, slowest_ms.get(at, clock_ms))
-        clocks_ms = [at_ms for at, at_ms in slowest_ms.items() if number in {None, at}]
-        return late_before_ms(source, max(clocks_ms)) if clocks_ms else float("-inf")
+                slowest_ms[at] = min(watermark_ms, slowest_ms.get(at, watermark_ms))
+        watermarks_ms = [at_ms for at, at_ms in slowest_ms.items() if number in {None, at}]
+        return (
+            compute_late_threshold_ms(source, max(watermarks_ms))
+            if watermarks_ms
+            else float("-inf")
+        )
 
 
-def late_before_ms(source: Any, clock_ms: int) -> float:
-    """Return the time before which a record is late, for at least one of its windows."""
+def compute_late_threshold_ms(source: Any, watermark_ms: int) -> float:
+    """Return the event time below which a record is late for at least one of its windows."""
     if isinstance(source, Timers):
-        return clock_ms
+        return watermark_ms
     if isinstance(source, WindowedAggregate):
-        spec, closed_ms = source.spec, clock_ms - (source.spec.grace_ms or 0)
+        spec, closed_ms = source.spec, watermark_ms - (source.spec.grace_ms or 0)
         if spec.gap_ms is not None:
             return closed_ms - spec.gap_ms
-        return closed_by(closed_ms, spec.size_ms, spec.step_ms).until_ms
-    return source.kind.window_type.late_before_ms(source.grace, clock_ms)
+        return compute_closed_window_bounds(closed_ms, spec.size_ms, spec.step_ms).until_ms
+    return source.kind.window_type.late_before_ms(source.grace, watermark_ms)

@@ -1,16 +1,16 @@
-"""Sends dead letters back to the partitions that their records came from, each letter once.
+"""Replays (redrives) dead letters to their original partitions, each exactly once.
 
-Letters are sent in batches. Each batch is one Kafka transaction with the records and one note per
-letter. All replays of an application share a transactional id. A new replay takes it over, which
-aborts the open transaction of an earlier one. After that, the committed notes are right: a letter
-with a note was sent back, a letter without one was not. So a replay may be killed at any moment and
-started again. If two run at once, the later one ends the earlier one, and nothing is sent twice.
+Dead letters are replayed in batches. Each batch is one Kafka transaction with the records and one
+receipt per record. All replays of an application share a transactional id. A new replay takes it
+over, which aborts the open transaction of an earlier one. After that, a dead letter has a committed
+receipt if and only if it was replayed. So a replay can be killed at any time and restarted. If two
+run concurrently, the later one fences the earlier one, and nothing is sent twice.
 
-A record keeps its key, value, headers, partition and, unless another one is asked for, its
-time. It comes after the records that followed it in the meantime. It gets two more headers. One
-names the letter. The other names the application and the agents that gave the record up, so that
-other readers of the same topic do not get it again. A third one has its time, if that is another
-one or so old that the topic would delete the record before it is read.
+A replayed record keeps its key, value, headers, partition and, unless overridden, its timestamp. It
+is appended after any records that arrived in the meantime. It gets two more headers: one identifies
+the dead letter, and the other names the application and the agents that failed, so that other
+consumers of the topic do not process it again. A third header carries the event time, if that was
+overridden or is so old that retention would delete the record before it is read.
 """
 
 from __future__ import annotations
@@ -25,134 +25,168 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from onceflow.decisions.upgrade.cutover import Stage
-from onceflow.engine.adapter.faust_settings import replication_factor
+from onceflow.decisions.upgrade.cutover import UpgradeStage
+from onceflow.engine.adapter.faust_settings import resolve_replication_factor
 from onceflow.engine.clients.kafka_clients import transactional_id
-from onceflow.engine.clients.topic_creation import oldest_ms_of
-from onceflow.engine.clients.upgrade_role import role_in
-from onceflow.engine.execution.timestamp_propagation import HeaderTime, resent, without_time
-from onceflow.engine.failures.dead_letters import READERS, addressed
+from onceflow.engine.clients.topic_creation import max_safe_age_ms
+from onceflow.engine.clients.upgrade_role import find_role
+from onceflow.engine.execution.timestamp_propagation import (
+    EventTimeHeader,
+    prepare_resend_time,
+    strip_time_header,
+)
+from onceflow.engine.failures.dead_letters import READERS, add_readers_header
 from onceflow.errors import ConfigError, DataAtRisk, TopologyError
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import read_to_end
+from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.producer import Outgoing, ToolWriter
-from onceflow.limits import REPLAY_BYTES_MAX, REPLAY_LETTERS_MAX
-from onceflow.operate.dlq.dead_letters import Letter, LetterBox, LetterId, Replayed, source_of
-from onceflow.operate.lag import read_positions
-from onceflow.operate.upgrade_lineage import Family
+from onceflow.limits import REPLAY_BYTES_MAX, REPLAY_DEAD_LETTERS_MAX
+from onceflow.operate.dlq.dead_letters import (
+    DeadLetter,
+    DeadLetterId,
+    DeadLetterQueue,
+    RedriveReceipt,
+    get_source_partition,
+)
+from onceflow.operate.lag import read_offset_backup_topic
+from onceflow.operate.upgrade_lineage import AppVersionFamily
 
 REPLAY_HEADER = "onceflow-replay-of"
-"""Header of a record that was sent back. It names the letter: ``topic/partition/offset``."""
+"""Header of a replayed record that identifies its dead letter: ``topic/partition/offset``."""
 
 
-class Readiness(StrEnum):
-    """Whether a selected letter can be sent back."""
+class RedriveStatus(StrEnum):
+    """Whether a selected dead letter can be replayed, and if not, why."""
 
     READY = "ready"
     REPLAYED = "replayed"
-    """It was already sent back, and is left out."""
+    """The record was already replayed, and is skipped."""
     NO_ORIGIN = "no_origin"
-    """Another program wrote it, so its destination is unknown."""
+    """Another program wrote the dead letter, so its original topic is unknown."""
     NO_PARTITION = "no_partition"
-    """The topic or partition that its record came from no longer exists."""
+    """The topic or partition that the failed record came from no longer exists."""
     NO_READER = "no_reader"
-    """The topic lies between parts of the application, whose names have changed since."""
+    """The record came from an internal topic that no agent reads any more, because of a rename."""
     RECORD_GONE = "record_gone"
-    """The record was too large for a letter, and its topic no longer has it."""
+    """The record was too large to copy to the DLQ, and its original topic no longer has it."""
     REPROCESSED = "reprocessed"
     """A reset has made the application process the original record again."""
     SHADOW_MODE = "shadow_mode"
-    """It failed in the shadow mode of a version that is now active, and has had its output."""
+    """The record failed in shadow mode, in the version that has since become active.
 
-
-class Planned(NamedTuple):
-    """A selected letter, and whether it can be sent back."""
-
-    letter: Letter
-    standing: Readiness
-
-
-def plan_replay(
-    letters: Iterable[Letter],
-    notes: Mapping[LetterId, Replayed],
-    partition_counts: Mapping[str, int],
-    still_there: Callable[[Letter], bool],
-    unread: Collection[str] = (),
-    box: LetterBox | None = None,
-) -> list[Planned]:
-    """Decide which of the selected letters can be sent back.
-
-    ``still_there`` returns whether the topic still has the record of a letter. It is called only
-    for letters that are not whole. ``unread`` are topics that no part of the application reads.
-    ``box`` knows what resets and other versions mean for the letters.
+    The previous version has already emitted the record's output.
     """
 
-    def standing_of(letter: Letter) -> Readiness:
-        source = source_of(letter)
-        if letter.place in notes:
-            return Readiness.REPLAYED
+
+class PlannedRedrive(NamedTuple):
+    """A selected dead letter, and whether it can be replayed."""
+
+    letter: DeadLetter
+    standing: RedriveStatus
+
+
+def plan_redrive(
+    dead_letters: Iterable[DeadLetter],
+    receipts: Mapping[DeadLetterId, RedriveReceipt],
+    partition_counts: Mapping[str, int],
+    is_retained: Callable[[DeadLetter], bool],
+    orphaned_topics: Collection[str] = (),
+    dlq: DeadLetterQueue | None = None,
+) -> list[PlannedRedrive]:
+    """Decide which of the selected dead letters can be replayed.
+
+    ``is_retained`` returns whether the original topic still has a record. It is called only for
+    records that were too large to copy. ``orphaned_topics`` are the topics that the application
+    does not read. ``dlq`` provides the effects of resets and of other versions.
+    """
+
+    def determine_status(dead_letter: DeadLetter) -> RedriveStatus:
+        source = get_source_partition(dead_letter)
+        if dead_letter.place in receipts:
+            return RedriveStatus.REPLAYED
         if source is None:
-            return Readiness.NO_ORIGIN
+            return RedriveStatus.NO_ORIGIN
         if source.number >= partition_counts.get(source.topic, 0):
-            return Readiness.NO_PARTITION
-        if (obstacle := _obstacle(box, letter, source.topic, unread)) is not None:
+            return RedriveStatus.NO_PARTITION
+        if (
+            obstacle := _find_redrive_obstacle(dlq, dead_letter, source.topic, orphaned_topics)
+        ) is not None:
             return obstacle
-        if not letter.is_whole and not still_there(letter):
-            return Readiness.RECORD_GONE
-        return Readiness.READY
+        if not dead_letter.is_whole and not is_retained(dead_letter):
+            return RedriveStatus.RECORD_GONE
+        return RedriveStatus.READY
 
-    return [Planned(letter, standing_of(letter)) for letter in letters]
-
-
-def _obstacle(
-    box: LetterBox | None, letter: Letter, topic: str, unread: Collection[str]
-) -> Readiness | None:
-    """Return why a copy of a record would count twice, or not at all."""
-    is_read = topic not in unread
-    if box is not None and box.is_obsolete(letter):
-        return Readiness.REPROCESSED
-    if box is not None and (routing := box.shared) is not None:
-        if routing.is_too_late(letter):
-            return Readiness.SHADOW_MODE
-        # ``unread`` is known only for the version whose code is at hand.
-        is_at_hand = routing.recipient(letter) == box.app_id
-        if not is_at_hand or routing.owner != box.app_id:
-            is_read = routing.is_read(letter, topic) and (is_read or not is_at_hand)
-    return None if is_read else Readiness.NO_READER
+    return [PlannedRedrive(letter, determine_status(letter)) for letter in dead_letters]
 
 
-async def partition_counts(config: ClientConfig, letters: Iterable[Letter]) -> dict[str, int]:
-    """Return the number of partitions of each topic that the letters' records came from."""
-    topics = {source.topic for letter in letters if (source := source_of(letter)) is not None}
-    with closing(Admin(config)) as admin:
-        found = await admin.topics(topics)
+def _find_redrive_obstacle(
+    dlq: DeadLetterQueue | None,
+    dead_letter: DeadLetter,
+    topic: str,
+    orphaned_topics: Collection[str],
+) -> RedriveStatus | None:
+    """Return the reason why a replayed record would be processed twice or not at all, or None."""
+    is_read = topic not in orphaned_topics
+    if dlq is not None and dlq.is_reprocessed_by_reset(dead_letter):
+        return RedriveStatus.REPROCESSED
+    if dlq is not None and (routing := dlq.shared_routing) is not None:
+        if routing.is_stale_shadow_failure(dead_letter):
+            return RedriveStatus.SHADOW_MODE
+        # ``unread`` is known only for the version whose code is imported.
+        is_imported = routing.get_recipient_version(dead_letter) == dlq.app_id
+        if not is_imported or routing.owner != dlq.app_id:
+            is_read = routing.is_read_by_recipient(dead_letter, topic) and (
+                is_read or not is_imported
+            )
+    return None if is_read else RedriveStatus.NO_READER
+
+
+def _collect_source_topics(dead_letters: Iterable[DeadLetter]) -> set[str]:
+    sources = map(get_source_partition, dead_letters)
+    return {source.topic for source in sources if source is not None}
+
+
+async def fetch_source_partition_counts(
+    config: ClientConfig, dead_letters: Iterable[DeadLetter]
+) -> dict[str, int]:
+    """Return the partition count of each topic that the dead letters came from."""
+    topics = _collect_source_topics(dead_letters)
+    with closing(KafkaAdmin(config)) as admin:
+        found = await admin.describe_topics(topics)
     return {name: topic.partition_count for name, topic in found.items()}
 
 
-async def oldest_ages_ms(config: ClientConfig, letters: Iterable[Letter]) -> dict[str, int | None]:
-    """Return `oldest_ms_of` each topic that the letters' records came from."""
-    topics = {source.topic for letter in letters if (source := source_of(letter)) is not None}
-    with closing(Admin(config)) as admin:
+async def fetch_max_record_ages_ms(
+    config: ClientConfig, dead_letters: Iterable[DeadLetter]
+) -> dict[str, int | None]:
+    """Return how old a replayed record's timestamp may be, for each source topic.
+
+    Retention could delete an older record before it is read; see `max_safe_age_ms`.
+    """
+    topics = _collect_source_topics(dead_letters)
+    with closing(KafkaAdmin(config)) as admin:
         try:
-            found = await admin.topic_configs(topics)
+            found = await admin.fetch_topic_configs(topics)
         except ConfigError:  # Without the DescribeConfigs ACL, only the present time is safe.
             return dict.fromkeys(topics, 0)
-    return {name: oldest_ms_of(settings) for name, settings in found.items()}
+    return {name: max_safe_age_ms(settings) for name, settings in found.items()}
 
 
-def original_of(config: ClientConfig, letter: Letter) -> Outgoing | None:
-    """Return the record of a letter; None if it is gone, or its original place is unknown. Blocks.
+def recover_original_record(config: ClientConfig, dead_letter: DeadLetter) -> OutgoingRecord | None:
+    """Return the original record of a dead letter; None if it is deleted or its origin is unknown.
 
-    Only if the letter is not whole, it is read from its original topic.
+    A record that was too large to copy is read from its original topic, which blocks.
     """
-    origin = letter.origin
+    origin = dead_letter.origin
     if origin is None:
         return None
-    if letter.is_whole:
-        place, headers = (origin.topic, origin.partition), list(letter.headers)
-        return Outgoing(*place, letter.key, letter.value, origin.timestamp_ms, headers)
+    if dead_letter.is_whole:
+        place, headers = (origin.topic, origin.partition), list(dead_letter.headers)
+        return OutgoingRecord(
+            *place, dead_letter.key, dead_letter.value, origin.timestamp_ms, headers
+        )
     partition = Partition(origin.topic, origin.partition)
     try:
         readings = read_to_end(config, partition, origin.offset)
@@ -163,99 +197,107 @@ def original_of(config: ClientConfig, letter: Letter) -> Outgoing | None:
     if run is None or run.offsets[0] != origin.offset:
         return None
     headers = list((run.headers[0] if run.headers is not None else None) or [])
-    return Outgoing(*partition, run.keys[0], run.values[0], run.kafka_timestamps[0], headers)
+    return OutgoingRecord(*partition, run.keys[0], run.values[0], run.kafka_timestamps[0], headers)
 
 
-async def ensure_notes(app: Any, box: LetterBox) -> LetterBox:
-    """Create the topic for the notes if it does not exist."""
-    if box.has_notes:
-        return box
+async def ensure_receipt_topic(app: Any, dlq: DeadLetterQueue) -> DeadLetterQueue:
+    """Create the receipt topic if it does not exist."""
+    if dlq.has_notes:
+        return dlq
     if not app.conf.topic_allow_declare:
         raise TopologyError(
-            f"The topic {box.replayed_topic}, which tracks replayed dead-letter records, does not "
+            f"The topic {dlq.replayed_topic}, which tracks replayed dead-letter records, does not "
             "exist, and topic_allow_declare is off. Nothing was sent. Create it with one "
             "partition and cleanup.policy=compact."
         )
-    with closing(Admin(box.config)) as admin:
+    with closing(KafkaAdmin(dlq.config)) as admin:
         await admin.create_topic(
-            box.replayed_topic,
+            dlq.replayed_topic,
             1,
-            replication_factor=replication_factor(app),
+            replication_factor=resolve_replication_factor(app),
             config={"cleanup.policy": "compact"},
         )
-    return replace(box, has_notes=True)
+    return replace(dlq, has_notes=True)
 
 
-def replay_letters(
-    box: LetterBox,
-    letters: Sequence[Letter],
-    note: Replayed,
-    tell: Callable[[int, int], None],
+def redrive_dead_letters(
+    dlq: DeadLetterQueue,
+    dead_letters: Sequence[DeadLetter],
+    receipt: RedriveReceipt,
+    on_progress: Callable[[int, int], None],
     time_ms: int | None = None,
-    oldest_ms: Mapping[str, int | None] | None = None,
+    max_ages_ms: Mapping[str, int | None] | None = None,
 ) -> int:
-    """Send back letters that are ready, and return their number. Blocks.
+    """Replay dead letters that are ready, and return their number. Blocks.
 
-    Letters that another replay has sent since the plan was made are left out. ``time_ms`` replaces
-    the event times of the records, and ``oldest_ms`` is the result of `oldest_ages_ms`.
+    Records that another replay has sent since planning are skipped. ``time_ms`` replaces the event
+    times of the records, and ``max_ages_ms`` is the result of `fetch_max_record_ages_ms`.
 
     Raises:
-        OutcomeUnknown, Unreachable: run it again. Letters that were sent have notes.
+        OutcomeUnknown, Unreachable: run it again; the records that were sent have receipts.
         SerializationError: a record is too large to send.
-        DataAtRisk: a cutover has begun since the plan was made.
+        DataAtRisk: a cutover has begun since planning.
     """
-    left, sent = letters, 0
-    owner = box.app_id if box.routing is None else box.routing.owner
-    with ToolWriter(box.config, replay_id(owner)) as writer:
-        while left:
+    remaining, sent = dead_letters, 0
+    owner = dlq.app_id if dlq.routing is None else dlq.routing.owner
+    with CommandTxnWriter(dlq.config, redrive_transactional_id(owner)) as writer:
+        while remaining:
             if not writer.holds_id:
                 writer.take_over()
-                # The previous replay with this id has left notes about the letters that it sent.
-                notes = box.notes()
-                left = [each for each in left if each.place not in notes]
+                # The previous replay with this id may have committed more receipts.
+                receipts = dlq.read_receipts()
+                remaining = [each for each in remaining if each.place not in receipts]
                 continue
-            batch = batch_of(left)
-            copies = dict(_copies_of(box, batch, time_ms, oldest_ms or {}))
-            if box.shared is None:
-                writer.write([*copies.values(), *(_note_of(box, each, note) for each in copies)])
+            batch = take_next_transaction_batch(remaining)
+            copies = dict(_build_replayed_records(dlq, batch, time_ms, max_ages_ms or {}))
+            if dlq.shared_routing is None:
+                writer.write(
+                    [
+                        *copies.values(),
+                        *(_build_receipt_record(dlq, each, receipt) for each in copies),
+                    ]
+                )
             else:
-                _write_between_cutovers(writer, box, box.shared.family, copies, note)
+                _commit_unless_cutting_over(writer, dlq, dlq.shared_routing.family, copies, receipt)
             sent += len(copies)
-            left = left[len(batch) :]
-            tell(sent, len(left))
+            remaining = remaining[len(batch) :]
+            on_progress(sent, len(remaining))
     return sent
 
 
-def replay_id(owner: str) -> str:
+def redrive_transactional_id(owner: str) -> str:
     """Return the transactional id of all replays from the dead-letter queue of one version."""
     return transactional_id(owner, "dead-letter-replay")
 
 
-def _write_between_cutovers(
-    writer: ToolWriter,
-    box: LetterBox,
-    family: Family,
-    copies: Mapping[LetterId, Outgoing],
-    note: Replayed,
+def _commit_unless_cutting_over(
+    writer: CommandTxnWriter,
+    dlq: DeadLetterQueue,
+    family: AppVersionFamily,
+    copies: Mapping[DeadLetterId, OutgoingRecord],
+    receipt: RedriveReceipt,
 ) -> None:
-    """Commit copies and their notes, unless the active version has changed or is draining.
+    """Commit replayed records and their receipts, unless an upgrade's cutover has begun.
 
-    The role is checked when the copies are in their topics. A later cutover therefore sees them,
-    and does not leave them behind in a repartition topic.
+    The role of the active version is checked after the records have reached their topics. A later
+    cutover therefore sees the records, and does not leave them behind in a repartition topic.
     """
 
-    def notes() -> Iterator[Outgoing]:
-        offsets = writer.deliver(copies.values())
-        if role_in(read_positions(box.config, family.active)).stage is not Stage.SPEAKS:
-            writer.take_over()  # This aborts the transaction, which would hold consumers back.
-            raise cutover_in_progress(family.active)
-        for place, offset in zip(copies, offsets, strict=True):
-            yield _note_of(box, place, note._replace(offset=offset))
+    def deliver_and_yield_receipts() -> Iterator[OutgoingRecord]:
+        offsets = writer.produce_and_get_offsets(copies.values())
+        if (
+            find_role(read_offset_backup_topic(dlq.config, family.active)).stage
+            is not UpgradeStage.ACTIVE
+        ):
+            writer.take_over()  # This aborts the transaction, which would block consumers.
+            raise build_cutover_in_progress_error(family.active)
+        for dead_letter_id, offset in zip(copies, offsets, strict=True):
+            yield _build_receipt_record(dlq, dead_letter_id, receipt._replace(offset=offset))
 
-    writer.write(notes())
+    writer.write(deliver_and_yield_receipts())
 
 
-def cutover_in_progress(active: str) -> DataAtRisk:
+def build_cutover_in_progress_error(active: str) -> DataAtRisk:
     return DataAtRisk(
         f"{active} is handing over to another version, so it is not known which version would "
         "process the records. No further records were replayed. Run the command again after the "
@@ -263,46 +305,57 @@ def cutover_in_progress(active: str) -> DataAtRisk:
     )
 
 
-def _note_of(box: LetterBox, place: LetterId, note: Replayed) -> Outgoing:
-    fields = {name: value for name, value in note._asdict().items() if value is not None}
-    return Outgoing(box.replayed_topic, 0, box.note_key(place), orjson.dumps(fields))
+def _build_receipt_record(
+    dlq: DeadLetterQueue, dead_letter_id: DeadLetterId, receipt: RedriveReceipt
+) -> OutgoingRecord:
+    fields = {name: value for name, value in receipt._asdict().items() if value is not None}
+    return OutgoingRecord(
+        dlq.replayed_topic, 0, dlq.build_receipt_key(dead_letter_id), orjson.dumps(fields)
+    )
 
 
-def batch_of(letters: Sequence[Letter]) -> Sequence[Letter]:
-    """Return the next letters that fit into one transaction, at least one."""
-    sizes_bytes = list(accumulate(_sent_bytes(each) for each in letters[:REPLAY_LETTERS_MAX]))
-    # The letter that reaches the bound still belongs to them.
-    return letters[: bisect_left(sizes_bytes, REPLAY_BYTES_MAX) + 1][:REPLAY_LETTERS_MAX]
+def take_next_transaction_batch(dead_letters: Sequence[DeadLetter]) -> Sequence[DeadLetter]:
+    """Return the leading dead letters that fit into one transaction, at least one."""
+    sizes_bytes = list(
+        accumulate(_estimate_record_bytes(each) for each in dead_letters[:REPLAY_DEAD_LETTERS_MAX])
+    )
+    # The record that reaches the size limit is still included.
+    return dead_letters[: bisect_left(sizes_bytes, REPLAY_BYTES_MAX) + 1][:REPLAY_DEAD_LETTERS_MAX]
 
 
-def _sent_bytes(letter: Letter) -> int:
-    """Return the approximate size of a letter's record; one that the letter lacks is large."""
-    return letter.size_bytes if letter.is_whole else REPLAY_BYTES_MAX
+def _estimate_record_bytes(dead_letter: DeadLetter) -> int:
+    """Estimate the size of the record that a replay of this dead letter sends.
+
+    A record that was too large to copy to the DLQ counts as a whole batch.
+    """
+    return dead_letter.size_bytes if dead_letter.is_whole else REPLAY_BYTES_MAX
 
 
-def _copies_of(
-    box: LetterBox,
-    batch: Iterable[Letter],
+def _build_replayed_records(
+    dlq: DeadLetterQueue,
+    batch: Iterable[DeadLetter],
     time_ms: int | None,
-    oldest_ms: Mapping[str, int | None],
-) -> Iterator[tuple[LetterId, Outgoing]]:
-    for letter in batch:
-        original = original_of(box.config, letter)
+    max_ages_ms: Mapping[str, int | None],
+) -> Iterator[tuple[DeadLetterId, OutgoingRecord]]:
+    for dead_letter in batch:
+        original = recover_original_record(dlq.config, dead_letter)
         if original is None:
             # The record was deleted since the plan was made. The next run reports that.
             continue
-        tag = f"{box.topic}/{letter.place.number}/{letter.place.offset}".encode()
+        tag = f"{dlq.topic}/{dead_letter.place.number}/{dead_letter.place.offset}".encode()
         headers = [h for h in original.headers or [] if h[0] not in {REPLAY_HEADER, READERS}]
         topic, at_ms = original.topic, original.timestamp_ms
         if time_ms is not None:
-            override = HeaderTime(time_ms, is_override=True).header(topic)
-            at_ms, headers = time_ms, [*without_time(topic, headers), override]
-        at_ms, headers = resent(topic, at_ms, headers, oldest_ms.get(topic))
+            override = EventTimeHeader(time_ms, is_override=True).to_header(topic)
+            at_ms, headers = time_ms, [*strip_time_header(topic, headers), override]
+        at_ms, headers = prepare_resend_time(topic, at_ms, headers, max_ages_ms.get(topic))
         headers.append((REPLAY_HEADER, tag))
-        if letter.readers is not None:
-            headers.append((READERS, letter.readers.encode()))
-        if (routing := box.shared) is None:
-            headers = addressed(box.app_id, topic, headers)
+        if dead_letter.readers is not None:
+            headers.append((READERS, dead_letter.readers.encode()))
+        if (routing := dlq.shared_routing) is None:
+            headers = add_readers_header(dlq.app_id, topic, headers)
         else:
-            headers = addressed(routing.address(letter), topic, headers, routing.owner)
-        yield letter.place, original._replace(headers=headers, timestamp_ms=at_ms)
+            headers = add_readers_header(
+                routing.get_recipient_header_id(dead_letter), topic, headers, routing.owner
+            )
+        yield dead_letter.place, original._replace(headers=headers, timestamp_ms=at_ms)

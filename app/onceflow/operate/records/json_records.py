@@ -1,8 +1,8 @@
-"""Records as ``onceflow topic read -o json`` and ``kcat -J`` print them, and back.
+"""Converts records to and from the JSON of ``onceflow topic read -o json`` and ``kcat -J``.
 
-``key`` and ``value`` are JSON. Where the bytes do not follow from it, such as those of a text that
-is no JSON, ``key_text`` or ``value_text`` has them, or ``key_hex`` or ``value_hex`` if they are no
-text. So a line that was printed becomes the same record again.
+``key`` and ``value`` are JSON. If the original bytes cannot be derived from that JSON, as with
+plain text, they are also in ``key_text`` or ``value_text``, or in ``key_hex`` or ``value_hex`` if
+they are not UTF-8. So a printed line round-trips to the same record.
 """
 
 from __future__ import annotations
@@ -13,22 +13,25 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import orjson
 
-from onceflow.columns.json_parsing import read_strictly
-from onceflow.engine.tables.row_layouts import plain
-from onceflow.kafka.records import Headers, Run
-from onceflow.operate.schema_decoding import decoded
-from onceflow.safe_text import json_of, utf8
-from onceflow.schemas.schema_cache import Schemas
+from onceflow.columns.json_parsing import parse_strict_json
+from onceflow.engine.tables.row_layouts import decode_for_display
+from onceflow.kafka.records import Headers, RecordRun
+from onceflow.operate.schema_decoding import decode_with_schema
+from onceflow.safe_text import encode_utf8, format_json
+from onceflow.schemas.schema_cache import SchemaCache
 
-_ON_ONE_LINE: Final = bytes.maketrans(b"\n\r", b"  ")
-"""Line ends in JSON are blanks; those of texts are escaped there."""
+_NEWLINES_TO_SPACES: Final = bytes.maketrans(b"\n\r", b"  ")
+"""A translation table that puts a JSON document on one line.
+
+This is safe because line breaks inside JSON strings are escaped.
+"""
 
 
-class Printed(NamedTuple):
-    """A record that a line describes.
+class ParsedJsonRecord(NamedTuple):
+    """A record parsed from a line of JSON output.
 
     Fields:
-        is_written: whether ``value`` has the bytes of the record, not the JSON that it stands for.
+        is_written: whether ``value`` has the record's exact bytes rather than its decoded JSON.
         key_json: the JSON of the key, if a schema may have decoded it.
         error: why the tool could not print the record.
     """
@@ -42,7 +45,7 @@ class Printed(NamedTuple):
     error: str | None = None
 
 
-def shown_bytes(raw: bytes | None) -> dict[str, str] | None:
+def encode_bytes_for_json(raw: bytes | None) -> dict[str, str] | None:
     """Return bytes as ``{"text": ...}``, or as ``{"base64": ...}`` if they are not UTF-8."""
     if raw is None:
         return None
@@ -52,74 +55,82 @@ def shown_bytes(raw: bytes | None) -> dict[str, str] | None:
         return {"base64": b64encode(raw).decode()}
 
 
-def document_of_record(run: Run, index: int, schemas: Schemas | None) -> dict[str, Any]:
-    """Return the JSON document of a record. Its fields are an interface."""
+def build_record_document(
+    run: RecordRun, index: int, schemas: SchemaCache | None
+) -> dict[str, Any]:
+    """Return the JSON document of a record. Its fields are a public interface."""
     headers = (run.headers[index] if run.headers is not None else None) or []
-    key, exact_key = _part("key", run.keys[index], schemas)
-    value, exact_value = _part("value", run.values[index], schemas)
+    key, exact_key = _format_key_or_value("key", run.keys[index], schemas)
+    value, exact_value = _format_key_or_value("value", run.values[index], schemas)
     return {
         "partition": run.number,
         "offset": run.offsets[index],
         "timestamp_ms": run.kafka_timestamps[index],
         "key": key,
         "value": value,
-        "headers": [{"name": name, "value": shown_bytes(each)} for name, each in headers],
+        "headers": [{"name": name, "value": encode_bytes_for_json(each)} for name, each in headers],
         **exact_key,
         **exact_value,
     }
 
 
-def _part(name: str, raw: bytes | None, schemas: Schemas | None) -> tuple[Any, dict[str, str]]:
-    """Return a key or value, and the field with its bytes if they do not follow from it."""
+def _format_key_or_value(
+    name: str, raw: bytes | None, schemas: SchemaCache | None
+) -> tuple[Any, dict[str, str]]:
+    """Convert a record's key or value to JSON.
+
+    The second result is an extra field with the exact bytes. It is empty if the bytes can be
+    derived from the JSON.
+    """
     if raw is None:
         return None, {}
-    if schemas is not None and (said := decoded(schemas, raw)) is not None:
-        return said, {}
-    shown, is_strict = plain(raw, is_json=True), _is_strict(raw)
-    if name == "key" and isinstance(shown, str):
-        follows = utf8(shown) == raw
+    if schemas is not None and (decoded := decode_with_schema(schemas, raw)) is not None:
+        return decoded, {}
+    parsed, is_strict = decode_for_display(raw, is_json=True), _is_strict_json(raw)
+    if name == "key" and isinstance(parsed, str):
+        is_lossless = encode_utf8(parsed) == raw
     else:
-        follows = is_strict and shown is not None
-    # The JSON of the record keeps the digits of its numbers.
-    text = raw.translate(_ON_ONE_LINE) if is_strict else json_of(shown).encode()
-    return orjson.Fragment(text), {} if follows else _exactly(name, raw)
+        is_lossless = is_strict and parsed is not None
+    # Reuse the record's own JSON, to preserve the exact digits of its numbers.
+    text = raw.translate(_NEWLINES_TO_SPACES) if is_strict else format_json(parsed).encode()
+    return orjson.Fragment(text), {} if is_lossless else _build_exact_bytes_field(name, raw)
 
 
-def _is_strict(raw: bytes) -> bool:
+def _is_strict_json(raw: bytes) -> bool:
     try:
-        read_strictly(raw)
+        parse_strict_json(raw)
     except (ValueError, RecursionError):
         return False
     return True
 
 
-def _exactly(name: str, raw: bytes) -> dict[str, str]:
+def _build_exact_bytes_field(name: str, raw: bytes) -> dict[str, str]:
     try:
         return {f"{name}_text": raw.decode()}
     except UnicodeDecodeError:
         return {f"{name}_hex": raw.hex()}
 
 
-class _Header(msgspec.Struct):
+class _JsonHeader(msgspec.Struct):
     name: str
     value: dict[str, str] | None
 
 
-class _Ours(msgspec.Struct, forbid_unknown_fields=True):
+class _OnceflowJsonLine(msgspec.Struct, forbid_unknown_fields=True):
     partition: int
     offset: int
     timestamp_ms: int
     key: msgspec.Raw
     value: msgspec.Raw
-    headers: list[_Header]
+    headers: list[_JsonHeader]
     key_text: str | None = None
     key_hex: str | None = None
     value_text: str | None = None
     value_hex: str | None = None
 
 
-class _OfKcat(msgspec.Struct, forbid_unknown_fields=True):
-    """A line of ``kcat -J``. With ``-s avro``, a part that has a schema id is JSON, not text."""
+class _KcatJsonLine(msgspec.Struct, forbid_unknown_fields=True):
+    """A line of ``kcat -J``. With ``-s avro``, a key or value with a schema id is JSON."""
 
     topic: str
     partition: int
@@ -136,74 +147,74 @@ class _OfKcat(msgspec.Struct, forbid_unknown_fields=True):
     payload_error: str | None = None
 
 
-_READ_OURS: Final = msgspec.json.Decoder(_Ours).decode
-_READ_KCAT: Final = msgspec.json.Decoder(_OfKcat).decode
+_DECODE_ONCEFLOW_LINE: Final = msgspec.json.Decoder(_OnceflowJsonLine).decode
+_DECODE_KCAT_LINE: Final = msgspec.json.Decoder(_KcatJsonLine).decode
 
 
-def read_printed(text: str) -> Printed | None:
-    """Return the record that a printed line describes; None if the line is not of that kind."""
+def parse_json_record_line(text: str) -> ParsedJsonRecord | None:
+    """Parse a line of ``topic read -o json`` or ``kcat -J``; return None for any other line."""
     try:
         if text.startswith('{"partition":'):
-            return _of_ours(_READ_OURS(text))
+            return _convert_onceflow_line(_DECODE_ONCEFLOW_LINE(text))
         if text.startswith('{"topic":') and '"payload":' in text:
-            return _of_kcat(_READ_KCAT(text))
+            return _convert_kcat_line(_DECODE_KCAT_LINE(text))
     except (ValueError, RecursionError):
         pass
     return None
 
 
-def _of_ours(found: _Ours) -> Printed:
-    key = _bytes_of(found.key_text, found.key_hex)
-    exact = _bytes_of(found.value_text, found.value_hex)
-    return Printed(
-        _text_or_json(found.key) if key is None else key,
-        _unless_null(found.value) if exact is None else exact,
-        found.timestamp_ms / 1000 if found.timestamp_ms >= 0 else None,
-        [(each.name, _of_header(each.value)) for each in found.headers],
+def _convert_onceflow_line(line: _OnceflowJsonLine) -> ParsedJsonRecord:
+    key = _decode_exact_bytes(line.key_text, line.key_hex)
+    exact = _decode_exact_bytes(line.value_text, line.value_hex)
+    return ParsedJsonRecord(
+        _unquote_json_string(line.key) if key is None else key,
+        _bytes_unless_null(line.value) if exact is None else exact,
+        line.timestamp_ms / 1000 if line.timestamp_ms >= 0 else None,
+        [(each.name, _decode_header_value(each.value)) for each in line.headers],
         is_written=exact is not None,
-        key_json=_unless_null(found.key) if key is None else None,
+        key_json=_bytes_unless_null(line.key) if key is None else None,
     )
 
 
-def _of_kcat(found: _OfKcat) -> Printed:
-    listed = found.headers
+def _convert_kcat_line(line: _KcatJsonLine) -> ParsedJsonRecord:
+    listed = line.headers
     pairs = (
         listed.items() if isinstance(listed, dict) else zip(listed[::2], listed[1::2], strict=True)
     )
-    is_text = found.value_schema_id is None and bytes(found.payload).startswith(b'"')
-    is_key_text = found.key_schema_id is None and bytes(found.key).startswith(b'"')
-    if not (found.tstype or is_text or _unless_null(found.payload) is None):
+    is_text = line.value_schema_id is None and bytes(line.payload).startswith(b'"')
+    is_key_text = line.key_schema_id is None and bytes(line.key).startswith(b'"')
+    if not (line.tstype or is_text or _bytes_unless_null(line.payload) is None):
         message = "an event with fields of the same names"
         raise ValueError(message)
-    return Printed(
-        _text_or_json(found.key),
-        _text_or_json(found.payload) if is_text else _unless_null(found.payload),
-        found.ts / 1000 if found.ts >= 0 else None,
+    return ParsedJsonRecord(
+        _unquote_json_string(line.key),
+        _unquote_json_string(line.payload) if is_text else _bytes_unless_null(line.payload),
+        line.ts / 1000 if line.ts >= 0 else None,
         [(name or "", None if value is None else value.encode()) for name, value in pairs],
         is_written=is_text,
-        key_json=None if is_key_text else _unless_null(found.key),
-        error=found.key_error or found.payload_error,
+        key_json=None if is_key_text else _bytes_unless_null(line.key),
+        error=line.key_error or line.payload_error,
     )
 
 
-def _text_or_json(said: msgspec.Raw) -> bytes | None:
-    """Return the text of a JSON string, and any other JSON as it is written."""
-    if bytes(said).startswith(b'"'):
-        return msgspec.json.decode(said, type=str).encode()
-    return _unless_null(said)
+def _unquote_json_string(raw: msgspec.Raw) -> bytes | None:
+    """Return the contents of a JSON string, None for null, and any other JSON unchanged."""
+    if bytes(raw).startswith(b'"'):
+        return msgspec.json.decode(raw, type=str).encode()
+    return _bytes_unless_null(raw)
 
 
-def _unless_null(said: msgspec.Raw) -> bytes | None:
-    return None if bytes(said) == b"null" else bytes(said)
+def _bytes_unless_null(raw: msgspec.Raw) -> bytes | None:
+    return None if bytes(raw) == b"null" else bytes(raw)
 
 
-def _bytes_of(text: str | None, digits: str | None) -> bytes | None:
-    if digits is not None:
-        return bytes.fromhex(digits)
+def _decode_exact_bytes(text: str | None, hex_digits: str | None) -> bytes | None:
+    if hex_digits is not None:
+        return bytes.fromhex(hex_digits)
     return None if text is None else text.encode()
 
 
-def _of_header(value: dict[str, str] | None) -> bytes | None:
+def _decode_header_value(value: dict[str, str] | None) -> bytes | None:
     if value is None:
         return None
     return value["text"].encode() if "text" in value else b64decode(value["base64"])

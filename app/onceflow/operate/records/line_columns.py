@@ -12,27 +12,30 @@ import re
 from typing import Final, NamedTuple
 
 from onceflow.kafka.records import Headers
-from onceflow.operate.records.line_parser import Line, unfit
+from onceflow.operate.records.line_parser import InputLine, build_line_error
 
 _NULLS: Final = ("null", "NULL")
-"""How the console consumer and ``kcat -Z`` print a missing key or value."""
+"""The strings that the console consumer and ``kcat -Z`` print for a null key or value."""
 
 _KEY_CHARACTERS_MAX: Final = 1024
-"""How far a line is searched for another end of its key, which bounds the time per line."""
+"""How many characters after a line's key are searched for another separator.
+
+Another separator can make the key ambiguous. The limit bounds the cost of the search.
+"""
 
 _NO_HEADERS: Final = "NO_HEADERS"
 _HEADER: Final = re.compile(r"[\w.-]+:")
 _NEXT_HEADER: Final = re.compile(r",(?=[\w.-]+:)")
-_JSON_AT: Final = json.JSONDecoder(parse_int=str).raw_decode
+_DECODE_JSON_PREFIX: Final = json.JSONDecoder(parse_int=str).raw_decode
 
 
 class ColumnOptions(NamedTuple):
-    """The command line's description of the columns.
+    """Command-line options that describe the columns of input lines.
 
     Fields:
-        separator: between the columns; None if lines have no key.
+        separator: the column separator; None if lines have no key.
         null: the only text that stands for a missing key or value; None for the tools' defaults.
-        has_headers: whether a column of headers precedes the key; None if the user did not say.
+        has_headers: whether a column of headers precedes the key; None if unspecified.
     """
 
     separator: str | None = None
@@ -40,8 +43,8 @@ class ColumnOptions(NamedTuple):
     has_headers: bool | None = None
 
 
-class Columns(NamedTuple):
-    """The parts of a line; ``time_s`` is None if it has no timestamp."""
+class LineColumns(NamedTuple):
+    """The record fields parsed from a line. ``time_s`` is None if it has no timestamp."""
 
     key: str | None
     value: str | None
@@ -49,8 +52,8 @@ class Columns(NamedTuple):
     headers: Headers
 
 
-class ColumnReader:
-    """Splits the lines for one topic, whose values may be known to be JSON."""
+class ConsoleLineSplitter:
+    """Splits input lines into columns for one topic. ``is_json`` says that its values are JSON."""
 
     def __init__(self, options: ColumnOptions, *, is_json: bool) -> None:
         self._options = options
@@ -67,36 +70,36 @@ class ColumnReader:
             )
         )
 
-    def split(self, line: Line) -> Columns:
-        """Return the parts of a line."""
+    def split(self, line: InputLine) -> LineColumns:
+        """Split a line into key, value, timestamp and headers."""
         time = self._time.match(line.text)
         time_s = int(time[1]) / 1000 if time and time[1] and int(time[1]) >= 0 else None
         text = line.text[time.end() if time else 0 :]
         rest = self._position.sub("", text, count=1)
         if self._options.separator is not None and self._separator not in rest:
-            rest = text  # the key only looks like such a column
+            rest = text  # the key only resembles a position column
         has_position = len(rest) < len(text)
-        headers, rest = self._headers(line, rest)
+        headers, rest = self._split_headers(line, rest)
         if self._options.separator is None:
             if len(rest) < len(line.text) and "\t" in rest and not is_json_text(rest):
-                raise unfit(
+                raise build_line_error(
                     line,
                     "has several columns, as kafka-console-consumer prints them",
                     "Add --key-separator '\\t' if it has a key, and --headers if it has headers",
                 )
-            return Columns(None, None if rest == self._options.null else rest, time_s, headers)
-        key, value = self._key_and_value(line, rest)
-        self._check(line, key, value, has_position=has_position)
+            return LineColumns(None, None if rest == self._options.null else rest, time_s, headers)
+        key, value = self._split_key_and_value(line, rest)
+        self._check_key_is_unambiguous(line, key, value, has_position=has_position)
         # Without -Z, kcat prints nothing for a missing key or value. No JSON value is empty.
         is_default = self._options.null is None
         is_keyless = key in self._nulls or (is_default and not key)
         is_tombstone = value in self._nulls or (is_default and not value and self._is_json)
-        return Columns(
+        return LineColumns(
             None if is_keyless else key, None if is_tombstone else value, time_s, headers
         )
 
-    def _headers(self, line: Line, text: str) -> tuple[Headers, str]:
-        """Return the headers at the start of a text, and the columns after them."""
+    def _split_headers(self, line: InputLine, text: str) -> tuple[Headers, str]:
+        """Return the headers at the start of ``text``, and the remaining columns."""
         column, found, rest = text.partition(self._separator)
         if found and column == _NO_HEADERS and self._has_headers is not False:
             self._has_headers = True
@@ -104,7 +107,7 @@ class ColumnReader:
         if not self._has_headers:
             return [], text
         if self._separator in {":", ","} or not found or ":" not in column:
-            raise unfit(
+            raise build_line_error(
                 line,
                 f"does not have a column of headers (NAME:VALUE,... or {_NO_HEADERS})",
                 "Print the records with a --key-separator that headers do not contain, such as a "
@@ -113,26 +116,32 @@ class ColumnReader:
         pairs = (each.partition(":") for each in _NEXT_HEADER.split(column))
         return [(name, None if v in self._nulls else v.encode()) for name, _, v in pairs], rest
 
-    def _key_and_value(self, line: Line, text: str) -> tuple[str, str]:
+    def _split_key_and_value(self, line: InputLine, text: str) -> tuple[str, str]:
         """Split at the first separator that is not inside a JSON key."""
-        key_end = _json_end(text) if text.startswith(("{", "[", '"')) else 0
+        key_end = _find_json_end(text) if text.startswith(("{", "[", '"')) else 0
         at = text.find(self._separator, key_end)
         if at < 0:
-            raise unfit(
+            raise build_line_error(
                 line,
                 f"has no {self._separator!r} after its key",
                 "Write each line as KEY, the separator, and VALUE, or correct --key-separator",
             )
         return text[:at], text[at + len(self._separator) :]
 
-    def _check(self, line: Line, key: str, value: str, *, has_position: bool) -> None:
-        """Reject a line whose value appears to begin at a later separator."""
+    def _check_key_is_unambiguous(
+        self, line: InputLine, key: str, value: str, *, has_position: bool
+    ) -> None:
+        """Reject a line in which it is unclear where the key ends and the value begins.
+
+        This happens if the separator occurs several times. The first column may then be the
+        headers, or only the first part of the key.
+        """
         if self._separator not in value or is_json_text(value):
             return
         later = re.finditer(re.escape(self._separator), value[:_KEY_CHARACTERS_MAX])
-        has_later_value = any(self._is_value(value[at.end() :]) for at in later)
+        has_later_value = any(self._looks_like_whole_value(value[at.end() :]) for at in later)
         if self._has_headers is None and _HEADER.match(key) and (has_later_value or has_position):
-            raise unfit(
+            raise build_line_error(
                 line,
                 f"begins with {key[:40]!r}, which may be its headers or its key",
                 "Add --headers if the lines were printed with print.headers=true, and otherwise "
@@ -140,27 +149,27 @@ class ColumnReader:
             )
         is_table = self._separator == "\t" and not self._is_json
         if has_later_value and not is_table and not value.startswith(("{", "[")):
-            raise unfit(
+            raise build_line_error(
                 line,
                 f"has {self._separator!r} several times before its value, so its key is ambiguous",
                 "Print the records with a separator that no key contains and pass it as "
                 "--key-separator, or print them with kcat -J",
             )
 
-    def _is_value(self, text: str) -> bool:
-        """Return whether a text is much more likely a whole value than the end of one."""
+    def _looks_like_whole_value(self, text: str) -> bool:
+        """Return whether ``text`` is probably a complete value rather than the tail of one."""
         is_likely = self._is_json or text.startswith(("{", "["))
         return text in self._nulls or (is_likely and is_json_text(text))
 
 
-def _json_end(text: str) -> int:
-    """Return where the JSON at the start of a text ends; 0 if there is none."""
+def _find_json_end(text: str) -> int:
+    """Return the end index of the JSON value at the start of ``text``, or 0 if there is none."""
     try:
-        return _JSON_AT(text)[1]
+        return _DECODE_JSON_PREFIX(text)[1]
     except (ValueError, RecursionError):
         return 0
 
 
 def is_json_text(text: str) -> bool:
-    """Return whether a text is one JSON value."""
-    return 0 < _json_end(text.strip()) == len(text.strip())
+    """Return whether ``text`` is exactly one JSON value."""
+    return 0 < _find_json_end(text.strip()) == len(text.strip())

@@ -1,8 +1,8 @@
-"""Reads lines of text as records: value, key and time.
+"""Reads input lines, and extracts each record's key and timestamp.
 
 Lines come from a file, a pipe or the keyboard. The byte order mark determines the encoding; without
-one it is UTF-8. A thread reads input that is not a file, so that the event loop never waits for a
-person who types.
+one it is UTF-8. A thread reads input that is not a file, so that interactive input never blocks the
+event loop.
 """
 
 from __future__ import annotations
@@ -17,121 +17,128 @@ from io import FileIO, RawIOBase
 from stat import S_ISREG
 from typing import Any, NamedTuple, cast
 
-from onceflow.columns.json_parsing import plain_json, read_json
-from onceflow.columns.timestamps import ms_of
+from onceflow.columns.json_parsing import encode_plain_json, read_json
+from onceflow.columns.timestamps import parse_timestamp_ms
 from onceflow.errors import ConfigError
-from onceflow.safe_text import utf8
+from onceflow.safe_text import encode_utf8
 
 _CHUNK_BYTES = 1 << 16
 _LINE_BYTES_MAX = 1 << 24
-"""Kafka takes no record as long as a longer line."""
+"""Maximum line length. Kafka would not accept a longer record."""
 
-_MARKS = (
+_BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 
 
-_WRONG = "\udcff"
-"""Replaces bytes that are no text: half of a surrogate pair, which no decoder returns."""
+_INVALID_BYTE_MARK = "\udcff"
+"""Replaces undecodable bytes. It is a lone surrogate, which no decoder returns for valid input."""
 
-_MARKING = "onceflow-marking"
+_ERROR_HANDLER_NAME = "onceflow-marking"
 _MISSING = object()
 
-codecs.register_error(_MARKING, lambda error: (_WRONG, cast("UnicodeDecodeError", error).end))
+codecs.register_error(
+    _ERROR_HANDLER_NAME, lambda error: (_INVALID_BYTE_MARK, cast("UnicodeDecodeError", error).end)
+)
 
 
-class Line(NamedTuple):
-    """A line that is not empty, with its blanks, and its number from 1 on."""
+class InputLine(NamedTuple):
+    """A non-empty input line, including its whitespace, and its 1-based line number."""
 
     number: int
     text: str
 
 
-def lines_of(source: RawIOBase, name: str) -> Iterator[list[Line]]:
+def read_line_batches(source: RawIOBase, name: str) -> Iterator[list[InputLine]]:
     """Yield the lines of a source; lines that arrive together are in one list. Blocks.
 
-    The source is unbuffered, so that a read returns the bytes that have arrived. Errors name it.
+    The source is unbuffered, so that a read returns the bytes that have arrived. ``name``
+    identifies it in error messages.
     """
-    chunk, encoding = _begun(source)
-    decoder = codecs.getincrementaldecoder(encoding)(_MARKING)
+    chunk, encoding = _detect_encoding(source)
+    decoder = codecs.getincrementaldecoder(encoding)(_ERROR_HANDLER_NAME)
     number, is_open = 0, True
-    begun = io.StringIO()  # An unfinished line; joining texts would copy it each time.
+    partial_line = io.StringIO()  # The unfinished line; concatenation would copy it each time.
     while is_open:
         is_open = bool(chunk)
         *texts, rest = decoder.decode(chunk, final=not is_open).split("\n")
         if texts:
-            texts[0] = begun.getvalue() + texts[0]
-            begun = io.StringIO()
-        if begun.tell() + len(rest) > _LINE_BYTES_MAX:
+            texts[0] = partial_line.getvalue() + texts[0]
+            partial_line = io.StringIO()
+        if partial_line.tell() + len(rest) > _LINE_BYTES_MAX:
             raise ConfigError(
                 f"Line {number + len(texts) + 1} of {name} is longer than {_LINE_BYTES_MAX:,} "
                 "characters. The preceding lines were processed. Write one record per line."
             )
-        begun.write(rest)
+        partial_line.write(rest)
         if not is_open:
-            texts.append(begun.getvalue())
-        found: list[Line] = []
-        for number, text in enumerate(texts, number + 1):  # noqa: B020 - goes on counting
-            if _WRONG in text:
-                if found:
-                    yield found
+            texts.append(partial_line.getvalue())
+        batch: list[InputLine] = []
+        for number, text in enumerate(texts, number + 1):  # noqa: B020 - continues counting
+            if _INVALID_BYTE_MARK in text:
+                if batch:
+                    yield batch
                 raise ConfigError(
                     f"Line {number} of {name} is not valid {encoding.upper()}. The preceding "
                     "lines were processed. Save the input as UTF-8."
                 )
             line = text[:-1] if text[-1:] == "\r" else text
             if line.strip(" "):  # Tabs alone are columns without values.
-                found.append(Line(number, line))
-        if found:
-            yield found
+                batch.append(InputLine(number, line))
+        if batch:
+            yield batch
         chunk = source.read(_CHUNK_BYTES) if is_open else b""
 
 
-def _begun(source: RawIOBase) -> tuple[bytes, str]:
+def _detect_encoding(source: RawIOBase) -> tuple[bytes, str]:
     """Return the first bytes of a source, and its encoding."""
     chunk = more = source.read(_CHUNK_BYTES) or b""
-    while more and any(mark != chunk and mark.startswith(chunk) for mark, _ in _MARKS):
+    while more and any(mark != chunk and mark.startswith(chunk) for mark, _ in _BYTE_ORDER_MARKS):
         more = source.read(1) or b""
         chunk += more
-    return chunk, next((each for mark, each in _MARKS if chunk.startswith(mark)), "utf-8")
+    return chunk, next(
+        (each for mark, each in _BYTE_ORDER_MARKS if chunk.startswith(mark)), "utf-8"
+    )
 
 
-def _opened(opening: Callable[[], FileIO], name: str) -> FileIO:
+def _open_input_file(open_file: Callable[[], FileIO], name: str) -> FileIO:
     try:
-        return opening()
+        return open_file()
     except OSError as error:
         raise ConfigError(
             f"{name} cannot be read: {error.strerror}. Check the path and its permissions."
         ) from error
 
 
-async def arriving(opening: Callable[[], FileIO], name: str) -> AsyncGenerator[list[Line]]:
-    """Yield lines as `lines_of` does, but let the event loop run meanwhile."""
-    source = _opened(opening, name)
+async def stream_line_batches(
+    open_file: Callable[[], FileIO], name: str
+) -> AsyncGenerator[list[InputLine]]:
+    """Yield lines as `read_line_batches` does, but without blocking the event loop."""
+    source = _open_input_file(open_file, name)
     if S_ISREG(os.fstat(source.fileno()).st_mode):
         with source:
-            for lines in lines_of(source, name):
+            for lines in read_line_batches(source, name):
                 yield lines
         return
     loop = asyncio.get_running_loop()
-    arrived: asyncio.Queue[list[Line] | ConfigError | OSError | None] = asyncio.Queue(1)
+    arrived: asyncio.Queue[list[InputLine] | ConfigError | OSError | None] = asyncio.Queue(1)
 
-    def post(each: list[Line] | ConfigError | OSError | None) -> None:
+    def post(each: list[InputLine] | ConfigError | OSError | None) -> None:
         asyncio.run_coroutine_threadsafe(arrived.put(each), loop).result()
 
     def read() -> None:
         try:
             with source:
-                for lines in lines_of(source, name):
+                for lines in read_line_batches(source, name):
                     post(lines)
         except (ConfigError, OSError) as error:
             post(error)
         else:
             post(None)
 
-    # The thread would keep the process alive while nobody types.
+    # A non-daemon thread would keep the process alive while it waits for input.
     threading.Thread(target=read, name="onceflow-lines", daemon=True).start()
     while (lines := await arrived.get()) is not None:
         if isinstance(lines, Exception):
@@ -139,54 +146,54 @@ async def arriving(opening: Callable[[], FileIO], name: str) -> AsyncGenerator[l
         yield lines
 
 
-class Fields:
-    """Names the fields of the lines' JSON objects that hold a record's key and time."""
+class KeyTimeExtractor:
+    """Extracts a record's key and timestamp from named fields of a line's JSON object."""
 
     def __init__(self, key: str | None = None, time: str | None = None) -> None:
         self._key = key
         self._time = time
         self._had_key = False
 
-    def of(self, line: Line) -> tuple[Any, float | None]:
-        """Return key and time of a line's record, the time in seconds since 1970.
+    def extract(self, line: InputLine) -> tuple[Any, float | None]:
+        """Return the key of a line's record, and its timestamp in seconds since 1970.
 
-        A line may lack the key's field, since some programs do not write null. But if no line so
-        far had the field, its name is misspelled.
+        A line may lack the key field, because some programs omit nulls. But if no earlier line had
+        the field, its name is assumed to be misspelled, and an error is raised.
         """
         if self._key is None and self._time is None:
             return None, None
         try:
             value = read_json(line.text)
         except ValueError as error:
-            raise unfit(line, f"is not valid JSON: {error}") from error
+            raise build_line_error(line, f"is not valid JSON: {error}") from error
         if not isinstance(value, dict):
-            raise unfit(line, "is not a JSON object")
-        found = cast("dict[str, Any]", value)
-        return self._key_in(line, found), self._time_in(line, found)
+            raise build_line_error(line, "is not a JSON object")
+        fields = cast("dict[str, Any]", value)
+        return self._extract_key(line, fields), self._extract_time(line, fields)
 
-    def _key_in(self, line: Line, found: dict[str, Any]) -> Any:
-        key = None if self._key is None else _field(found, self._key)
+    def _extract_key(self, line: InputLine, fields: dict[str, Any]) -> Any:
+        key = None if self._key is None else _get_nested_field(fields, self._key)
         if key is _MISSING:
             if self._had_key:
                 return None
-            raise _without(line, found, cast("str", self._key))
+            raise _build_missing_field_error(line, fields, cast("str", self._key))
         self._had_key = True
-        if isinstance(key, str) and utf8(key) != key.encode(errors="ignore"):
-            raise unfit(
+        if isinstance(key, str) and encode_utf8(key) != key.encode(errors="ignore"):
+            raise build_line_error(
                 line, f"has an invalid key in {self._key!r}: it contains an unpaired surrogate"
             )
         return key
 
-    def _time_in(self, line: Line, found: dict[str, Any]) -> float | None:
+    def _extract_time(self, line: InputLine, fields: dict[str, Any]) -> float | None:
         if self._time is None:
             return None
-        time = _field(found, self._time)
+        time = _get_nested_field(fields, self._time)
         if time is _MISSING:
-            raise _without(line, found, self._time)
+            raise _build_missing_field_error(line, fields, self._time)
         try:
-            return seconds_of(time)
+            return parse_timestamp_s(time)
         except ValueError as error:
-            raise unfit(
+            raise build_line_error(
                 line,
                 f"has no valid timestamp in {self._time!r}: {error}",
                 "Use ISO 8601, such as 2026-01-31T15:00:00Z, or seconds, milliseconds, "
@@ -194,56 +201,63 @@ class Fields:
             ) from error
 
 
-def _field(value: Any, path: str) -> Any:
-    """Return a field of nested objects, or `_MISSING`. A name with dots precedes a nested field."""
+def _get_nested_field(value: Any, path: str) -> Any:
+    """Return the field at a dotted path, or `_MISSING`. A literal dotted name takes precedence."""
     if not isinstance(value, dict):
         return _MISSING
     fields = cast("dict[str, Any]", value)
     if path in fields:
         return fields[path]
     name, dot, rest = path.partition(".")
-    return _field(fields.get(name), rest) if dot else _MISSING
+    return _get_nested_field(fields.get(name), rest) if dot else _MISSING
 
 
-def _without(line: Line, found: dict[str, Any], path: str) -> ConfigError:
-    """Return the error for a missing field, with the fields of the object that lacks it."""
+def _build_missing_field_error(line: InputLine, fields: dict[str, Any], path: str) -> ConfigError:
+    """Return the error for a missing field, listing the fields that do exist."""
     outer = path
     while outer := outer.rpartition(".")[0]:
-        if isinstance(inner := _field(found, outer), dict):
-            found = cast("dict[str, Any]", inner)
+        if isinstance(inner := _get_nested_field(fields, outer), dict):
+            fields = cast("dict[str, Any]", inner)
             break
     whose = f"The fields of {outer!r}" if outer else "Its fields"
-    return unfit(line, f"has no field {path!r}", f"{whose} are {', '.join(found) or 'none'}")
+    return build_line_error(
+        line, f"has no field {path!r}", f"{whose} are {', '.join(fields) or 'none'}"
+    )
 
 
-def unfit(line: Line, why: str, remedy: str = "Write one JSON object per line") -> ConfigError:
-    """Return the error for a line that cannot become a record."""
+def build_line_error(
+    line: InputLine, why: str, remedy: str = "Write one JSON object per line"
+) -> ConfigError:
+    """Return the error for a line that cannot be converted to a record."""
     return ConfigError(
         f"Line {line.number} {why}. The preceding lines were processed. {remedy}. The line is: "
         f"{line.text[:80]}"
     )
 
 
-def key_bytes(encode: Callable[[Any], Any], key: Any) -> bytes | None:
-    """Return the key of a record from the key in a line.
+def encode_line_key(encode: Callable[[Any], Any], key: Any) -> bytes | None:
+    """Serialize a key that was extracted from an input line.
 
     Args:
-        encode: the function with which the application writes keys. One that writes only text
-            returns other values unchanged; they become the JSON text of the line.
-        key: any JSON; None for a record without a key.
+        encode: the application's key serializer. If it returns neither bytes nor a string, the key
+            is encoded as JSON instead.
+        key: any JSON value; None for a record without a key.
     """
     if key is None:
         return None
     written = encode(key)
     if isinstance(written, bytes):
         return written
-    return written.encode() if isinstance(written, str) else plain_json(key)
+    return written.encode() if isinstance(written, str) else encode_plain_json(key)
 
 
-def seconds_of(time: Any) -> float:
-    """Return a time as seconds since 1970, cut to the ms, so that it stays in its window.
+def parse_timestamp_s(time: Any) -> float:
+    """Parse a time into seconds since 1970.
+
+    The time is truncated to milliseconds, because rounding could move it into the next window.
 
     Raises:
-        ValueError: the time has another form than those of `ms_of`, or is after the year 9999.
+        ValueError: `parse_timestamp_ms` does not accept the format, or the time is after the year
+            9999.
     """
-    return ms_of(time) / 1000
+    return parse_timestamp_ms(time) / 1000

@@ -1,7 +1,7 @@
-"""Reads a topic for people, and sends lines of text to one.
+"""Reads records from a topic, and sends lines of text to a topic.
 
-Only committed records are read. What is sent is visible at once and at least once: a command that
-is run again sends everything again.
+Only committed records are read. Records are sent without a transaction, so they are visible
+immediately, and running the command again sends them all again.
 """
 
 from __future__ import annotations
@@ -12,38 +12,38 @@ from contextlib import closing
 from difflib import get_close_matches
 from typing import Any
 
-from onceflow.engine.adapter.joins import topic_as_read
+from onceflow.engine.adapter.joins import find_declared_topic
 from onceflow.engine.clients.context import wall_ms
-from onceflow.engine.clients.topic_creation import retention_ms_of
-from onceflow.engine.runtime.topology_description import topology_of
+from onceflow.engine.clients.topic_creation import get_retention_ms
+from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin
-from onceflow.kafka.changelog_reader import LOG_END, ChangelogReader, poll_on
+from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.changelog_reader import LOG_END, ChangelogReader, poll_until_end
 from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.idempotent_producer import PlainProducer
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import FLUSH_S_MAX
-from onceflow.operate.records.line_encoder import LineForm, LineWriter
-from onceflow.operate.records.line_parser import Line
-from onceflow.operate.target import Target
-from onceflow.safe_text import duration
+from onceflow.operate.records.line_encoder import LineFormat, LineToRecordEncoder
+from onceflow.operate.records.line_parser import InputLine
+from onceflow.operate.target import CommandTarget
+from onceflow.safe_text import format_duration
 
 _DEFAULT_RETENTION_MS = 7 * 86_400_000
 
 
-async def positions(
-    target: Target, topic: str, number: int | None, offset: int, time_ms: int | None = None
+async def resolve_start_offsets(
+    target: CommandTarget, topic: str, number: int | None, offset: int, time_ms: int | None = None
 ) -> dict[Partition, int]:
     """Return the offset at which reading begins in each partition of a topic.
 
     ``number`` is the only partition to read, None for all. ``offset`` may be ``LOG_START`` or
-    ``LOG_END``; with ``time_ms``, the first record at or after this time counts instead.
+    ``LOG_END``; with ``time_ms``, reading begins at the first record at or after that time instead.
     """
-    with closing(Admin(target.config)) as admin:
-        partitions = sorted(each for each in await admin.partitions() if each.topic == topic)
+    with closing(KafkaAdmin(target.config)) as admin:
+        partitions = sorted(each for each in await admin.list_partitions() if each.topic == topic)
         if not partitions:
-            raise await _missing(admin, topic, target)
+            raise await _build_missing_topic_error(admin, topic, target)
         if number is not None:
             if number >= len(partitions):
                 raise ConfigError(
@@ -56,65 +56,75 @@ async def positions(
             return {each: LOG_END if at is None else at for each, at in found.items()}
         if offset < 0:
             return dict.fromkeys(partitions, offset)
-        ends = await admin.end_offsets(partitions)
+        ends = await admin.fetch_end_offsets(partitions)
         return {each: min(offset, end) for each, end in ends.items()}
 
 
-async def _missing(admin: Admin, topic: str, target: Target) -> ConfigError:
-    names = {each.topic for each in await admin.partitions()} | _planned(target).keys()
+async def _build_missing_topic_error(
+    admin: KafkaAdmin, topic: str, target: CommandTarget
+) -> ConfigError:
+    names = {each.topic for each in await admin.list_partitions()} | _get_declared_topics(
+        target
+    ).keys()
     similar = get_close_matches(topic, names, 3)
-    meant = f" Did you mean {' or '.join(similar)}?" if similar else ""
-    return ConfigError(f"There is no topic {topic} at {target.config.bootstrap_servers}.{meant}")
+    suggestion = f" Did you mean {' or '.join(similar)}?" if similar else ""
+    return ConfigError(
+        f"There is no topic {topic} at {target.config.bootstrap_servers}.{suggestion}"
+    )
 
 
-def _planned(target: Target) -> Mapping[str, Any]:
-    """Return the topics of the application as a worker would make them."""
+def _get_declared_topics(target: CommandTarget) -> Mapping[str, Any]:
+    """Return the application's topics as a worker would create them, by name."""
     if target.runtime is None:
         return {}
-    return {topic.name: topic for topic in topology_of(target.runtime).topics}
+    return {topic.name: topic for topic in describe_topology(target.runtime).topics}
 
 
-def read(
-    target: Target, start: Mapping[Partition, int], *, is_followed: bool
-) -> Iterator[list[Run]]:
-    """Yield committed records up to the present end, or for ever. Blocks.
+def read_committed_topic_records(
+    target: CommandTarget, start: Mapping[Partition, int], *, is_followed: bool
+) -> Iterator[list[RecordRun]]:
+    """Yield committed records up to the current end, or indefinitely if ``is_followed``. Blocks.
 
     Raises:
-        LogSilent: no record came for ``LOG_SILENCE_S`` although some are left.
+        LogSilent: no record came for ``LOG_IDLE_TIMEOUT_S`` although some are left.
     """
     with closing(ChangelogReader(target.config, start)) as reader:
-        yield from filter(None, poll_on(reader, is_followed=is_followed))
+        yield from filter(None, poll_until_end(reader, is_followed=is_followed))
 
 
-async def send(
-    target: Target,
+async def send_lines_as_records(
+    target: CommandTarget,
     topic: str,
-    arrivals: AsyncIterator[list[Line]],
-    form: LineForm,
+    line_batches: AsyncIterator[list[InputLine]],
+    line_format: LineFormat,
     count_sent: Callable[[int], None],
     warn: Callable[[str], None],
 ) -> None:
-    """Send lines as records; ``count_sent`` gets their number whenever Kafka has some more.
+    """Send lines as records, and call ``count_sent`` with the running total after each batch.
 
-    With an application, a missing topic is created if it declares it, as a worker would do, and it
-    encodes the keys, and values that name a schema. Without one, keys are text.
+    If the target has an application, a missing topic that it declares is created, and its
+    serializers encode the keys and any values that have a schema. Otherwise, keys are sent as text.
     """
-    await _make(target, topic)
-    writer = LineWriter(target.app, topic, form)
+    await _ensure_topic(target, topic)
+    encoder = LineToRecordEncoder(target.app, topic, line_format)
     if target.app is not None:
-        await topic_as_read(target.app, topic).settle_keys()
-    check_age = _age_check(topic, await _retention_ms(target, topic), warn)
+        await find_declared_topic(target.app, topic).resolve_key_quoting()
+    check_age = _create_old_timestamp_warner(topic, await _fetch_retention_ms(target, topic), warn)
     producer = PlainProducer(target.config)
     count = 0
     try:
-        async for lines in arrivals:
+        async for lines in line_batches:
             sent: list[asyncio.Future[Any]] = []
             try:
                 for line in lines:
-                    key, value, time_s, headers = await writer.record(line)
+                    key, value, time_s, headers = await encoder.encode_line(line)
                     time_ms = None if time_s is None else round(time_s * 1000)
                     check_age(time_ms)
-                    sent.append(await _sent(producer, topic, value, key, None, time_ms, headers))
+                    sent.append(
+                        await _send_with_backpressure(
+                            producer, topic, value, key, None, time_ms, headers
+                        )
+                    )
             finally:
                 await asyncio.gather(*sent)
                 count += len(sent)
@@ -123,37 +133,37 @@ async def send(
         await producer.stop()
 
 
-async def _retention_ms(target: Target, topic: str) -> int:
-    """Return the topic's retention; without the right to read it, Kafka's default is assumed."""
-    with closing(Admin(target.config)) as admin:
+async def _fetch_retention_ms(target: CommandTarget, topic: str) -> int:
+    """Return the topic's retention, or Kafka's default if the ACL to read it is missing."""
+    with closing(KafkaAdmin(target.config)) as admin:
         try:
-            return retention_ms_of((await admin.topic_configs([topic]))[topic])
+            return get_retention_ms((await admin.fetch_topic_configs([topic]))[topic])
         except ConfigError:
             return _DEFAULT_RETENTION_MS
 
 
-def _age_check(
+def _create_old_timestamp_warner(
     topic: str, retention_ms: int, warn: Callable[[str], None]
 ) -> Callable[[int | None], None]:
-    """Return a function that warns of the first timestamp older than half of the retention."""
+    """Return a function that warns once if a timestamp is older than half the retention."""
     early_ms, is_warned = wall_ms() - retention_ms // 2, False
 
-    def check(time_ms: int | None) -> None:
+    def warn_if_old(time_ms: int | None) -> None:
         nonlocal is_warned
         if time_ms is not None and time_ms < early_ms and not is_warned:
             is_warned = True
             warn(
-                f"warning: the retention of {topic} is {duration(retention_ms / 1000)}, and Kafka "
-                "counts it from each record's timestamp. Records with timestamps as old as these "
-                "are deleted early, possibly within minutes. Raise the topic's retention.ms, or "
-                "send without timestamps and declare the topic with time=."
+                f"warning: the retention of {topic} is {format_duration(retention_ms / 1000)}, and "
+                "Kafka counts it from each record's timestamp. Records with timestamps as old as "
+                "these are deleted early, possibly within minutes. Raise the topic's retention.ms, "
+                "or send without timestamps and declare the topic with time=."
             )
 
-    return check
+    return warn_if_old
 
 
-async def _sent(producer: PlainProducer, *record: Any) -> asyncio.Future[Any]:
-    """Send a record, as soon as there is room."""
+async def _send_with_backpressure(producer: PlainProducer, *record: Any) -> asyncio.Future[Any]:
+    """Send a record, flushing first if the producer's queue is full."""
     try:
         return producer.send(*record)
     except ProducerFull:
@@ -161,13 +171,13 @@ async def _sent(producer: PlainProducer, *record: Any) -> asyncio.Future[Any]:
         return producer.send(*record)
 
 
-async def _make(target: Target, topic: str) -> None:
-    with closing(Admin(target.config)) as admin:
-        if await admin.topics([topic]):
+async def _ensure_topic(target: CommandTarget, topic: str) -> None:
+    with closing(KafkaAdmin(target.config)) as admin:
+        if await admin.describe_topics([topic]):
             return
-        plan = _planned(target).get(topic)
+        plan = _get_declared_topics(target).get(topic)
         if plan is None:
-            raise await _missing(admin, topic, target)
+            raise await _build_missing_topic_error(admin, topic, target)
         await admin.create_topic(
             topic, plan.partitions, replication_factor=plan.replication_factor, config=plan.config
         )

@@ -13,26 +13,34 @@ from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
 from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.topology_description import TopicRole, topology_of
-from onceflow.engine.serde.schema_codec import json_for_schemas
-from onceflow.engine.tables.row_layouts import plain, shape_of
-from onceflow.observe.logs import without_libraries
-from onceflow.operate.dlq.dead_letters import split_headers
-from onceflow.operate.records.line_encoder import LineForm, LineWriter
-from onceflow.operate.records.line_parser import Line
-from onceflow.operate.state.table_reader import Changes, StateRow, StateSource, rows_of
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
+from onceflow.engine.serde.schema_codec import use_json_for_schemas
+from onceflow.engine.tables.row_layouts import create_row_decoder, decode_for_display
+from onceflow.observe.logs import strip_library_frames
+from onceflow.operate.dlq.dead_letters import split_dead_letter_headers
+from onceflow.operate.records.line_encoder import LineFormat, LineToRecordEncoder
+from onceflow.operate.records.line_parser import InputLine
+from onceflow.operate.state.table_reader import (
+    ChangelogBatch,
+    StateRow,
+    TableChangelogSource,
+    materialize_rows,
+)
 from onceflow.testing import TopologyDriver
-from onceflow.testing.memory_clients import Entry, Record
+from onceflow.testing.memory_clients import PendingRecord, Record
 
-_SETTLE_S: Final = 3_600.0
-"""An application may need long for the records of one arrival."""
+_SETTLE_TIMEOUT_S: Final = 3_600.0
+"""Timeout for processing one batch of lines. It is long because an application may be slow."""
 
-_SINGLE: Final = 200
-"""This many lines are processed one by one, so that results are in the order of the input."""
+_UNBATCHED_LINES: Final = 200
+"""How many of the first input lines are processed one at a time.
+
+The results of these lines therefore appear in the order of the input.
+"""
 
 
-class Sent(NamedTuple):
+class SentRecord(NamedTuple):
     """A record that the application has sent, decoded as JSON or text if possible."""
 
     topic: str
@@ -41,11 +49,11 @@ class Sent(NamedTuple):
     timestamp_ms: int
 
 
-class Failed(NamedTuple):
-    """A record that the application gave up.
+class FailedRecord(NamedTuple):
+    """A record that the application dead-lettered.
 
     Fields:
-        error: lines of text: the place in the application that raised the error, and its message.
+        error: the application's frames of the stack trace, and the error message.
     """
 
     topic: str
@@ -53,39 +61,45 @@ class Failed(NamedTuple):
     error: str
 
 
-def result_of(topic: str, record: Entry | Record, dead_letters: str) -> Sent | Failed:
-    """Return a record that an application has sent as people read it."""
-    value = plain(record.value, is_json=True)
+def decode_produced_record(
+    topic: str, record: PendingRecord | Record, dead_letters: str
+) -> SentRecord | FailedRecord:
+    """Decode a record that the application produced into a `SentRecord` or a `FailedRecord`."""
+    value = decode_for_display(record.value, is_json=True)
     if topic == dead_letters:
-        about, _ = split_headers(record.headers or [])
-        return Failed(about[TOPIC], value, without_libraries(about.get(STACK, about[ERROR])))
-    at_ms = record.timestamp_ms or 0 if isinstance(record, Entry) else record.timestamp * 1000
-    return Sent(topic, plain(record.key, is_json=True), value, round(at_ms))
+        headers, _ = split_dead_letter_headers(record.headers or [])
+        return FailedRecord(
+            headers[TOPIC], value, strip_library_frames(headers.get(STACK, headers[ERROR]))
+        )
+    at_ms = (
+        record.timestamp_ms or 0 if isinstance(record, PendingRecord) else record.timestamp * 1000
+    )
+    return SentRecord(topic, decode_for_display(record.key, is_json=True), value, round(at_ms))
 
 
-class Trial:
-    """An application that runs on a log in memory; an asynchronous context manager."""
+class InMemoryAppRun:
+    """Runs an application on an in-memory log. Use it as an asynchronous context manager."""
 
-    def __init__(self, app: Any, directory: Path, form: LineForm) -> None:
-        topology = topology_of(runtime_of(app))
+    def __init__(self, app: Any, directory: Path, line_format: LineFormat) -> None:
+        topology = describe_topology(get_runtime(app))
         self.inputs = [
             topic.name
             for topic in topology.topics
             if not topic.is_own and topic.roles == (TopicRole.SOURCE,)
         ]
         self._app = app
-        self._form = form
-        self._hidden = {topic.name for topic in topology.topics if topic.is_own}
-        self._driver = TopologyDriver(app, directory, settle_s=_SETTLE_S)
-        self._life = AsyncExitStack()
+        self._line_format = line_format
+        self._hidden_topics = {topic.name for topic in topology.topics if topic.is_own}
+        self._driver = TopologyDriver(app, directory, settle_s=_SETTLE_TIMEOUT_S)
+        self._exit_stack = AsyncExitStack()
         self._seen = 0
-        self._single = _SINGLE
+        self._unbatched_left = _UNBATCHED_LINES
 
     async def __aenter__(self) -> Self:
-        runtime = runtime_of(self._app)
+        runtime = get_runtime(self._app)
         runtime.context.settings = runtime.context.settings.model_copy(update={"retries_max": 0})
-        self._life.enter_context(json_for_schemas())
-        await self._life.enter_async_context(self._driver)
+        self._exit_stack.enter_context(use_json_for_schemas())
+        await self._exit_stack.enter_async_context(self._driver)
         return self
 
     async def __aexit__(
@@ -94,19 +108,19 @@ class Trial:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        await self._life.__aexit__(error_type, error, traceback)
+        await self._exit_stack.__aexit__(error_type, error, traceback)
 
-    async def process(self, topic: str, lines: Sequence[Line]) -> None:
+    async def process_lines(self, topic: str, lines: Sequence[InputLine]) -> None:
         """Process lines as records of a topic.
 
         Raises:
             WorkerFailed: a worker would have stopped.
         """
-        self._hidden.add(topic)
-        writer = LineWriter(self._app, topic, self._form)
+        self._hidden_topics.add(topic)
+        encoder = LineToRecordEncoder(self._app, topic, self._line_format)
         for line in lines:
-            key, value, time_s, headers = await writer.record(line)
-            number = 0 if key is None else None  # else one customer would be in many partitions
+            key, value, time_s, headers = await encoder.encode_line(line)
+            number = 0 if key is None else None  # else keyless input would split the state
             await self._driver.feed(
                 topic,
                 value,
@@ -115,37 +129,39 @@ class Trial:
                 timestamp=time_s,
                 headers=headers or None,
             )
-            if self._single:
-                self._single -= 1
+            if self._unbatched_left:
+                self._unbatched_left -= 1
                 await self._driver.settle()
         await self._driver.settle()
 
     async def finish(self) -> None:
-        """Close windows and fire timers that wait for time to pass."""
+        """Advance time at the end of the input, to close open windows and fire pending timers."""
         await self._driver.finish()
 
-    def news(self) -> Iterator[Sent | Failed]:
-        """Yield the records sent since the last call, in their order, and records that failed."""
-        dead_letters = runtime_of(self._app).context.dead_letter_topic
+    def take_new_results(self) -> Iterator[SentRecord | FailedRecord]:
+        """Yield the records that were sent or dead-lettered since the last call, in order."""
+        dead_letters = get_runtime(self._app).context.dead_letter_topic
         arrived = self._driver.arrived(self._seen)
         self._seen += len(arrived)
         for topic, record in arrived:
-            if topic not in self._hidden or topic == dead_letters:
-                yield result_of(topic, record, dead_letters)
+            if topic not in self._hidden_topics or topic == dead_letters:
+                yield decode_produced_record(topic, record, dead_letters)
 
-    def tables(self, limit: int) -> Iterator[tuple[str, list[StateRow]]]:
-        """Yield each table's name and the first rows of its partitions; omit tables of joins."""
-        runtime = runtime_of(self._app)
-        of_joins = {part for join in runtime.context.joins for part in join.parts}
-        for source in runtime.state_registry.sources():
-            if f"table:{source.name}" in of_joins:
+    def read_tables(self, limit: int) -> Iterator[tuple[str, list[StateRow]]]:
+        """Yield each table's name and up to ``limit`` entries per partition, except for joins."""
+        runtime = get_runtime(self._app)
+        join_tables = {part for join in runtime.context.joins for part in join.parts}
+        for source in runtime.state_registry.list_state_sources():
+            if f"table:{source.name}" in join_tables:
                 continue
-            changes: dict[int, list[Changes]] = {}
+            changes: dict[int, list[ChangelogBatch]] = {}
             for record in self._driver.outputs(source.changelog_topic_name):
                 changes.setdefault(record.partition, []).append(([record.key], [record.value]))
-            found = StateSource(source.name, source.changelog_topic_name, shape_of(source), ())
+            state_source = TableChangelogSource(
+                source.name, source.changelog_topic_name, create_row_decoder(source), ()
+            )
             rows: list[StateRow] = []
             for number, each in sorted(changes.items()):
-                rows += rows_of(found, number, each, limit)
+                rows += materialize_rows(state_source, number, each, limit)
             if rows:
                 yield source.name, rows

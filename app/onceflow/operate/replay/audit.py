@@ -1,4 +1,4 @@
-"""Checks tables: earlier ones, and the records since then, have to make the present ones."""
+"""Audits tables: an earlier state plus the input since then must reproduce the current state."""
 
 from __future__ import annotations
 
@@ -9,76 +9,107 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from onceflow.decisions.replay_checkpoints import start_at
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.operate.replay.runner import Replay, Wish
-from onceflow.operate.replay.state_comparison import Difference, compare, left_behind, rows_of
-from onceflow.operate.replay.state_history import Past
+from onceflow.decisions.replay_checkpoints import find_replay_start
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.operate.replay.runner import ReplayRequest, ReplayRunner
+from onceflow.operate.replay.state_comparison import (
+    EntryDifference,
+    compare_replayed_tables,
+    decode_changed_entries,
+    find_misplaced_duplicates,
+)
+from onceflow.operate.replay.state_history import StateHistory
 
 
 @dataclass(frozen=True, slots=True)
-class Audit:
-    """What an audit has found.
+class AuditResult:
+    """The result of an audit.
 
     Attributes:
-        from_ms, until_ms: the part of the past that was checked.
-        rows: how many changed rows each table has.
-        differences: rows that are not what the records make.
-        unsteady: tables with rows that depend on the order of several inputs, or differ with each
-            run, or come from a topic of which compaction removes records, or from a callback that
-            was due but had not yet run; they are not compared.
+        from_ms, until_ms: the period that was audited.
+        rows: the number of changed entries per table.
+        differences: the entries whose stored value differs from the recomputed one.
+        unsteady: tables that are excluded as nondeterministic. Their entries depend on the order of
+            several inputs, differ between runs, come from a compacted topic, or come from a
+            callback that was due but had not yet run.
     """
 
     from_ms: int
     until_ms: int
     rows: Mapping[str, int]
-    differences: tuple[Difference, ...]
+    differences: tuple[EntryDifference, ...]
     unsteady: tuple[str, ...] = ()
 
-    def beside(self, again: Iterable[Mapping[str, Any]]) -> Audit:
-        """Return the audit without the tables of which another run has made other rows."""
-        made = {_place(each): each["replayed"] for each in again}
-        own = {_place(each.document()): each.replayed for each in self.differences}
-        places = {place for place in made.keys() | own.keys() if made.get(place) != own.get(place)}
-        unsteady = {*self.unsteady, *[place[0] for place in places]}
-        kept = tuple(each for each in self.differences if each.table not in unsteady)
-        return Audit(self.from_ms, self.until_ms, self.rows, kept, tuple(sorted(unsteady)))
+    def exclude_nondeterministic(
+        self, second_differences: Iterable[Mapping[str, Any]]
+    ) -> AuditResult:
+        """Return a copy of this result without the nondeterministic tables.
+
+        A table is nondeterministic if a second audit run recomputed different values for it.
+        """
+        second_run = {_build_entry_identity(each): each["replayed"] for each in second_differences}
+        first_run = {
+            _build_entry_identity(each.to_document()): each.replayed for each in self.differences
+        }
+        entries = {
+            entry
+            for entry in second_run.keys() | first_run.keys()
+            if second_run.get(entry) != first_run.get(entry)
+        }
+        unsteady = {*self.unsteady, *[entry[0] for entry in entries]}
+        remaining = tuple(each for each in self.differences if each.table not in unsteady)
+        return AuditResult(
+            self.from_ms, self.until_ms, self.rows, remaining, tuple(sorted(unsteady))
+        )
 
 
-def _place(difference: Mapping[str, Any]) -> tuple[str, int, str]:
+def _build_entry_identity(difference: Mapping[str, Any]) -> tuple[str, int, str]:
     key = f"{difference['key']} {difference['window']}"
     return difference["table"], difference["partition"], key
 
 
-def document_of(audit: Audit) -> dict[str, Any]:
-    """Return an audit as JSON can have it; its fields are an interface."""
-    return asdict(audit) | {"differences": [each.document() for each in audit.differences]}
+def build_audit_document(audit: AuditResult) -> dict[str, Any]:
+    """Return the JSON document of an audit. Its fields are a public interface."""
+    return asdict(audit) | {"differences": [each.to_document() for each in audit.differences]}
 
 
-Telling = Callable[[Replay, Wish], AsyncIterator[Any]]
+ReplayDriver = Callable[[ReplayRunner, ReplayRequest], AsyncIterator[Any]]
 
 
-async def audit(app: Any, folder: Path, past: Past, wish: Wish, telling: Telling) -> Audit:
-    """Replay a part of the past, and compare the rows that it changes.
+async def run_state_audit(
+    app: Any,
+    folder: Path,
+    history: StateHistory,
+    request: ReplayRequest,
+    drive_replay: ReplayDriver,
+) -> AuditResult:
+    """Replay a period of the state history, and compare the changed entries with the stored ones.
 
-    ``telling`` yields the results of the replay, and shows how far it is.
+    ``drive_replay`` iterates over the replay's results and reports progress.
     """
-    end = start_at(past.notes, wish.until_ms)
-    async with Replay(app, folder, past, wish) as replay:
-        async for _ in telling(replay, wish):
+    end = find_replay_start(history.notes, request.until_ms)
+    async with ReplayRunner(app, folder, history, request) as replay:
+        async for _ in drive_replay(replay, request):
             pass
-        compared = await asyncio.to_thread(compare, app, replay, end.tables, wish.until_ms)
-        found = (*compared.differences, *await asyncio.to_thread(list, left_behind(app, replay)))
-        uncertain = _compacted(app, replay) | compared.unfinished
-        unsteady = tuple(sorted({each.table for each in found} & uncertain))
-        found = tuple(each for each in found if each.table not in unsteady)
-        rows = dict(Counter(row.table for row in rows_of(app, replay.log.changed)))
-    return Audit(wish.from_ms, wish.until_ms, rows, found, unsteady)
+        compared = await asyncio.to_thread(
+            compare_replayed_tables, app, replay, end.tables, request.until_ms
+        )
+        differences = (
+            *compared.differences,
+            *await asyncio.to_thread(list, find_misplaced_duplicates(app, replay)),
+        )
+        uncertain = _find_tables_with_compacted_input(app, replay) | compared.unfinished
+        unsteady = tuple(sorted({each.table for each in differences} & uncertain))
+        differences = tuple(each for each in differences if each.table not in unsteady)
+        rows = dict(Counter(row.table for row in decode_changed_entries(app, replay.log.changed)))
+    return AuditResult(request.from_ms, request.until_ms, rows, differences, unsteady)
 
 
-def _compacted(app: Any, replay: Replay) -> set[str]:
-    """Return the tables with input of which compaction may have removed records."""
-    runtime, lossy = runtime_of(app), replay.compacted_inputs()
+def _find_tables_with_compacted_input(app: Any, replay: ReplayRunner) -> set[str]:
+    """Return the tables whose input topics may have lost records to compaction."""
+    runtime, lossy = get_runtime(app), replay.find_compacted_inputs()
     return {
-        each.name for each in runtime.state_registry.sources() if runtime.graph.feeds(each) & lossy
+        each.name
+        for each in runtime.state_registry.list_state_sources()
+        if runtime.graph.get_feeding_topics(each) & lossy
     }

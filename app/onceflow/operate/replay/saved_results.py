@@ -1,7 +1,7 @@
-"""Keeps what a replay has sent and stored in a file, and compares it with that of another program.
+"""Saves the output and table changes of a replay to a file, and compares two such files.
 
-Each line is a JSON document, so that equal results are equal lines. Only hashes of them are kept in
-memory.
+Each line is a JSON document, so equal results give equal lines. The comparison holds only hashes
+of the lines in memory.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from onceflow.columns.json_parsing import plain_json
+from onceflow.columns.json_parsing import encode_plain_json
 from onceflow.errors import ConfigError
-from onceflow.operate.records.trial_run import Failed, Sent
-from onceflow.operate.replay.runner import Taken
-from onceflow.operate.replay.state_comparison import Row
+from onceflow.operate.records.trial_run import FailedRecord, SentRecord
+from onceflow.operate.replay.runner import ProcessedRecord
+from onceflow.operate.replay.state_comparison import ChangedEntry
 
 
-class Span(NamedTuple):
-    """The first line of a file: which past it is about.
+class SavedReplayHeader(NamedTuple):
+    """The first line of a saved replay, which identifies the replayed period.
 
     Fields:
-        app: id of the application.
-        from_ms, until_ms: time of the commits that were replayed.
-        noted: see `operate.replay.state_history.Past`.
-        unsteady: topics and tables that differ by themselves, with each run.
+        app: the application id.
+        from_ms, until_ms: the range of commit times that were replayed.
+        noted: the offset up to which the replay checkpoint topic was read.
+        unsteady: the topics and tables whose results are nondeterministic.
     """
 
     app: str
@@ -39,38 +39,38 @@ class Span(NamedTuple):
     unsteady: tuple[str, ...] = ()
 
 
-def line_of(result: Sent | Failed | Taken | Row) -> bytes:
-    """Return a result as a line of the file."""
+def encode_result_line(result: SentRecord | FailedRecord | ProcessedRecord | ChangedEntry) -> bytes:
+    """Encode a replay result as a JSON line, without its timestamp."""
     document = result._asdict()
     document.pop("timestamp_ms", None)
-    return plain_json(document) + b"\n"
+    return encode_plain_json(document) + b"\n"
 
 
-def first_line(span: Span) -> bytes:
-    """Return the line with which a file begins."""
-    return orjson.dumps(span._asdict()) + b"\n"
+def encode_header_line(header: SavedReplayHeader) -> bytes:
+    """Encode the header as the first line of a saved replay."""
+    return orjson.dumps(header._asdict()) + b"\n"
 
 
-def begin_anew(path: Path, span: Span) -> None:
-    """Replace the first line of a file."""
+def replace_saved_header(path: Path, header: SavedReplayHeader) -> None:
+    """Replace the header line of a saved replay."""
     fresh = path.with_name(f"{path.name}.new")
     with path.open("rb") as old, fresh.open("wb") as file:
         old.readline()
-        file.write(first_line(span))
+        file.write(encode_header_line(header))
         copyfileobj(old, file)
     fresh.replace(path)
 
 
-def read_span(path: Path) -> Span:
-    """Return the first line of a file.
+def read_saved_header(path: Path) -> SavedReplayHeader:
+    """Return the header of a saved replay.
 
     Raises:
-        ConfigError: it is no such file.
+        ConfigError: the file is unreadable, or is not a saved replay.
     """
     try:
         with path.open("rb") as file:
             found = orjson.loads(file.readline())
-        return Span(**found | {"unsteady": tuple(found["unsteady"])})
+        return SavedReplayHeader(**found | {"unsteady": tuple(found["unsteady"])})
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise ConfigError(
             f"Cannot read {path} as a file written by 'onceflow replay --save': {error}. Nothing "
@@ -78,35 +78,37 @@ def read_span(path: Path) -> Span:
         ) from error
 
 
-class Change(NamedTuple):
-    """A result that only one of two replays has."""
+class ResultChange(NamedTuple):
+    """A result that appears in only one of two compared replays."""
 
     name: str
     is_new: bool
     result: dict[str, Any]
 
 
-def changes(before: Path, after: Path, left_out: Collection[str] = ()) -> Iterator[Change]:
-    """Yield what differs in two files, but for some topics and tables."""
+def diff_saved_results(
+    before: Path, after: Path, excluded: Collection[str] = ()
+) -> Iterator[ResultChange]:
+    """Yield the results that appear in only one file, skipping ``excluded`` topics and tables."""
     counts = Counter[bytes]()
     for path, sign in ((before, -1), (after, 1)):
-        for line in _lines(path):
+        for line in _read_result_lines(path):
             digest = blake2b(line, digest_size=8).digest()
             counts[digest] += sign
             if not counts[digest]:
                 del counts[digest]
     for path, sign in ((before, -1), (after, 1)):
-        for line in _lines(path):
+        for line in _read_result_lines(path):
             digest = blake2b(line, digest_size=8).digest()
             if counts[digest] * sign > 0:
                 counts[digest] -= sign
                 result = orjson.loads(line)
                 name = result.get("table") or result["topic"]
-                if name not in left_out:
-                    yield Change(name, sign > 0, result)
+                if name not in excluded:
+                    yield ResultChange(name, sign > 0, result)
 
 
-def _lines(path: Path) -> Iterator[bytes]:
+def _read_result_lines(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
         next(file)
         yield from file

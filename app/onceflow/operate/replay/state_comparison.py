@@ -1,4 +1,4 @@
-"""Compares the rows that a replay has made with those that the application had."""
+"""Compares the table entries that a replay has computed with those that the application stored."""
 
 from __future__ import annotations
 
@@ -6,86 +6,102 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, NamedTuple
 
-from onceflow.decisions.rescale import Placing
-from onceflow.engine.event_time.close_delay import windows_of
-from onceflow.engine.runtime.runtime import Runtime, runtime_of
-from onceflow.engine.serde.typed_json import count_state_notes
-from onceflow.engine.stores.expiry import Clock
+from onceflow.decisions.rescale import KeyPlacementCheck
+from onceflow.engine.event_time.close_delay import get_window_timing
+from onceflow.engine.runtime.runtime import Runtime, get_runtime
+from onceflow.engine.serde.typed_json import count_state_hints
+from onceflow.engine.stores.expiry import TimeSource
 from onceflow.engine.stores.stored_table import StoredTable
-from onceflow.engine.tables.row_layouts import Shape, Window, shape_of
+from onceflow.engine.tables.row_layouts import RowDecoder, WindowBounds, create_row_decoder
 from onceflow.engine.tables.timers import Timers
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partitions_for
-from onceflow.operate.replay.runner import Replay
-from onceflow.operate.state.table_entries import entries_of, is_due, is_internal, shown_value
-from onceflow.operate.state.table_reader import fold
+from onceflow.operate.replay.runner import ReplayRunner
+from onceflow.operate.state.table_entries import (
+    decode_entry_value,
+    extract_entries,
+    is_entry_due,
+    is_internal_row,
+)
+from onceflow.operate.state.table_reader import fold_changelog_to_rows
 from onceflow.state.restore import KeyLayout
 
-Rows = Mapping[bytes, bytes | None]
-"""Rows by their store keys; None is one that was deleted."""
+RowsByKey = Mapping[bytes, bytes | None]
+"""Serialized rows by store key; None stands for a deleted row."""
 
 
-class Row(NamedTuple):
-    """A row of a table that was changed, as JSON can have it; None if it was deleted."""
+class ChangedEntry(NamedTuple):
+    """A changed table entry in JSON-compatible form. ``value`` is None if it was deleted."""
 
     table: str
     partition: int
     key: Any
-    window: Window | None
+    window: WindowBounds | None
     value: Any
 
 
-class Difference(NamedTuple):
-    """A row that a replay makes otherwise than the application did."""
+class EntryDifference(NamedTuple):
+    """A table entry whose replayed value differs from the stored one."""
 
     table: str
     partition: int
     key: Any
-    window: Window | None
+    window: WindowBounds | None
     stored: Any
     replayed: Any
 
-    def document(self) -> dict[str, Any]:
-        """Return the difference as JSON can have it."""
+    def to_document(self) -> dict[str, Any]:
+        """Return the difference as a JSON-compatible dict."""
         return self._asdict() | {"window": self.window and self.window._asdict()}
 
 
-def rows_of(app: Any, changed: Mapping[Partition, Rows]) -> Iterator[Row]:
-    """Yield changed rows of an application's tables, without what tables note for themselves."""
+def decode_changed_entries(
+    app: Any, changed: Mapping[Partition, RowsByKey]
+) -> Iterator[ChangedEntry]:
+    """Yield the changed entries of an application's tables, without internal bookkeeping rows."""
     tables = {
-        str(each.changelog_topic_name): each for each in runtime_of(app).state_registry.sources()
+        str(each.changelog_topic_name): each
+        for each in get_runtime(app).state_registry.list_state_sources()
     }
     for partition, rows in sorted(changed.items()):
         table = tables[partition.topic]
-        shape = shape_of(table)
+        decoder = create_row_decoder(table)
         for store_key in sorted(rows):
-            if is_internal(shape, store_key):
+            if is_internal_row(decoder, store_key):
                 continue
-            for key, window, value in _shown(shape, store_key, rows[store_key]):
-                yield Row(table.name, partition.number, key, window, value)
+            for key, window, value in _decode_row(decoder, store_key, rows[store_key]):
+                yield ChangedEntry(table.name, partition.number, key, window, value)
 
 
-def _shown(shape: Shape, store_key: bytes, row: bytes | None) -> Iterable[tuple[Any, Any, Any]]:
-    at = shape.split(store_key)
+def _decode_row(
+    decoder: RowDecoder, store_key: bytes, row: bytes | None
+) -> Iterable[tuple[Any, Any, Any]]:
+    at = decoder.split_key(store_key)
     if row is None:
-        return [(shape.key(at.inner), at.window, None)]
-    return [(shape.key(at.inner), window, value) for window, value in shape.values(at, row)]
+        return [(decoder.format_key(at.inner), at.window, None)]
+    return [
+        (decoder.format_key(at.inner), window, value)
+        for window, value in decoder.decode_values(at, row)
+    ]
 
 
-class Compared(NamedTuple):
+class TableComparison(NamedTuple):
     """The result of comparing the tables at the end of a replay.
 
     Attributes:
-        unfinished: the tables that a callback may write which the workers had not yet run.
+        unfinished: the tables that may be written by a due callback that the workers had not yet
+            run.
     """
 
-    differences: list[Difference]
+    differences: list[EntryDifference]
     unfinished: set[str]
 
 
-def compare(app: Any, replay: Replay, ends: Mapping[Partition, int], until_ms: int) -> Compared:
+def compare_replayed_tables(
+    app: Any, replay: ReplayRunner, ends: Mapping[Partition, int], until_ms: int
+) -> TableComparison:
     """Return the entries that differ at the end of a replay. Blocks.
 
     A replay closes everything that is due, while a worker may leave some of it to later commits.
@@ -93,100 +109,122 @@ def compare(app: Any, replay: Replay, ends: Mapping[Partition, int], until_ms: i
 
     Args:
         app: the application, still running in ``replay``.
-        replay: that has processed all records.
-        ends: the offsets up to which the changelogs have what was replayed.
+        replay: a replay that has processed all records.
+        ends: the changelog offsets that correspond to the end of the replay.
         until_ms: the time at which the replay ends.
     """
-    runtime, result = runtime_of(app), Compared([], set())
-    tables = {str(each.changelog_topic_name): each for each in runtime.state_registry.sources()}
+    runtime, result = get_runtime(app), TableComparison([], set())
+    tables = {
+        str(each.changelog_topic_name): each for each in runtime.state_registry.list_state_sources()
+    }
     for partition, start in sorted(replay.start.tables.items()):
         table, number = tables[partition.topic], partition.number
-        shape, closed_ms = shape_of(table), _closed_ms(runtime, table, number, until_ms)
+        decoder, closed_ms = (
+            create_row_decoder(table),
+            _compute_due_until_ms(runtime, table, number, until_ms),
+        )
         replayed = replay.log.changed.get(partition, {})
         span = start, ends[partition]
-        rows = _unequal_rows(runtime.clients.config, partition, table.layout, span, replayed)
-        stored, made = (entries_of(shape, each.items()) for each in rows)
-        keys = [*stored, *(key for key in made if key not in stored)]
-        due = {key for key in keys if is_due(shape, key, closed_ms)}
-        if due - (stored.keys() & made.keys()) and isinstance(table, StoredTable):
-            result.unfinished.update(each.name for each in runtime.graph.used_by_callback(table))
+        rows = _find_unequal_rows(runtime.clients.config, partition, table.layout, span, replayed)
+        stored, recomputed = (extract_entries(decoder, each.items()) for each in rows)
+        keys = [*stored, *(key for key in recomputed if key not in stored)]
+        due = {key for key in keys if is_entry_due(decoder, key, closed_ms)}
+        if due - (stored.keys() & recomputed.keys()) and isinstance(table, StoredTable):
+            result.unfinished.update(
+                each.name for each in runtime.graph.find_callback_tables(table)
+            )
         # The callback of a timer may set the next timer of its key.
         fired = {key.inner for key in due} if isinstance(table, Timers) else set[bytes]()
         for key in keys:
-            values = stored.get(key), made.get(key)
-            is_same = key in stored and key in made and _is_same(shape, *values)
+            values = stored.get(key), recomputed.get(key)
+            is_same = key in stored and key in recomputed and _is_same_value(decoder, *values)
             if not (is_same or key in due or key.inner in fired):
-                shown = [shown_value(shape, each) for each in values]
+                formatted = [decode_entry_value(decoder, each) for each in values]
                 result.differences.append(
-                    Difference(table.name, number, shape.key(key.inner), key.window, *shown)
+                    EntryDifference(
+                        table.name, number, decoder.format_key(key.inner), key.window, *formatted
+                    )
                 )
     return result
 
 
-def _unequal_rows(
+def _find_unequal_rows(
     config: ClientConfig,
     partition: Partition,
     layout: KeyLayout,
     span: tuple[int, int],
-    made: Rows,
-) -> tuple[Rows, Rows]:
-    """Return the stored and the replayed rows, as far as their bytes differ."""
-    stored = _read(config, partition, layout, span)
-    unequal = {k for k in stored.keys() | made.keys() if stored.get(k, ...) != made.get(k, ...)}
-    if one_sided := unequal - (stored.keys() & made.keys()):
-        # Only one of them has written the row: the other one has it as it was at the start.
-        before = _read(config, partition, layout, (LOG_START, span[0]), one_sided)
-        stored, made = {**before, **stored}, {**before, **made}
-    found = sorted(k for k in unequal if stored.get(k) != made.get(k))
-    return _only(stored, found), _only(made, found)
+    replayed: RowsByKey,
+) -> tuple[RowsByKey, RowsByKey]:
+    """Return the stored and the replayed version of each row whose bytes differ."""
+    stored = _read_changelog_range(config, partition, layout, span)
+    unequal = {
+        k for k in stored.keys() | replayed.keys() if stored.get(k, ...) != replayed.get(k, ...)
+    }
+    if one_sided := unequal - (stored.keys() & replayed.keys()):
+        # Only one side has written these rows; the other side still has their initial values.
+        before = _read_changelog_range(config, partition, layout, (LOG_START, span[0]), one_sided)
+        stored, replayed = {**before, **stored}, {**before, **replayed}
+    found = sorted(k for k in unequal if stored.get(k) != replayed.get(k))
+    return _select_rows(stored, found), _select_rows(replayed, found)
 
 
-def _closed_ms(runtime: Runtime, table: Any, number: int, until_ms: int) -> int | None:
-    """Return up to when the entries of a partition are due, as `is_due` takes it."""
-    task = runtime.tasks.open.get(TaskId(table.partition_count, number))
-    clock = table.kind.clock if isinstance(table, StoredTable) else None
-    clock_ms: int | None = None
-    if clock is Clock.WALL:
-        clock_ms = until_ms
-    elif clock is Clock.PARTITION and number in table.parts:
-        clock_ms = table.parts[number].newest_ms
-    elif table.follows_clock and task is not None:
-        clock_ms = task.clock.reached_ms(runtime.tasks.clocks.feeds(table, task))
-    if clock_ms is None or isinstance(table, Timers):
-        return clock_ms
-    lookback_ms: int = 0 if clock is None else table.kind.window_type.lookback_ms
-    return clock_ms - lookback_ms - windows_of(table).lag_ms
+def _compute_due_until_ms(runtime: Runtime, table: Any, number: int, until_ms: int) -> int | None:
+    """Return the time up to which a partition's windows have closed and timers have fired.
 
-
-def _is_same(shape: Shape, stored: Any, made: Any) -> bool:
-    """Return whether two values are equal, apart from state notes that earlier releases lack."""
-    if stored == made or not (isinstance(stored, bytes) and isinstance(made, bytes)):
-        return stored == made
-    lacks_notes = count_state_notes(stored) < count_state_notes(made)
-    return lacks_notes and shown_value(shape, stored) == shown_value(shape, made)
-
-
-def left_behind(app: Any, replay: Replay) -> Iterator[Difference]:
-    """Yield rows that lie in a second partition as well, where no record of their key goes. Blocks.
-
-    Each partition goes on with its own row, so that a replay makes the same of both. The wrong row
-    is the one outside of its key's partition. This is known only of tables whose changed rows all
-    lie in the partitions of their keys.
+    The result is the time argument of `is_entry_due`.
     """
-    runtime = runtime_of(app)
-    for table in runtime.state_registry.sources():
-        shape, count, topic = shape_of(table), table.partition_count, table.changelog_topic_name
-        placing, written = Placing([table.name], count), dict[int, list[bytes]]()
+    task = runtime.tasks.open.get(TaskId(table.partition_count, number))
+    time_source = table.kind.time_source if isinstance(table, StoredTable) else None
+    current_ms: int | None = None
+    if time_source is TimeSource.WALL:
+        current_ms = until_ms
+    elif time_source is TimeSource.PARTITION and number in table.parts:
+        current_ms = table.parts[number].newest_ms
+    elif table.follows_clock and task is not None:
+        current_ms = task.watermarks.table_watermark_ms(
+            runtime.tasks.watermarks.feeding_topics(table, task)
+        )
+    if current_ms is None or isinstance(table, Timers):
+        return current_ms
+    lookback_ms: int = 0 if time_source is None else table.kind.window_type.lookback_ms
+    return current_ms - lookback_ms - get_window_timing(table).lag_ms
+
+
+def _is_same_value(decoder: RowDecoder, stored: Any, replayed: Any) -> bool:
+    """Return whether two values are equal, ignoring type hints that old releases did not store."""
+    if stored == replayed or not (isinstance(stored, bytes) and isinstance(replayed, bytes)):
+        return stored == replayed
+    lacks_hints = count_state_hints(stored) < count_state_hints(replayed)
+    return lacks_hints and decode_entry_value(decoder, stored) == decode_entry_value(
+        decoder, replayed
+    )
+
+
+def find_misplaced_duplicates(app: Any, replay: ReplayRunner) -> Iterator[EntryDifference]:
+    """Yield the table entries that have a second copy in the wrong partition. Blocks.
+
+    Each partition keeps updating its own copy, so a replay reproduces both and sees no difference.
+    The wrong copy is the one outside the partition that its key hashes to. This can be determined
+    only for a table whose changed entries are all in the partitions of their keys.
+    """
+    runtime = get_runtime(app)
+    for table in runtime.state_registry.list_state_sources():
+        decoder, count, topic = (
+            create_row_decoder(table),
+            table.partition_count,
+            table.changelog_topic_name,
+        )
+        placement, written = KeyPlacementCheck([table.name], count), dict[int, list[bytes]]()
         for number in range(count):
             changed = replay.log.changed.get(Partition(str(topic), number), {})
             rows = written[number] = [
                 key
                 for key, row in changed.items()
-                if row is not None and not is_internal(shape, key)
+                if row is not None and not is_internal_row(decoder, key)
             ]
-            keys = [shape.record_key(shape.split(key).inner) for key in rows]
-            placing.look(table.name, number, keys, partitions_for(keys, count))
-        if not (placing.forms and placing.is_certain):
+            keys = [decoder.record_key(decoder.split_key(key).inner) for key in rows]
+            placement.check_key_partitions(table.name, number, keys, partitions_for(keys, count))
+        if not (placement.forms and placement.is_certain):
             continue
         stores = {
             number: task.store
@@ -198,28 +236,28 @@ def left_behind(app: Any, replay: Replay) -> Iterator[Difference]:
             for keys in (rows for other, rows in written.items() if other != number):
                 found |= zip(keys, store.get_many(table.name, keys), strict=True)
             found = {key: row for key, row in found.items() if row is not None}
-            for at in rows_of(app, {Partition(str(topic), number): found}):
-                yield Difference(*at, None)
+            for at in decode_changed_entries(app, {Partition(str(topic), number): found}):
+                yield EntryDifference(*at, None)
 
 
-def _only(rows: Rows, keys: Collection[bytes]) -> dict[bytes, bytes | None]:
+def _select_rows(rows: RowsByKey, keys: Collection[bytes]) -> dict[bytes, bytes | None]:
     return {key: rows.get(key) for key in keys}
 
 
-def _read(
+def _read_changelog_range(
     config: ClientConfig,
     partition: Partition,
     layout: KeyLayout,
     span: tuple[int, int],
     wanted: Collection[bytes] | None = None,
 ) -> dict[bytes, bytes | None]:
-    """Return the rows that a part of a changelog writes, or only some of them."""
+    """Return the rows written in an offset range of a changelog, optionally only ``wanted``."""
     start, end = span
     rows: dict[bytes, bytes | None] = {}
     if start == end:
         return rows
     read = read_to_end(config, partition, start, until=end)
     for run in chain.from_iterable(runs for runs, _ in read):
-        changed = fold(layout, run.keys, run.values)
-        rows |= changed if wanted is None else _only(changed, changed.keys() & {*wanted})
+        changed = fold_changelog_to_rows(layout, run.keys, run.values)
+        rows |= changed if wanted is None else _select_rows(changed, changed.keys() & {*wanted})
     return rows

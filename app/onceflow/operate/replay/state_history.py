@@ -1,7 +1,8 @@
 """Reads an application's state history, and finds out how far back it is intact.
 
-The workers' notes say where the application was; see `decisions.replay_checkpoints`. Whether Kafka
-still has the records to which a note refers is read from the topics; see `decisions.compaction`.
+The workers' replay checkpoints record the application's offsets; see
+`decisions.replay_checkpoints`. The topics show whether Kafka still has the records that a
+checkpoint refers to; see `decisions.compaction`.
 """
 
 from __future__ import annotations
@@ -15,36 +16,48 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from onceflow.decisions.compaction import Entry, Horizon, horizon_of
-from onceflow.decisions.replay_checkpoints import Note, alike, decode, first_reaching
-from onceflow.engine.clients.context import moments_topic, wall_ms
-from onceflow.engine.commit.replay_checkpointer import LAG, compaction_lags_ms, lag_problem
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.tables.row_layouts import SET_LAYOUTS, RowWish
+from onceflow.decisions.compaction import ChangelogEntry, CompactionHorizon, find_compaction_horizon
+from onceflow.decisions.replay_checkpoints import (
+    ReplayCheckpoint,
+    decode_checkpoint,
+    find_time_of_offset,
+    latest_compatible_checkpoints,
+)
+from onceflow.engine.clients.context import replay_checkpoint_topic, wall_ms
+from onceflow.engine.commit.replay_checkpointer import (
+    COMPACTION_LAG_CONFIG,
+    describe_compaction_lag_problem,
+    get_compaction_lags_ms,
+)
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.tables.row_layouts import SET_LAYOUTS, RowFilter
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition, is_same_topic
-from onceflow.kafka.admin import Admin
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.features import Feature
-from onceflow.kafka.records import Run
-from onceflow.operate.state.table_reader import StateSource, fold
-from onceflow.safe_text import moment
+from onceflow.kafka.features import BrokerFeature
+from onceflow.kafka.records import RecordRun
+from onceflow.operate.state.table_reader import TableChangelogSource, fold_changelog_to_rows
+from onceflow.safe_text import format_timestamp
 
-_SINCE: Final = (
+_ENABLE_HISTORY_ADVICE: Final = (
     "Set state_history (for example state_history=24h) and restart the workers; the history is "
     "recorded from then on. See app/docs/replay.md."
 )
 
-_REPEAT_MS: Final = 60_000
-"""A replay that starts where the history begins can be repeated for this long."""
+_REPEAT_MARGIN_MS: Final = 60_000
+"""How long a replay from the start of the state history must remain repeatable.
 
-_SCANS: Final = 4
-"""Changelog partitions that are scanned concurrently."""
+The start of the history moves forward with time, so a replay starts this much later.
+"""
+
+_CONCURRENT_SCANS: Final = 4
+"""Number of changelog partitions that are scanned concurrently."""
 
 
-class Limit(NamedTuple):
-    """A time before which the history cannot be used.
+class HistoryStartLimit(NamedTuple):
+    """A time before which the state history is unusable, and the reason.
 
     Attributes:
         reason: completes the sentence "Before that, ...".
@@ -56,99 +69,123 @@ class Limit(NamedTuple):
     margin_ms: int = 0
 
 
-class Past(NamedTuple):
-    """What is known of an application's past.
+class StateHistory(NamedTuple):
+    """An application's state history: its replay checkpoints, and how far back they are usable.
 
     Attributes:
-        notes: of its workers, since the program or its topics changed last, oldest first.
-        noted: up to which offset of their topic. Another run that reads as far replays the same.
-        limits: the latest one is where the history begins.
-        configs: the settings of the changelogs.
+        notes: the checkpoints since the code or the topics last changed, oldest first.
+        noted: the offset up to which the checkpoint topic was read. Another run that reads up to
+            the same offset replays the same records.
+        limits: the times before which the history is unusable; it begins at the latest one.
+        configs: the configuration of the changelog topics.
     """
 
-    notes: Sequence[Note]
+    notes: Sequence[ReplayCheckpoint]
     noted: int
-    limits: Sequence[Limit]
+    limits: Sequence[HistoryStartLimit]
     configs: Mapping[str, Mapping[str, str]]
 
     @property
-    def beginning(self) -> Limit:
-        """The first moment that can be replayed, also once more a minute later."""
-        return max(Limit(each.from_ms + each.margin_ms, each.reason) for each in self.limits)
+    def beginning(self) -> HistoryStartLimit:
+        """The earliest time from which a replay can start and still be repeated a minute later."""
+        return max(
+            HistoryStartLimit(each.from_ms + each.margin_ms, each.reason) for each in self.limits
+        )
 
-    def check(self, moment_ms: int) -> None:
-        """Raise ConfigError if the history does not reach back to a moment."""
+    def check_reaches_back_to(self, timestamp_ms: int) -> None:
+        """Raise `ConfigError` if the history does not reach back to ``timestamp_ms``."""
         limit = max(self.limits)
-        if moment_ms < limit.from_ms:
+        if timestamp_ms < limit.from_ms:
             from_s = math.ceil(limit.from_ms / 1000)
             raise ConfigError(
-                f"The application's state history begins at {moment(from_s)} UTC. "
+                f"The application's state history begins at {format_timestamp(from_s)} UTC. "
                 f"Before that, {limit.reason}. Nothing was changed. Specify a later time. See "
                 "app/docs/replay.md."
             )
 
 
-def read_past(app: Any, noted: int | None = None) -> Past:
-    """Return the history that can be replayed, by all notes or those ``noted`` before. Blocks.
+def read_state_history(app: Any, until_offset: int | None = None) -> StateHistory:
+    """Return the replayable history, from all checkpoints or those before ``until_offset``. Blocks.
 
     Raises:
         ConfigError: there is no history.
         DataAtRisk: a later version of onceflow wrote it.
     """
-    past = _read_notes(app, noted)
-    tables = {p for note in past.notes for p in note.tables if p.topic in past.configs}
-    limits = [*past.limits]
-    for partition, horizon in _horizons(app, past, tables).items():
-        from_ms = first_reaching(past.notes, attrgetter("tables"), partition, horizon.offset)
-        limits.append(_compaction_limit(partition, from_ms))
-    inputs = {partition for note in past.notes for partition in note.offsets}
-    for partition, start in asyncio.run(_log_starts(app, inputs)).items():
+    history = _load_history(app, until_offset)
+    tables = {
+        p for checkpoint in history.notes for p in checkpoint.tables if p.topic in history.configs
+    }
+    limits = [*history.limits]
+    for partition, horizon in _scan_compaction_horizons(app, history, tables).items():
+        from_ms = find_time_of_offset(
+            history.notes, attrgetter("tables"), partition, horizon.offset
+        )
+        limits.append(_build_compaction_limit(partition, from_ms))
+    inputs = {partition for checkpoint in history.notes for partition in checkpoint.offsets}
+    for partition, start in asyncio.run(_fetch_log_starts(app, inputs)).items():
         if start:
-            from_ms = first_reaching(past.notes, attrgetter("offsets"), partition, start)
+            from_ms = find_time_of_offset(history.notes, attrgetter("offsets"), partition, start)
             reason = f"the input records of {partition.topic}[{partition.number}] were deleted"
-            limits.append(Limit(from_ms or wall_ms() + 1, reason))
-    return past._replace(limits=limits)
+            limits.append(HistoryStartLimit(from_ms or wall_ms() + 1, reason))
+    return history._replace(limits=limits)
 
 
-def ends_at(app: Any, source: StateSource, wish: RowWish, moment_ms: int) -> dict[Partition, int]:
-    """Return where the changelog of a table ended at a moment, where it has grown since. Blocks.
+def find_changelog_ends_at(
+    app: Any, source: TableChangelogSource, selection: RowFilter, timestamp_ms: int
+) -> dict[Partition, int]:
+    """Return the end offsets that a table's changelog had at a past time. Blocks.
 
-    Brokers stamp its records when they are appended, which is at most an epoch before their commit.
+    Partitions that have not grown since are omitted. Brokers timestamp changelog records on append,
+    which is at most one epoch before their commit.
 
     Raises:
-        ConfigError: the wished entries of that moment may not have been retained.
+        ConfigError: the selected entries may not have been retained from that time.
     """
-    past = _read_notes(app, None)
-    past.check(moment_ms)
+    history = _load_history(app, None)
+    history.check_reaches_back_to(timestamp_ms)
     partitions = [Partition(source.topic, number) for number in source.numbers]
-    limits = [*past.limits]
-    for partition, horizon in _horizons(app, past, partitions, _selector(source, wish)).items():
-        noted_ms = first_reaching(past.notes, attrgetter("tables"), partition, horizon.offset)
-        from_ms = min(filter(None, (horizon.timestamp_ms, noted_ms)), default=None)
-        limits.append(_compaction_limit(partition, from_ms))
-    past._replace(limits=limits).check(moment_ms)
-    with closing(Admin(runtime_of(app).clients.config)) as admin:
-        found = asyncio.run(admin.offsets_for_times(dict.fromkeys(partitions, moment_ms + 1)))
+    limits = [*history.limits]
+    for partition, horizon in _scan_compaction_horizons(
+        app, history, partitions, _build_key_filter(source, selection)
+    ).items():
+        checkpoint_ms = find_time_of_offset(
+            history.notes, attrgetter("tables"), partition, horizon.offset
+        )
+        from_ms = min(filter(None, (horizon.timestamp_ms, checkpoint_ms)), default=None)
+        limits.append(_build_compaction_limit(partition, from_ms))
+    history._replace(limits=limits).check_reaches_back_to(timestamp_ms)
+    with closing(KafkaAdmin(get_runtime(app).clients.config)) as admin:
+        found = asyncio.run(admin.offsets_for_times(dict.fromkeys(partitions, timestamp_ms + 1)))
     return {partition: at for partition, at in found.items() if at is not None}
 
 
-def _read_notes(app: Any, noted: int | None) -> Past:
-    """Return the history with the limits that the notes and the present settings give."""
-    runtime = runtime_of(app)
-    topic, config = moments_topic(app.conf.id), runtime.clients.config
-    changelogs = {str(source.changelog_topic_name) for source in runtime.state_registry.sources()}
-    with closing(Admin(config)) as admin:
-        found = asyncio.run(admin.topics({topic, *changelogs}))
-        configs = asyncio.run(admin.topic_configs(found.keys() & changelogs))
-        notes, end = _notes_in(config, topic, noted) if topic in found else ((), 0)
-        used = {name: at[0] for note in notes for name, at in note.topics.items()}
-        present = asyncio.run(admin.topics(used))
-    if not notes:
-        advice = _SINCE
-        if problem := lag_problem(configs, runtime.context.settings.keep_past_ms):
+def _load_history(app: Any, until_offset: int | None) -> StateHistory:
+    """Read the replay checkpoints, and determine how far back the history is usable.
+
+    Only the checkpoints and the topic settings are considered. The changelogs are not scanned.
+    """
+    runtime = get_runtime(app)
+    topic, config = replay_checkpoint_topic(app.conf.id), runtime.clients.config
+    changelogs = {
+        str(source.changelog_topic_name) for source in runtime.state_registry.list_state_sources()
+    }
+    with closing(KafkaAdmin(config)) as admin:
+        found = asyncio.run(admin.describe_topics({topic, *changelogs}))
+        configs = asyncio.run(admin.fetch_topic_configs(found.keys() & changelogs))
+        checkpoints, end = (
+            _read_checkpoints(config, topic, until_offset) if topic in found else ((), 0)
+        )
+        used = {name: at[0] for checkpoint in checkpoints for name, at in checkpoint.topics.items()}
+        present = asyncio.run(admin.describe_topics(used))
+    if not checkpoints:
+        advice = _ENABLE_HISTORY_ADVICE
+        if problem := describe_compaction_lag_problem(
+            configs, runtime.context.settings.keep_past_ms
+        ):
             advice = (
                 f"It cannot be retained, because {problem}. Workers that have state_history raise "
-                f"this setting when they start. If that fails, {Feature.ALTER_CONFIGS.action}."
+                "this setting when they start. If that fails, "
+                f"{BrokerFeature.ALTER_CONFIGS.action}."
             )
         raise ConfigError(f"{app.conf.id} has no state history{' yet' * bool(end)}. {advice}")
     for name, topic_id in sorted(used.items()):
@@ -156,66 +193,72 @@ def _read_notes(app: Any, noted: int | None) -> Past:
             raise ConfigError(
                 f"{app.conf.id} has no state history any more: its topic {name} was deleted."
             )
-    # Each partition has to have a note before the first moment.
-    first_ms = {p: note.at_ms for note in reversed(notes) for p in note.offsets}
+    # The history begins only when every partition has a checkpoint.
+    first_ms = {
+        p: checkpoint.at_ms for checkpoint in reversed(checkpoints) for p in checkpoint.offsets
+    }
     reason = "no history was recorded, or the code or the topics were different"
-    limits = [Limit(max(first_ms.values(), default=wall_ms()), reason)]
-    for name, lag_ms in compaction_lags_ms(configs).items():
-        reason = f"Kafka may compact {name} at any time: its {LAG} is {lag_ms}"
-        limits.append(Limit(wall_ms() - lag_ms, reason, _REPEAT_MS))
-    return Past(notes, end, limits, configs)
+    limits = [HistoryStartLimit(max(first_ms.values(), default=wall_ms()), reason)]
+    for name, lag_ms in get_compaction_lags_ms(configs).items():
+        reason = f"Kafka may compact {name} at any time: its {COMPACTION_LAG_CONFIG} is {lag_ms}"
+        limits.append(HistoryStartLimit(wall_ms() - lag_ms, reason, _REPEAT_MARGIN_MS))
+    return StateHistory(checkpoints, end, limits, configs)
 
 
-def _notes_in(config: ClientConfig, topic: str, noted: int | None) -> tuple[Sequence[Note], int]:
-    """Return the notes of the present program, and the offset up to which they were read."""
-    every, end = list[Note](), 0
-    for runs, reading in read_to_end(config, Partition(topic, 0), until=noted):
+def _read_checkpoints(
+    config: ClientConfig, topic: str, until_offset: int | None
+) -> tuple[Sequence[ReplayCheckpoint], int]:
+    """Return the current code version's checkpoints, and the offset that was read up to."""
+    checkpoints, end = list[ReplayCheckpoint](), 0
+    for runs, reading in read_to_end(config, Partition(topic, 0), until=until_offset):
         values = chain.from_iterable(run.values for run in runs)
-        every += [decode(value) for value in values if value is not None]
+        checkpoints += [decode_checkpoint(value) for value in values if value is not None]
         end = reading.end
-    return alike(every), end
+    return latest_compatible_checkpoints(checkpoints), end
 
 
-def _compaction_limit(partition: Partition, from_ms: int | None) -> Limit:
-    return Limit(
+def _build_compaction_limit(partition: Partition, from_ms: int | None) -> HistoryStartLimit:
+    return HistoryStartLimit(
         from_ms or wall_ms() + 1,
         f"earlier values may be missing from {partition.topic}[{partition.number}]: Kafka has "
         "removed records from it. If state_history was never raised and the topic's "
-        f"{LAG} was never lowered, verify_state_history=off skips this check",
+        f"{COMPACTION_LAG_CONFIG} was never lowered, verify_state_history=off skips this check",
     )
 
 
-def _selector(source: StateSource, wish: RowWish) -> Callable[[bytes], bool]:
-    """Return a test of whether a changelog key belongs to a wished entry."""
-    shape = source.shape
+def _build_key_filter(
+    source: TableChangelogSource, selection: RowFilter
+) -> Callable[[bytes], bool]:
+    """Return a predicate for whether a changelog key belongs to a selected entry."""
+    decoder = source.shape
 
     def is_wanted(key: bytes) -> bool:
-        if shape.layout in SET_LAYOUTS:
+        if decoder.layout in SET_LAYOUTS:
             return True
-        [store_key] = fold(shape.layout, [key], [None])
-        is_entry = store_key not in shape.notes and store_key >= shape.rows_from
-        return is_entry and wish.takes(shape.split(store_key), shape.open_ms)
+        [store_key] = fold_changelog_to_rows(decoder.layout, [key], [None])
+        is_entry = store_key not in decoder.metadata_keys and store_key >= decoder.rows_from
+        return is_entry and selection.matches_key(decoder.split_key(store_key), decoder.open_ms)
 
     return is_wanted
 
 
-def _horizons(
+def _scan_compaction_horizons(
     app: Any,
-    past: Past,
+    history: StateHistory,
     partitions: Iterable[Partition],
     is_wanted: Callable[[bytes], bool] = lambda _: True,
-) -> dict[Partition, Horizon]:
-    """Return the horizons of the changelog partitions that have lost records.
+) -> dict[Partition, CompactionHorizon]:
+    """Find out up to which offset compaction has removed records from each changelog.
 
     Raises:
         ConfigError: retention has deleted the beginning of a changelog.
     """
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     if runtime.context.settings.verify_past == "off":
         return {}
-    starts = asyncio.run(_log_starts(app, partitions))
+    starts = asyncio.run(_fetch_log_starts(app, partitions))
     for partition, start in starts.items():
-        if start and "delete" in past.configs[partition.topic].get("cleanup.policy", ""):
+        if start and "delete" in history.configs[partition.topic].get("cleanup.policy", ""):
             raise ConfigError(
                 f"{app.conf.id} has no complete state history: the records before offset {start} "
                 f"were deleted from the changelog {partition.topic}[{partition.number}]. Nothing "
@@ -223,25 +266,27 @@ def _horizons(
                 "app/docs/replay.md."
             )
 
-    def scan(partition: Partition) -> Horizon:
+    def scan_partition(partition: Partition) -> CompactionHorizon:
         readings = read_to_end(runtime.clients.config, partition, isolation="read_uncommitted")
         with closing(readings):
             _, reading = next(readings)
-            return horizon_of(
-                _entries(run for runs, _ in readings for run in runs), reading.end, is_wanted
+            return find_compaction_horizon(
+                _iter_log_entries(run for runs, _ in readings for run in runs),
+                reading.end,
+                is_wanted,
             )
 
-    compacted = [each for each in starts if each.topic in compaction_lags_ms(past.configs)]
-    with ThreadPoolExecutor(_SCANS) as pool:
-        found = dict(zip(compacted, pool.map(scan, compacted), strict=True))
+    compacted = [each for each in starts if each.topic in get_compaction_lags_ms(history.configs)]
+    with ThreadPoolExecutor(_CONCURRENT_SCANS) as pool:
+        found = dict(zip(compacted, pool.map(scan_partition, compacted), strict=True))
     return {partition: horizon for partition, horizon in found.items() if horizon.offset}
 
 
-def _entries(runs: Iterable[Run]) -> Iterator[Entry]:
+def _iter_log_entries(runs: Iterable[RecordRun]) -> Iterator[ChangelogEntry]:
     for run in runs:
-        yield from map(Entry, run.offsets, run.keys, run.kafka_timestamps)
+        yield from map(ChangelogEntry, run.offsets, run.keys, run.kafka_timestamps)
 
 
-async def _log_starts(app: Any, partitions: Iterable[Partition]) -> dict[Partition, int]:
-    with closing(Admin(runtime_of(app).clients.config)) as admin:
-        return await admin.earliest(partitions)
+async def _fetch_log_starts(app: Any, partitions: Iterable[Partition]) -> dict[Partition, int]:
+    with closing(KafkaAdmin(get_runtime(app).clients.config)) as admin:
+        return await admin.fetch_start_offsets(partitions)

@@ -1,16 +1,16 @@
-"""Collects the facts from which a rescale is planned, and carries out the plan.
+"""Collects the facts from which a rescale is planned, and executes the plan.
 
-Collecting changes nothing. Moving rows has the same frame as a reset that keeps the tables: the
-committed offsets get a guard that no worker accepts, and lose it in the last step. In between,
-each step is a transaction that also writes how far the move is. So it can be killed at any moment,
-and goes on from there when it is run again.
+Collecting changes nothing. Moving rows works like a reset that keeps the tables: the committed
+offsets get a guard that no worker accepts, and the last step removes it. Each step in between is a
+transaction that also records the progress. So the command can be killed at any time, and resumes
+when it is run again.
 
-What the application has sent to itself and not read yet (`group_by()`, joins) is sent again to
-where it belongs, if the rows move at once: nobody else writes to those topics, so the order stays.
+If the rows move in the first run, unread records in internal topics (`group_by()`, joins) are
+resent to their new partitions. Nobody else writes to those topics, so the order is preserved.
 
-To undo a move, rows are first copied back from the new partitions, and then deleted there. What was
-sent again is sent once more, behind what is there. Then workers go on as before the move, while the
-new partitions wait.
+To undo a move, rows are first copied back from the new partitions, and then deleted there. Resent
+records are sent once more, to the end of their old partitions. Workers then resume as before the
+move, and do not read the new partitions.
 """
 
 from __future__ import annotations
@@ -26,163 +26,188 @@ from math import inf
 from typing import Any
 from uuid import uuid4
 
-from onceflow.decisions.commit.marker import KeptPosition, parse
+from onceflow.decisions.commit.marker import OffsetBackupRecord, parse_marker
 from onceflow.decisions.rescale import (
-    Copied,
-    Grown,
-    Growth,
-    Stage,
-    new_partitions,
-    steps,
-    used_counts,
+    CopyProgress,
+    RescaledTopic,
+    RescaleStage,
+    RescaleState,
+    iter_unfinished_partitions,
+    split_target_partitions,
+    used_partition_counts,
 )
-from onceflow.engine.clients.context import positions_topic, wall_ms
+from onceflow.engine.clients.context import offset_backup_topic_name, wall_ms
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.rescale_state import (
-    GROWTH_KEY,
-    GROWTH_PARTITION,
-    encode_growth,
-    read_growth,
+    RESCALE_KEY,
+    RESCALE_PARTITION,
+    encode_rescale_state,
+    read_rescale_record,
 )
-from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, outbox_topic
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.tables.row_layouts import shape_of
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, outbox_topic_name
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.errors import DataAtRisk
 from onceflow.ids import LEADER_SUFFIX, Partition
-from onceflow.kafka.admin import Admin
-from onceflow.kafka.changelog_reader import ChangelogReader, next_timestamps
+from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.changelog_reader import ChangelogReader, fetch_next_timestamps
+from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingPartitionBatch, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsets, Stability, commit_from_outside
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability, commit_as_non_member
 from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.producer import Outgoing, OutgoingRows, ToolWriter
-from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX, RESCALE_SEEN_RECORDS
-from onceflow.operate.lag import asking
-from onceflow.operate.progress import Tell, progress
+from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX, RESCALE_SAMPLE_RECORDS
+from onceflow.operate.lag import open_admin_clients
+from onceflow.operate.progress import PrintLine, create_progress_reporter
 from onceflow.operate.rescale.planning import (
-    SAME,
-    Producers,
+    SAME_AS_RECORD_KEY,
+    ProducerState,
+    RescaleDirection,
     RescaleFacts,
     RescalePlan,
-    RescaleWish,
-    TableFacts,
-    Way,
-    grown_together,
-    is_interrupted,
+    RescaleRequest,
+    RescaleTableFacts,
+    is_rescale_in_progress,
+    select_topics_to_grow,
 )
 from onceflow.operate.rescale.preconditions import (
-    cannot_move,
-    misplaced_key,
-    needs_stop,
-    passes_on_alone,
-    unread_stray,
+    explain_immovable_table,
+    explain_why_producers_must_stop,
+    find_misplaced_record,
+    find_misrouted_record,
+    is_outer_join_timers,
 )
 from onceflow.operate.rescale.row_migration import (
-    Mover,
-    Remembered,
-    forms_of,
-    look_at_rows,
+    MovedKeyCache,
+    RowPartitionMover,
+    inspect_row_placement,
+    select_record_key_converters,
 )
 from onceflow.operate.reset import execute
-from onceflow.operate.reset.execute import WRITER, Guard, new_positions, remove_stores, take_over
+from onceflow.operate.reset.execute import (
+    RESET_WRITER_NAME,
+    OffsetGuard,
+    build_offset_backup_records,
+    remove_stores,
+    take_over_writer_id,
+)
 from onceflow.operate.reset.planning import (
     RESCALE_GUARD,
-    Again,
-    Move,
-    PresentState,
+    DuplicatedOutputs,
+    OffsetChange,
+    PreservedOffsetMetadata,
     ResetPlan,
-    ResetWish,
+    ResetRequest,
     StartAt,
-    Stay,
-    Tables,
-    unguarded,
+    StoppedAppState,
+    TableResetMode,
+    strip_offset_guard,
 )
-from onceflow.operate.state.changelog_rows import TableRows, pieces
+from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
 from onceflow.sinks.gid import Scope
 
 _BATCH_BYTES = 200_000
-"""Of the rows that move. Topics accept a million by default."""
+"""Producer batch size for the moved rows. Topics accept one million bytes by default."""
 
-Find = Callable[[str], Any]
-"""Imports what ``module:name`` names."""
+ImportFunction = Callable[[str], Any]
+"""Imports the object that ``module:name`` refers to."""
 
 
-async def has_guard(app: Any) -> bool:
-    """Return whether a rescale moves rows, or was killed while it did.
+async def is_rescale_unfinished(app: Any) -> bool:
+    """Return whether a rescale is moving rows, or was killed while doing so.
 
-    It began when nothing was in doubt, and no worker has started since.
+    If so, no transaction was in doubt when it began, and no worker has started since.
     """
-    config = runtime_of(app).clients.config
-    async with asking(config) as (admin, offsets):
-        every = await admin.partitions()
-        found = await offsets.committed(app.conf.id, every, Stability.LATEST, ADMIN_S_MAX)
-    return is_interrupted(found)
+    config = get_runtime(app).clients.config
+    async with open_admin_clients(config) as (admin, offsets):
+        all_partitions = await admin.list_partitions()
+        found = await offsets.fetch_committed(
+            app.conf.id, all_partitions, OffsetStability.LATEST, ADMIN_S_MAX
+        )
+    return is_rescale_in_progress(found)
 
 
-async def look_at(
-    app: Any, wish: RescaleWish, in_doubt: Collection[str], find: Find, tell: Tell
-) -> RescaleFacts:
-    """Return the present state of an application. Reads all changelogs that are to grow."""
-    runtime = runtime_of(app)
-    config = runtime.clients.config
-    kept = ResetWish(StartAt.KEPT, tables=Tables.KEPT)
-    state = await execute.look(app, kept, [*in_doubt])
-    read = {each.topic for each in state.bounds if not each.topic.endswith(LEADER_SUFFIX)}
-    between = {each for each in read if each in state.between or each.endswith(REPARTITION_SUFFIX)}
-    sinks = {
-        outbox_topic(app.conf.id, sink.name): sink
+def _map_outbox_sinks(app: Any) -> dict[str, Any]:
+    """Return the application's outbox sinks by the name of their topic."""
+    return {
+        outbox_topic_name(app.conf.id, sink.name): sink
         for agent in app.agents.values()
         for sink in agent.outbox_sinks
     }
+
+
+async def collect_rescale_facts(
+    app: Any,
+    request: RescaleRequest,
+    in_doubt: Collection[str],
+    import_function: ImportFunction,
+    report: PrintLine,
+) -> RescaleFacts:
+    """Collect the current state of an application. This reads all changelogs that will grow."""
+    runtime = get_runtime(app)
+    config = runtime.clients.config
+    reset_request = ResetRequest(StartAt.KEPT, tables=TableResetMode.KEPT)
+    state = await execute.collect_app_state(app, reset_request, [*in_doubt])
+    read = {each.topic for each in state.bounds if not each.topic.endswith(LEADER_SUFFIX)}
+    internal_topics = {
+        each for each in read if each in state.between or each.endswith(REPARTITION_SUFFIX)
+    }
+    sinks = _map_outbox_sinks(app)
     own = f"{app.conf.id}-"
     changelogs = {each.topic for each in state.changelogs if each.topic.startswith(own)}
-    with closing(Admin(config)) as admin:
-        last = await _last_growth(config, admin, app.conf.id)
+    with closing(KafkaAdmin(config)) as admin:
+        last = await _read_last_rescale(config, admin, app.conf.id)
         if last is not None:
-            last = replace(last, stage=_present_stage(last, state, wish.way))
-        growth = None if last is None or last.stage is Stage.DONE else last
-        found = await admin.topics(read | changelogs | sinks.keys())
-        cluster_id = await admin.cluster_id()
+            last = replace(last, stage=_determine_current_stage(last, state, request.way))
+        rescale = None if last is None or last.stage is RescaleStage.DONE else last
+        found = await admin.describe_topics(read | changelogs | sinks.keys())
+        cluster_id = await admin.fetch_cluster_id()
         present = {name: each.partition_count for name, each in found.items()}
         begun = [each for each, at in state.committed.items() if at.offset is not None]
-        counts = used_counts(present, begun, read & found.keys())
-        topics = grown_together(wish, last, counts, found)
-        if growth is not None and any(
+        counts = used_partition_counts(present, begun, read & found.keys())
+        topics = select_topics_to_grow(request, last, counts, found)
+        if rescale is not None and any(
             present[each] < topics[each].count for each in read & topics.keys()
         ):
-            growth = None  # The last run was killed before all topics had their partitions.
-    is_new = last is None or last.stage is Stage.DONE
+            rescale = None  # The last run was killed before all topics had their partitions.
+    is_new = last is None or last.stage is RescaleStage.DONE
     has_more = is_new and any(present[name] > at.before for name, at in topics.items())
     began_s = time.monotonic()
-    is_moving = growth is not None and growth.stage is not Stage.SETTLING
+    is_moving = rescale is not None and rescale.stage is not RescaleStage.SETTLING
     tables = [
-        await asyncio.to_thread(_table_facts, app, source, wish, topics, find, tell, is_moving)
-        for source in runtime.state_registry.sources()
+        await asyncio.to_thread(
+            _collect_table_facts, app, source, request, topics, import_function, report, is_moving
+        )
+        for source in runtime.state_registry.list_state_sources()
         if source.changelog_topic_name in topics
     ]
     took_s = time.monotonic() - began_s
     scope = Scope.of(cluster_id, app.conf.id)
     waiting = {
-        name: await asyncio.to_thread(_has_rows, config, sink, scope, name, topics[name].before)
+        name: await asyncio.to_thread(
+            _has_pending_outbox_rows, config, sink, scope, name, topics[name].before
+        )
         for name, sink in sinks.items()
         if name in topics
     }
-    inputs = frozenset(read - between) & topics.keys()
+    inputs = frozenset(read - internal_topics) & topics.keys()
     misplaced = ""
-    if growth is None:
+    if rescale is None:
         args = config, state, {name: topics[name] for name in inputs}, present
-        misplaced = await asyncio.to_thread(_misplaced_in, *args)
-    stray = await asyncio.to_thread(_stray_in, config, state, topics, inputs, growth, wish)
+        misplaced = await asyncio.to_thread(_find_misplaced_record, *args)
+    misrouted = await asyncio.to_thread(
+        _find_unread_misrouted_record, config, state, topics, inputs, rescale, request
+    )
     return RescaleFacts(
         state,
-        growth,
-        {} if last is None else last.settled,
+        rescale,
+        {} if last is None else last.completed_topics,
         topics,
-        sorted(name for name in read - topics.keys() if counts[name] == wish.count),
+        sorted(name for name in read - topics.keys() if counts[name] == request.count),
         inputs,
-        frozenset(between) & topics.keys(),
+        frozenset(internal_topics) & topics.keys(),
         waiting,
         tables,
-        stray,
+        misrouted,
         wall_ms(),
         took_s,
         has_more,
@@ -190,44 +215,51 @@ async def look_at(
     )
 
 
-def _misplaced_in(
+def _find_misplaced_record(
     config: ClientConfig,
-    state: PresentState,
-    topics: Mapping[str, Grown],
+    state: StoppedAppState,
+    topics: Mapping[str, RescaledTopic],
     present: Mapping[str, int],
 ) -> str:
-    """Return one of the latest records that lies elsewhere than its key says. Blocks."""
+    """Describe a recent record that is not in its key's partition; "" if there is none. Blocks."""
     latest = {
-        at: max(state.bounds[at].low, state.bounds[at].high - RESCALE_SEEN_RECORDS)
-        for at in _positions_in(state, topics)
+        at: max(state.bounds[at].low, state.bounds[at].high - RESCALE_SAMPLE_RECORDS)
+        for at in _get_old_partition_offsets(state, topics)
     }
-    return misplaced_key(config, topics, latest, present)
+    return find_misplaced_record(config, topics, latest, present)
 
 
-def _stray_in(
+def _find_unread_misrouted_record(
     config: ClientConfig,
-    state: PresentState,
-    topics: Mapping[str, Grown],
+    state: StoppedAppState,
+    topics: Mapping[str, RescaledTopic],
     inputs: Collection[str],
-    growth: Growth | None,
-    wish: RescaleWish,
+    rescale: RescaleState | None,
+    request: RescaleRequest,
 ) -> str:
-    """Return an unread record that would be in another partition than its state. Blocks."""
-    if growth is not None and growth.stage is not Stage.SETTLING:
+    """Describe an unread record whose key's state would move to another partition. Blocks.
+
+    Return "" if there is no such record.
+    """
+    if rescale is not None and rescale.stage is not RescaleStage.SETTLING:
         return ""
-    unread = _positions_in(state, topics)
+    unread = _get_old_partition_offsets(state, topics)
     sent = {at: offset for at, offset in unread.items() if at.topic in inputs}
-    stray = unread_stray(config, sent, wish.count, _settled_ms(growth, wish))
-    if stray or growth is None:
-        return stray
-    # Workers have run since the topics grew, so that what the application has sent to itself has to
-    # be read before what waits. Before that, it can be sent again.
+    misrouted = find_misrouted_record(
+        config, sent, request.count, _compute_settling_end_ms(rescale, request)
+    )
+    if misrouted or rescale is None:
+        return misrouted
+    # Workers have run since the topics grew, so unread records of internal topics must be processed
+    # before those that wait in the new partitions. Until workers have run, they can be resent.
     own = {at: offset for at, offset in unread.items() if at.topic not in inputs}
-    return unread_stray(config, own, wish.count)
+    return find_misrouted_record(config, own, request.count)
 
 
-def _positions_in(state: PresentState, topics: Mapping[str, Grown]) -> dict[Partition, int]:
-    """Return where the application is in the partitions that these topics had before."""
+def _get_old_partition_offsets(
+    state: StoppedAppState, topics: Mapping[str, RescaledTopic]
+) -> dict[Partition, int]:
+    """Return the committed offsets of the partitions that these topics had before the rescale."""
     return {
         partition: at.offset
         for partition, at in state.committed.items()
@@ -237,69 +269,89 @@ def _positions_in(state: PresentState, topics: Mapping[str, Grown]) -> dict[Part
     }
 
 
-def _settled_ms(growth: Growth | None, wish: RescaleWish) -> float:
-    """Return when all producers knew the new partitions.
+def _compute_settling_end_ms(rescale: RescaleState | None, request: RescaleRequest) -> float:
+    """Return the time by which all producers knew the new partition count.
 
-    Workers pass on what a later one sends to old partitions, as it does after the rescale.
+    Workers forward later records that arrive in the wrong partition, as they do after the rescale.
     """
-    if growth is None or wish.producers is Producers.STOPPED:
+    if rescale is None or request.producers is ProducerState.STOPPED:
         return inf
-    return growth.since_ms + wish.settle_s * 1000
+    return rescale.since_ms + request.settle_s * 1000
 
 
-def _present_stage(last: Growth, state: PresentState, way: Way) -> Stage:
-    """Return how far a change of partitions is, whose last step may be missing: the offsets."""
-    if last.stage is Stage.DONE and (is_interrupted(state.committed) or way is Way.BACK):
-        return Stage.MOVING
-    if last.stage is Stage.SETTLING and is_interrupted(state.committed) and way is Way.BACK:
-        return Stage.RETURNING
+def _determine_current_stage(
+    last: RescaleState, state: StoppedAppState, direction: RescaleDirection
+) -> RescaleStage:
+    """Return a rescale's real stage, which may differ from the stored one after a crash."""
+    if last.stage is RescaleStage.DONE and (
+        is_rescale_in_progress(state.committed) or direction is RescaleDirection.BACK
+    ):
+        return RescaleStage.MOVING
+    if (
+        last.stage is RescaleStage.SETTLING
+        and is_rescale_in_progress(state.committed)
+        and direction is RescaleDirection.BACK
+    ):
+        return RescaleStage.RETURNING
     return last.stage
 
 
-async def _last_growth(config: ClientConfig, admin: Admin, app_id: str) -> Growth | None:
-    """Return how the partitions of an application grew last."""
-    topic = positions_topic(app_id)
-    found = (await admin.topics([topic])).get(topic)
-    if found is None or found.partition_count <= GROWTH_PARTITION:
+async def _read_last_rescale(
+    config: ClientConfig, admin: KafkaAdmin, app_id: str
+) -> RescaleState | None:
+    """Return the stored state of the application's most recent rescale, or None."""
+    topic = offset_backup_topic_name(app_id)
+    found = (await admin.describe_topics([topic])).get(topic)
+    if found is None or found.partition_count <= RESCALE_PARTITION:
         return None
-    return await asyncio.to_thread(read_growth, partial(ChangelogReader, config), topic)
+    return await asyncio.to_thread(read_rescale_record, partial(ChangelogReader, config), topic)
 
 
-def _table_facts(
+def _collect_table_facts(
     app: Any,
     source: Any,
-    wish: RescaleWish,
-    topics: Mapping[str, Grown],
-    find: Find,
-    tell: Tell,
+    request: RescaleRequest,
+    topics: Mapping[str, RescaledTopic],
+    import_function: ImportFunction,
+    report: PrintLine,
     is_moving: bool,  # noqa: FBT001 - a fact
-) -> TableFacts:
-    """Look at the rows of a table, unless they are on their way already. Blocks."""
-    runtime, name, topic = runtime_of(app), str(source.name), str(source.changelog_topic_name)
-    stopped = needs_stop(runtime, source, wish.settle_s)
+) -> RescaleTableFacts:
+    """Inspect the rows of a table, unless they are already being moved. Blocks."""
+    runtime, name, topic = get_runtime(app), str(source.name), str(source.changelog_topic_name)
+    stop_reason = explain_why_producers_must_stop(runtime, source, request.settle_s)
     if is_moving:
-        return TableFacts(name, topic, None, stopped)
+        return RescaleTableFacts(name, topic, None, stop_reason)
     rows, before = (
-        _rows_of(app, source, wish.record_keys.get(name, SAME), find, tell),
+        _open_table_rows(
+            app, source, request.record_keys.get(name, SAME_AS_RECORD_KEY), import_function, report
+        ),
         topics[topic].before,
     )
-    cannot = cannot_move(runtime, source, rows, before)
-    placing = None
-    if not cannot and not passes_on_alone(runtime, source):
-        placing = look_at_rows(runtime.clients.config, rows, before)
-    return TableFacts(name, topic, placing, stopped, cannot)
+    immovable_reason = explain_immovable_table(runtime, source, rows, before)
+    placement = None
+    if not immovable_reason and not is_outer_join_timers(runtime, source):
+        placement = inspect_row_placement(runtime.clients.config, rows, before)
+    return RescaleTableFacts(name, topic, placement, stop_reason, immovable_reason)
 
 
-def _rows_of(app: Any, source: Any, form: str, find: Find, tell: Tell) -> TableRows:
-    shape = shape_of(source)
+def _open_table_rows(
+    app: Any, source: Any, form: str, import_function: ImportFunction, report: PrintLine
+) -> ChangelogRowAccessor:
+    decoder = create_row_decoder(source)
     has_bytes = any(agent.channel.key_type in (None, bytes) for agent in app.agents.values())
-    forms = forms_of(shape, form, find, has_bytes=has_bytes)
+    forms = select_record_key_converters(decoder, form, import_function, has_bytes=has_bytes)
     topic = str(source.changelog_topic_name)
-    return TableRows(str(source.name), topic, shape, forms, progress(f"reading {topic}", tell))
+    return ChangelogRowAccessor(
+        str(source.name),
+        topic,
+        decoder,
+        forms,
+        create_progress_reporter(f"reading {topic}", report),
+    )
 
 
-def _has_rows(config: Any, sink: Any, scope: Scope, topic: str, count: int) -> bool:
-    """Return whether an outbox has rows that its sink does not have yet. Blocks."""
+def _has_pending_outbox_rows(config: Any, sink: Any, scope: Scope, topic: str, count: int) -> bool:
+    """Return whether an outbox has rows that were not yet delivered to its sink. Blocks."""
     sink.open(scope)
     try:
         progress = sink.progress()
@@ -309,181 +361,221 @@ def _has_rows(config: Any, sink: Any, scope: Scope, topic: str, count: int) -> b
         Partition(topic, number): progress[number].offset if number in progress else 0
         for number in range(count)
     }
-    found = next_timestamps(config, starts, OFFSETS_S_MAX)
+    found = fetch_next_timestamps(config, starts, OFFSETS_S_MAX)
     return any(found.get(each, 0) is not None for each in starts)
 
 
-def do_rescale(app: Any, plan: RescalePlan, facts: RescaleFacts, find: Find, tell: Tell) -> int:
-    """Carry out a plan; return how many rows moved. Blocks.
+def execute_rescale(
+    app: Any,
+    plan: RescalePlan,
+    facts: RescaleFacts,
+    import_function: ImportFunction,
+    report: PrintLine,
+) -> int:
+    """Execute a rescale plan, and return the number of moved rows. Blocks.
 
     Raises:
-        OutcomeUnknown, Unreachable: Kafka did not answer. Run it again.
+        OutcomeUnknown, Unreachable: Kafka did not respond. Run the command again.
     """
-    move = _Move(app, plan, facts, find, tell)
-    if plan.way is Way.BACK:
-        return move.finish()
+    executor = _RescaleExecutor(app, plan, facts, import_function, report)
+    if plan.way is RescaleDirection.BACK:
+        return executor.migrate_state()
     if facts.growth is None:
-        move.begin()
-    if plan.stage is Stage.SETTLING:
+        executor.add_input_partitions()
+    if plan.stage is RescaleStage.SETTLING:
         return 0
-    return move.finish()
+    return executor.migrate_state()
 
 
 @dataclass(eq=False)
-class _Move:
-    """One run of the command."""
+class _RescaleExecutor:
+    """Executes one run of ``onceflow rescale``."""
 
     app: Any
     plan: RescalePlan
     facts: RescaleFacts
-    find: Find
-    tell: Tell
+    import_function: ImportFunction
+    report: PrintLine
 
     def __post_init__(self) -> None:
-        self.runtime = runtime_of(self.app)
+        self.runtime = get_runtime(self.app)
         self.config = self.runtime.clients.config
-        self.positions = positions_topic(self.plan.app_id)
-        self.growth = self.facts.growth or Growth(
-            Stage.SETTLING, wall_ms(), self.facts.topics, earlier=self.facts.earlier
+        self.backup_topic = offset_backup_topic_name(self.plan.app_id)
+        self.rescale = self.facts.growth or RescaleState(
+            RescaleStage.SETTLING, wall_ms(), self.facts.topics, earlier=self.facts.earlier
         )
-        self.rows = 0
+        self.moved_rows = 0
 
-    def _noted(self, growth: Growth) -> Outgoing:
-        """Return the record of how far the rescale is."""
-        self.growth = growth
-        return Outgoing(self.positions, GROWTH_PARTITION, GROWTH_KEY, encode_growth(growth))
+    def _update_progress_record(self, rescale: RescaleState) -> OutgoingRecord:
+        """Set the rescale's progress, and return the record that stores it."""
+        self.rescale = rescale
+        return OutgoingRecord(
+            self.backup_topic, RESCALE_PARTITION, RESCALE_KEY, encode_rescale_state(rescale)
+        )
 
-    def _grow(self, names: Collection[str]) -> None:
+    def _increase_partition_counts(self, names: Collection[str]) -> None:
         counts = {name: self.facts.topics[name].count for name in names}
         asyncio.run(self._add_partitions(counts))
 
     async def _add_partitions(self, counts: Mapping[str, int]) -> None:
-        with closing(Admin(self.config)) as admin:
-            await admin.grow_topics(counts)
+        with closing(KafkaAdmin(self.config)) as admin:
+            await admin.add_partitions(counts)
 
-    def begin(self) -> None:
-        """Let all that is read have its new partitions, which no worker reads yet.
+    def add_input_partitions(self) -> None:
+        """Add partitions to all topics that the application reads. Workers ignore them for now.
 
-        Topics between parts of the application as well: the group gives a worker the same numbers
-        of all topics only if they have as many partitions.
+        This includes internal topics, because the group assigns a worker the same partition numbers
+        of all topics only if they have equal partition counts.
         """
-        asyncio.run(self._add_partitions({self.positions: GROWTH_PARTITION + 1}))
-        with self._writer() as writer:
+        asyncio.run(self._add_partitions({self.backup_topic: RESCALE_PARTITION + 1}))
+        with self._create_writer() as writer:
             writer.take_over()
-            writer.write([self._noted(self.growth)])
+            writer.write([self._update_progress_record(self.rescale)])
         read = self.facts.inputs | self.facts.between
-        self.tell(f"adding partitions to {', '.join(sorted(read))}")
-        self._grow(read)
+        self.report(f"adding partitions to {', '.join(sorted(read))}")
+        self._increase_partition_counts(read)
 
-    def _writer(self) -> ToolWriter:
-        return ToolWriter(self.config, transactional_id(self.plan.app_id, WRITER), _BATCH_BYTES)
+    def _create_writer(self) -> CommandTxnWriter:
+        return CommandTxnWriter(
+            self.config, transactional_id(self.plan.app_id, RESET_WRITER_NAME), _BATCH_BYTES
+        )
 
-    def finish(self) -> int:
-        """Move all rows, and let workers use their partitions; return how many rows moved."""
-        guard = Guard(self.config, self._as_reset(), f"{RESCALE_GUARD} ({uuid4()})")
-        self._check_offsets()
-        guard.put()
-        with self._writer() as writer:
-            if self.plan.way is Way.BACK:
-                ended = self._return(writer, guard)
+    def migrate_state(self) -> int:
+        """Move the table rows and commit the new offsets, while workers are locked out. Return the
+        number of moved rows.
+        """
+        guard = OffsetGuard(self.config, self._build_reset_plan(), f"{RESCALE_GUARD} ({uuid4()})")
+        self._check_offsets_unchanged()
+        guard.install()
+        with self._create_writer() as writer:
+            if self.plan.way is RescaleDirection.BACK:
+                ended = self._move_rows_to_old_partitions(writer, guard)
             else:
-                ended = self._move(writer, guard)
-            guard = replace(guard, plan=self._as_reset())
+                ended = self._move_rows_to_new_partitions(writer, guard)
+            guard = replace(guard, plan=self._build_reset_plan())
             if not writer.holds_id:
-                take_over(writer, guard)
-            done, stays = self._noted(ended), guard.plan.stays
-            writer.write([*new_positions(guard.plan, lambda each: stays[each].marker), done])
-        guard.check()
+                take_over_writer_id(writer, guard)
+            done, preserved = self._update_progress_record(ended), guard.plan.stays
+            writer.write(
+                [
+                    *build_offset_backup_records(guard.plan, lambda each: preserved[each].marker),
+                    done,
+                ]
+            )
+        guard.check_still_held()
         for directory in self.facts.state.directories:
-            self.tell(f"removing the state stores in {directory}")
+            self.report(f"removing the state stores in {directory}")
             remove_stores(directory)
-        guard.check()
+        guard.check_still_held()
         moves = guard.plan.moves
-        new = {each.partition: (each.after, stays[each.partition].marker) for each in moves}
-        commit_from_outside(self.config, self.plan.app_id, new)
-        return self.rows
+        new = {each.partition: (each.after, preserved[each.partition].marker) for each in moves}
+        commit_as_non_member(self.config, self.plan.app_id, new)
+        return self.moved_rows
 
-    def _move(self, writer: ToolWriter, guard: Guard) -> Growth:
-        """Move all rows into new partitions; return what is to be noted then."""
-        self._grow(self.facts.topics)
-        take_over(writer, guard)
-        if self.growth.stage is Stage.SETTLING:
+    def _move_rows_to_new_partitions(
+        self, writer: CommandTxnWriter, guard: OffsetGuard
+    ) -> RescaleState:
+        """Move all rows into the new partitions, and return the final rescale state to store."""
+        self._increase_partition_counts(self.facts.topics)
+        take_over_writer_id(writer, guard)
+        if self.rescale.stage is RescaleStage.SETTLING:
             topics, forms = self.facts.topics, self.plan.forms
-            moving = replace(self.growth, stage=Stage.MOVING, topics=topics, forms=forms)
-            writer.write([self._noted(moving)])
+            moving = replace(self.rescale, stage=RescaleStage.MOVING, topics=topics, forms=forms)
+            writer.write([self._update_progress_record(moving)])
         self._move_tables(writer, guard)
-        self._carry_over(writer, guard)
-        markers = [parse(stay.marker) for stay in guard.plan.stays.values()]
+        self._resend_internal_records(writer, guard)
+        markers = [parse_marker(metadata.marker) for metadata in guard.plan.stays.values()]
         owners = sorted({each.incarnation for each in markers if each is not None})
-        return replace(self.growth, stage=Stage.DONE, owners=owners)
+        return replace(self.rescale, stage=RescaleStage.DONE, owners=owners)
 
-    def _return(self, writer: ToolWriter, guard: Guard) -> Growth:
-        """Move all rows back; return what is to be noted then."""
-        take_over(writer, guard)
-        was_interrupted = self.growth.stage is Stage.RETURNING
-        writer.write([self._noted(replace(self.growth, stage=Stage.RETURNING))])
+    def _move_rows_to_old_partitions(
+        self, writer: CommandTxnWriter, guard: OffsetGuard
+    ) -> RescaleState:
+        """Move all rows back to the old partitions, and return the final rescale state to store."""
+        take_over_writer_id(writer, guard)
+        was_interrupted = self.rescale.stage is RescaleStage.RETURNING
+        writer.write(
+            [self._update_progress_record(replace(self.rescale, stage=RescaleStage.RETURNING))]
+        )
         sources = {
-            str(each.changelog_topic_name): each for each in self.runtime.state_registry.sources()
+            str(each.changelog_topic_name): each
+            for each in self.runtime.state_registry.list_state_sources()
         }
-        for partition in sorted(self.growth.copied):
+        for partition in sorted(self.rescale.copied):
             if partition.topic in self.facts.between:
                 continue
-            self.tell(f"moving the entries of {partition.topic}[{partition.number}] back")
-            at = self.growth.topics[partition.topic]
-            others = new_partitions(partition.number, at.before, at.count)
-            mover = self._mover(sources[partition.topic])
-            if self.growth.has_left(partition):
-                for back in mover.back(partition.number, was_interrupted=was_interrupted):
-                    self.rows += len(back.keys)
-                    self._write(writer, guard, [back], self.growth)
-                self._write(writer, guard, [], self.growth.with_returned(partition))
-            for gone in chain.from_iterable(
-                mover.rows.emptied(self.config, each) for each in others
+            self.report(f"moving the entries of {partition.topic}[{partition.number}] back")
+            at = self.rescale.topics[partition.topic]
+            others = split_target_partitions(partition.number, at.before, at.count)
+            mover = self._create_row_mover(sources[partition.topic])
+            if self.rescale.is_fully_copied(partition):
+                for back in mover.iter_undo_writes(
+                    partition.number, was_interrupted=was_interrupted
+                ):
+                    self.moved_rows += len(back.keys)
+                    self._write_with_progress(writer, guard, [back], self.rescale)
+                self._write_with_progress(
+                    writer, guard, [], self.rescale.with_entries_moved_back(partition)
+                )
+            for tombstones in chain.from_iterable(
+                mover.rows.iter_clearing_tombstones(self.config, each) for each in others
             ):
-                self._write(writer, guard, [gone], self.growth)
-            self._write(writer, guard, [], self.growth.without(partition))
-        self._carry_back(writer, guard)
-        # The offsets first, as the progress by which they are known is not noted any more.
-        plan = self._as_reset()
+                self._write_with_progress(writer, guard, [tombstones], self.rescale)
+            self._write_with_progress(
+                writer, guard, [], self.rescale.without_copy_progress(partition)
+            )
+        self._resend_to_old_partitions(writer, guard)
+        # Commit the offsets first, because the progress from which they derive is about to be
+        # cleared.
+        plan = self._build_reset_plan()
         moved = [each._replace(before=each.after) for each in plan.moves]
-        guard.check()
-        replace(guard, plan=replace(plan, moves=moved)).put()
-        return replace(self.growth, stage=Stage.SETTLING, forms={}, copied={}, owners=())
+        guard.check_still_held()
+        replace(guard, plan=replace(plan, moves=moved)).install()
+        return replace(self.rescale, stage=RescaleStage.SETTLING, forms={}, copied={}, owners=())
 
-    def _check_offsets(self) -> None:
-        """Stop if a worker ran since the offsets were read: the guard would set them back."""
+    def _check_offsets_unchanged(self) -> None:
+        """Raise if a worker has committed offsets since the rescale was planned.
+
+        Locking the offsets would otherwise rewind them to the values in the plan.
+        """
         known = self.facts.state.committed
-        with closing(CommittedOffsets(self.config)) as offsets:
-            found = offsets.read(self.plan.app_id, frozenset(known), Stability.LATEST, ADMIN_S_MAX)
+        with closing(CommittedOffsetReader(self.config)) as offsets:
+            found = offsets.read_blocking(
+                self.plan.app_id, frozenset(known), OffsetStability.LATEST, ADMIN_S_MAX
+            )
         if found != known:
             raise DataAtRisk(
                 f"A worker of {self.plan.app_id} ran while the command was reading the tables. No "
                 "state was moved. Stop all workers, and run the command again."
             )
 
-    def _as_reset(self) -> ResetPlan:
-        """Return the offsets with which the application goes on, as a reset that keeps tables."""
-        moves: list[Move] = []
-        stays: dict[Partition, Stay] = {}
+    def _build_reset_plan(self) -> ResetPlan:
+        """Return the offsets to resume from, as a reset plan that keeps the tables."""
+        moves: list[OffsetChange] = []
+        preserved: dict[Partition, PreservedOffsetMetadata] = {}
         state = self.facts.state
         for name in sorted(self.facts.inputs | self.facts.between):
             grown = self.facts.topics[name]
             for number in range(grown.before):
                 partition = Partition(name, number)
-                last = _last(state, partition)
-                moves.append(Move(partition, last.offset, self._position(partition, last.offset)))
-                stays[partition] = Stay(last.metadata, last.tables)
-                marker = parse(last.metadata)
+                last = _get_last_position(state, partition)
+                moves.append(
+                    OffsetChange(
+                        partition, last.offset, self._get_resume_offset(partition, last.offset)
+                    )
+                )
+                preserved[partition] = PreservedOffsetMetadata(last.metadata, last.tables)
+                marker = parse_marker(last.metadata)
                 begun = "" if marker is None else replace(marker, attempts=0).encode()
                 for other in range(number + grown.before, grown.count, grown.before):
-                    stays[Partition(name, other)] = Stay(begun, last.tables)
-        new = sorted(each for each in stays if each.number >= self.plan.before)
-        starts = asyncio.run(self._starts(new))
+                    preserved[Partition(name, other)] = PreservedOffsetMetadata(begun, last.tables)
+        new = sorted(each for each in preserved if each.number >= self.plan.before)
+        starts = asyncio.run(self._fetch_log_starts(new))
         for each in new:
             at = state.committed.get(each)
             known = None if at is None else at.offset  # of an interrupted run, or of a reset
-            after = self._position(each, starts[each] if known is None else known)
-            moves.append(Move(each, known, after))
+            after = self._get_resume_offset(each, starts[each] if known is None else known)
+            moves.append(OffsetChange(each, known, after))
         return ResetPlan(
             self.plan.app_id,
             moves,
@@ -492,97 +584,107 @@ class _Move:
             (),
             (),
             is_unfinished=True,
-            stays=stays,
-            tables=Tables.KEPT,
+            stays=preserved,
+            tables=TableResetMode.KEPT,
             topic_ids=state.topic_ids,
-            again=Again(),
+            again=DuplicatedOutputs(),
         )
 
-    async def _starts(self, partitions: Collection[Partition]) -> dict[Partition, int]:
-        with closing(Admin(self.config)) as admin:
-            return await admin.earliest(partitions)
+    async def _fetch_log_starts(self, partitions: Collection[Partition]) -> dict[Partition, int]:
+        with closing(KafkaAdmin(self.config)) as admin:
+            return await admin.fetch_start_offsets(partitions)
 
-    def _position(self, partition: Partition, committed: int) -> int:
-        """Return where a partition goes on: behind what was sent again, if it was."""
-        copied = self.growth.copied.get(partition)
+    def _get_resume_offset(self, partition: Partition, committed: int) -> int:
+        """Return the offset at which a partition resumes, skipping any records that were resent."""
+        copied = self.rescale.copied.get(partition)
         return committed if copied is None else copied.end
 
-    def _mover(self, source: Any) -> Mover:
-        form = self.growth.forms.get(str(source.name), "json")
-        rows = _rows_of(self.app, source, form, self.find, self.tell)
-        return Mover(self.config, rows, form, self.plan.before, self.plan.count)
+    def _create_row_mover(self, source: Any) -> RowPartitionMover:
+        form = self.rescale.forms.get(str(source.name), "json")
+        rows = _open_table_rows(self.app, source, form, self.import_function, self.report)
+        return RowPartitionMover(self.config, rows, form, self.plan.before, self.plan.count)
 
-    def _move_tables(self, writer: ToolWriter, guard: Guard) -> None:
-        sources = {str(each.name): each for each in self.runtime.state_registry.sources()}
+    def _move_tables(self, writer: CommandTxnWriter, guard: OffsetGuard) -> None:
+        sources = {
+            str(each.name): each for each in self.runtime.state_registry.list_state_sources()
+        }
         for table in self.plan.tables:
-            if passes_on_alone(self.runtime, sources[table]):
+            if is_outer_join_timers(self.runtime, sources[table]):
                 continue  # it is empty
-            mover = self._mover(sources[table])
-            self.tell(f"moving the rows of {table}")
-            every = [Partition(mover.rows.topic, number) for number in range(mover.before)]
-            for partition, is_copied in [*steps(self.growth, every)]:
-                at = self.growth.copied.get(partition)
-                known = Remembered(at)
+            mover = self._create_row_mover(sources[table])
+            self.report(f"moving the rows of {table}")
+            all_partitions = [Partition(mover.rows.topic, number) for number in range(mover.before)]
+            for partition, is_copied in [*iter_unfinished_partitions(self.rescale, all_partitions)]:
+                at = self.rescale.copied.get(partition)
+                known = MovedKeyCache(at)
                 if not is_copied:
-                    for copies in mover.copies(partition.number, at):
-                        self.rows += len(copies.left)
-                        growth = self.growth.with_copied(partition, copies.copied)
-                        self._write(writer, guard, copies.written, growth)
+                    for copies in mover.iter_copy_batches(partition.number, at):
+                        self.moved_rows += len(copies.left)
+                        rescale = self.rescale.with_copy_progress(partition, copies.copied)
+                        self._write_with_progress(writer, guard, copies.written, rescale)
                         known.add(copies)
-                at = self.growth.copied[partition]
-                for deleted in mover.deletions(partition.number, at.end, known):
-                    self._write(writer, guard, [deleted], self.growth)
-                growth = self.growth.with_copied(partition, at._replace(is_cleaned=True))
-                self._write(writer, guard, [], growth)
+                at = self.rescale.copied[partition]
+                for deleted in mover.iter_tombstones(partition.number, at.end, known):
+                    self._write_with_progress(writer, guard, [deleted], self.rescale)
+                rescale = self.rescale.with_copy_progress(partition, at._replace(is_cleaned=True))
+                self._write_with_progress(writer, guard, [], rescale)
 
-    def _write(
+    def _write_with_progress(
         self,
-        writer: ToolWriter,
-        guard: Guard,
-        records: Collection[Outgoing | OutgoingRows],
-        growth: Growth,
+        writer: CommandTxnWriter,
+        guard: OffsetGuard,
+        records: Collection[OutgoingRecord | OutgoingPartitionBatch],
+        rescale: RescaleState,
     ) -> None:
-        """Write records together with how far the move is then."""
+        """Write records and the resulting progress in one transaction."""
         if not writer.holds_id:
-            take_over(writer, guard)
-        writer.write([*records, self._noted(growth)])
+            take_over_writer_id(writer, guard)
+        writer.write([*records, self._update_progress_record(rescale)])
 
-    def _carry_over(self, writer: ToolWriter, guard: Guard) -> None:
-        """Send again what the application has sent to itself and not read yet."""
+    def _resend_internal_records(self, writer: CommandTxnWriter, guard: OffsetGuard) -> None:
+        """Resend the unread records of internal topics to their new partitions."""
         for name in sorted(self.facts.between):
             for number in range(self.plan.before):
                 partition = Partition(name, number)
-                start = {partition: _last(self.facts.state, partition).offset}
-                if partition in self.growth.copied or unread_stray(
+                start = {partition: _get_last_position(self.facts.state, partition).offset}
+                if partition in self.rescale.copied or find_misrouted_record(
                     self.config, start, self.plan.count
                 ):
-                    self._send_again(writer, guard, partition, self.plan.count)
+                    self._resend_partition(writer, guard, partition, self.plan.count)
 
-    def _carry_back(self, writer: ToolWriter, guard: Guard) -> None:
-        """Send unread records from new partitions to the end of their old ones."""
+    def _resend_to_old_partitions(self, writer: CommandTxnWriter, guard: OffsetGuard) -> None:
+        """Resend unread records from the new partitions to the end of their old partitions."""
         before, count = self.plan.before, self.plan.count
-        if not any(each.topic in self.facts.between for each in self.growth.copied):
+        if not any(each.topic in self.facts.between for each in self.rescale.copied):
             return
-        self._carry_over(writer, guard)  # to its end, so that the order of each key stays
-        for topic, number in sorted(self.growth.copied):
-            others = new_partitions(number, before, count) if number < before else ()
+        self._resend_internal_records(
+            writer, guard
+        )  # finish resending first, to preserve per-key order
+        for topic, number in sorted(self.rescale.copied):
+            others = split_target_partitions(number, before, count) if number < before else ()
             for other in others:
-                self._send_again(writer, guard, Partition(topic, other), before)
+                self._resend_partition(writer, guard, Partition(topic, other), before)
 
-    def _send_again(
-        self, writer: ToolWriter, guard: Guard, partition: Partition, count: int
+    def _resend_partition(
+        self, writer: CommandTxnWriter, guard: OffsetGuard, partition: Partition, count: int
     ) -> None:
-        """Send all that is unread in a partition to where it belongs among ``count``."""
-        at = self.growth.copied.get(partition)
+        """Resend a partition's unread records, repartitioned by key over ``count`` partitions."""
+        at = self.rescale.copied.get(partition)
         if at is not None and at.position >= at.end:
             return
-        start = _last(self.facts.state, partition).offset if at is None else at.position
-        for piece in pieces(self.config, partition, start, None if at is None else at.end):
-            records = [*self._records_again(piece.runs, piece.end, count)]
-            growth = self.growth.with_copied(partition, Copied(piece.position, piece.end))
-            self._write(writer, guard, records, growth)
+        start = (
+            _get_last_position(self.facts.state, partition).offset if at is None else at.position
+        )
+        for chunk in read_log_chunks(self.config, partition, start, None if at is None else at.end):
+            records = [*self._repartition_records(chunk.runs, chunk.end, count)]
+            rescale = self.rescale.with_copy_progress(
+                partition, CopyProgress(chunk.position, chunk.end)
+            )
+            self._write_with_progress(writer, guard, records, rescale)
 
-    def _records_again(self, runs: Collection[Any], end: int, count: int) -> Iterator[Outgoing]:
+    def _repartition_records(
+        self, runs: Collection[Any], end: int, count: int
+    ) -> Iterator[OutgoingRecord]:
         before = self.plan.before
         for run in runs:
             old = run.number % before
@@ -590,14 +692,16 @@ class _Move:
                 if run.offsets[index] < end:
                     chosen = partition_for(key, count)
                     if chosen is None or chosen % before != old:
-                        chosen = old  # the application chose it by itself
+                        chosen = old  # the application chose the partition explicitly
                     value, at_ms = run.values[index], run.kafka_timestamps[index]
                     headers = None if run.headers is None else run.headers[index]
-                    yield Outgoing(run.topic, chosen, key, value, at_ms, headers)
+                    yield OutgoingRecord(run.topic, chosen, key, value, at_ms, headers)
 
 
-def _last(state: PresentState, partition: Partition) -> KeptPosition:
-    """Return where the application was in a partition, without the guard of an earlier run."""
-    at, kept = state.committed[partition], state.kept.get(partition)
-    tables = None if kept is None else kept.tables
-    return KeptPosition("", at.offset or 0, unguarded(at.metadata), is_last=True, tables=tables)
+def _get_last_position(state: StoppedAppState, partition: Partition) -> OffsetBackupRecord:
+    """Return a partition's committed offset, without the lock text of an interrupted run."""
+    at, backup = state.committed[partition], state.kept.get(partition)
+    tables = None if backup is None else backup.tables
+    return OffsetBackupRecord(
+        "", at.offset or 0, strip_offset_guard(at.metadata), is_last=True, tables=tables
+    )

@@ -1,8 +1,8 @@
-"""Plans how a stopped application gets more partitions, and says what speaks against it.
+"""Plans a rescale of a stopped application, and lists the reasons that block it.
 
-`decisions.rescale` says why that takes two steps. All topics that the application reads with the
-same number of partitions grow together, with the changelogs, outboxes and repartition topics that
-have as many: partition N of all of them is one task.
+`decisions.rescale` explains why a rescale takes two steps. All input topics, changelogs, outboxes
+and repartition topics with the same partition count grow together, because partition N of all of
+them forms one task.
 """
 
 from __future__ import annotations
@@ -11,99 +11,111 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from onceflow.decisions.commit.marker import Handover, parse
-from onceflow.decisions.rescale import ANEW, Grown, Growth, Placing, Stage, check_factor
+from onceflow.decisions.commit.marker import ReleaseState, parse_marker
+from onceflow.decisions.rescale import (
+    REPARTITION_ADVICE,
+    KeyPlacementCheck,
+    RescaledTopic,
+    RescaleStage,
+    RescaleState,
+    check_rescale_factor,
+)
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Partition
 from onceflow.kafka.admin import TopicDescription
-from onceflow.kafka.offsets import Committed
-from onceflow.operate.reset.planning import RESCALE_GUARD, PresentState, obstacles, unguarded
+from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.operate.reset.planning import (
+    RESCALE_GUARD,
+    StoppedAppState,
+    find_state_change_blockers,
+    strip_offset_guard,
+)
 
-SAME = "same"
-"""Says that the rows of a table have the keys of their records."""
+SAME_AS_RECORD_KEY = "same"
+"""The ``--record-key`` value that declares a table's keys equal to the record keys."""
 
 
-class Producers(StrEnum):
-    """What the producers of the input do meanwhile."""
+class ProducerState(StrEnum):
+    """Whether the producers of the input keep running during the rescale."""
 
-    GO_ON = "go on"
+    RUNNING = "go on"
     STOPPED = "stopped"
 
 
-class Way(StrEnum):
-    """Where rows go."""
+class RescaleDirection(StrEnum):
+    """The direction in which rows move."""
 
-    FORTH = "forth"
-    """Into new partitions."""
+    FORWARD = "forth"
+    """Move rows from the old partitions into the new ones."""
     BACK = "back"
-    """Into those that they left, so that workers go on with these."""
+    """Move rows back into their original partitions, on which workers then resume."""
 
 
 @dataclass(frozen=True, slots=True)
-class RescaleWish:
-    """Options of a rescale.
+class RescaleRequest:
+    """The options of a rescale.
 
     Attributes:
-        topic: one of those that grow.
-        count: how many partitions they are to have.
-        settle_s: how long producers may use the old number.
-        record_keys: per table ``module:function``, which returns the key of a record from that of
-            its row; or `SAME` if both are equal, which a table with few rows does not show.
+        topic: one of the topics that grow together.
+        count: their new partition count.
+        settle_s: how long producers may still use the old partition count.
+        record_keys: per table, a ``module:function`` that maps a table key to its record key; or
+            `SAME_AS_RECORD_KEY` if both are equal, which cannot be verified for a small table.
     """
 
     topic: str
     count: int
     settle_s: float = 900.0
-    producers: Producers = Producers.GO_ON
+    producers: ProducerState = ProducerState.RUNNING
     record_keys: Mapping[str, str] = field(default_factory=dict[str, str])
-    way: Way = Way.FORTH
+    way: RescaleDirection = RescaleDirection.FORWARD
 
 
 @dataclass(frozen=True, slots=True)
-class TableFacts:
-    """What is known of a table.
+class RescaleTableFacts:
+    """The facts about one table that a rescale depends on.
 
     Attributes:
-        placing: where its rows lie; None if it was not looked at.
-        needs_stop: why no record may wait while others are processed; empty if they may.
-        cannot: why its rows cannot move; empty if they can.
+        placing: how its rows are partitioned; None if they were not inspected.
+        needs_stop: why the table requires stopped producers; "" if it does not.
+        cannot: why its rows cannot be moved; "" if they can.
     """
 
     table: str
     topic: str
-    placing: Placing | None
+    placing: KeyPlacementCheck | None
     needs_stop: str = ""
     cannot: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class RescaleFacts:
-    """Present state of the application, from which the plan is made.
+    """The current state of the application, from which a rescale is planned.
 
     Attributes:
-        growth: what was begun before, and has not ended.
-        earlier: topics that grew before.
-        topics: those that grow together.
-        taken: topics that are read, and have the wanted number already.
-        inputs: those of ``topics`` that others write to.
-        between: those of them that only the application itself writes to.
-        outboxes: outbox topics among them, and whether rows wait there.
-        stray: an unread record that would be in another partition than its state; "" if none.
-        now_ms: the time of day.
+        growth: the rescale that is in progress, if any.
+        earlier: the topics that grew in earlier rescales.
+        topics: the topics that grow together.
+        taken: other input topics that already have the requested partition count.
+        inputs: the subset of ``topics`` that external producers write to.
+        between: the subset of ``topics`` that only the application writes to.
+        outboxes: the outbox topics among ``topics``, and whether each has pending rows.
+        stray: an unread record that the move would separate from its state; "" if none.
+        now_ms: the wall-clock time.
         took_s: how long it took to read the changelogs.
-        has_more: whether somebody has added partitions already, so that no worker starts.
-        misplaced: a record that lies elsewhere than its key says; "" if none was found.
+        has_more: whether partitions were already added externally, so that no worker can start.
+        misplaced: a record that is not in its key's partition; "" if none was found.
     """
 
-    state: PresentState
-    growth: Growth | None
-    earlier: Mapping[str, Grown]
-    topics: Mapping[str, Grown]
+    state: StoppedAppState
+    growth: RescaleState | None
+    earlier: Mapping[str, RescaledTopic]
+    topics: Mapping[str, RescaledTopic]
     taken: Sequence[str]
     inputs: frozenset[str]
     between: frozenset[str]
     outboxes: Mapping[str, bool]
-    tables: Sequence[TableFacts]
+    tables: Sequence[RescaleTableFacts]
     stray: str
     now_ms: int
     took_s: float
@@ -113,53 +125,55 @@ class RescaleFacts:
 
 @dataclass(frozen=True, slots=True)
 class RescalePlan:
-    """What a rescale does next.
+    """The next step of a rescale.
 
     Attributes:
-        stage: the one that it reaches.
-        before, count: number of partitions.
-        topics: those that grow.
-        refusals: reasons against it, each with advice.
-        rows: how many rows move at most.
-        expected_s: about how long that takes.
-        forms: by table, how to get the key of a record from that of its row.
-        way: as in ``RescaleWish``.
+        stage: the stage that this step reaches.
+        before, count: the old and the new partition count.
+        topics: the topics that grow.
+        refusals: the reasons that block the rescale, each with advice.
+        rows: the maximum number of rows to move.
+        expected_s: the estimated duration of the move.
+        forms: per table, how to derive the record key from the table key.
+        way: whether rows move forward, or back for ``--undo``.
     """
 
     app_id: str
-    stage: Stage
+    stage: RescaleStage
     before: int
     count: int
-    topics: Mapping[str, Grown]
+    topics: Mapping[str, RescaledTopic]
     tables: Sequence[str]
     refusals: Sequence[str]
     rows: int
     expected_s: float
     forms: Mapping[str, str]
-    way: Way = Way.FORTH
+    way: RescaleDirection = RescaleDirection.FORWARD
 
 
-def grown_together(
-    wish: RescaleWish,
-    last: Growth | None,
+def select_topics_to_grow(
+    request: RescaleRequest,
+    last: RescaleState | None,
     counts: Mapping[str, int],
     found: Mapping[str, TopicDescription],
-) -> dict[str, Grown]:
-    """Return the topics that have to grow together."""
-    if wish.way is Way.BACK and (last is None or last.stage in (Stage.SETTLING, Stage.DONE)):
+) -> dict[str, RescaledTopic]:
+    """Return the topics whose partition counts must be increased together."""
+    if request.way is RescaleDirection.BACK and (
+        last is None or last.stage in (RescaleStage.SETTLING, RescaleStage.DONE)
+    ):
         raise ConfigError(
             "No state has been moved, so there is nothing to undo. Nothing was changed. Any "
             "partitions that were added remain, because Kafka cannot remove partitions."
         )
-    if last is not None and last.stage is not Stage.DONE:
-        at = last.topics.get(wish.topic)
-        if at is None or at.count != wish.count:
+    if last is not None and last.stage is not RescaleStage.DONE:
+        at = last.topics.get(request.topic)
+        if at is None or at.count != request.count:
             name, begun = next(iter(last.topics.items()))
             raise ConfigError(
                 f"A rescale to {begun.count} partitions is in progress. Nothing was changed. "
                 f"Finish it first: onceflow rescale MODULE:APP {name}={begun.count} --execute"
             )
-        if last.stage is Stage.RETURNING and wish.way is Way.FORTH:
+        if last.stage is RescaleStage.RETURNING and request.way is RescaleDirection.FORWARD:
             raise ConfigError(
                 "An earlier --undo has not finished moving the state back. Nothing was changed. "
                 "Finish it with --undo --execute, and then start the rescale again."
@@ -171,83 +185,89 @@ def grown_together(
             if count == at.before
         }
         return {**added, **last.topics}
-    before = counts.get(wish.topic)
+    before = counts.get(request.topic)
     if before is None:
         raise ConfigError(
-            f"The application does not read {wish.topic}. Nothing was changed. Its input and "
+            f"The application does not read {request.topic}. Nothing was changed. Its input and "
             f"internal topics are: {', '.join(sorted(counts)) or 'none yet'}."
         )
     names = sorted(name for name, count in counts.items() if count == before)
-    for name in [wish.topic, *names]:
-        check_factor(name, before, wish.count, found[name].partition_count)
-    earlier = {} if last is None else last.settled
+    for name in [request.topic, *names]:
+        check_rescale_factor(name, before, request.count, found[name].partition_count)
+    earlier = {} if last is None else last.completed_topics
     firsts = {name: at.first for name, at in earlier.items()}
     return {
-        name: Grown(found[name].topic_id, before, wish.count, firsts.get(name, before))
+        name: RescaledTopic(found[name].topic_id, before, request.count, firsts.get(name, before))
         for name in names
     }
 
 
-def plan_rescale(app_id: str, wish: RescaleWish, facts: RescaleFacts) -> RescalePlan:
-    """Return what a rescale does next, and what speaks against it."""
-    if wish.way is Way.BACK and facts.growth is not None:
-        return _plan_return(app_id, wish, facts, facts.growth)
+def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> RescalePlan:
+    """Return the next step of a rescale, with the reasons that block it."""
+    if request.way is RescaleDirection.BACK and facts.growth is not None:
+        return _plan_undo(app_id, request, facts, facts.growth)
     before, count = next((each.before, each.count) for each in facts.topics.values())
-    growth = facts.growth
-    is_moving = growth is not None and growth.stage is not Stage.SETTLING
-    # Rows do not move yet in the first of two runs. Workers come back, and end what is open.
-    open_ends = [*obstacles(app_id, replace(facts.state, members=()))]
+    rescale = facts.growth
+    is_moving = rescale is not None and rescale.stage is not RescaleStage.SETTLING
+    # Rows do not move yet in the first of two runs. Workers restart, and resolve open transactions.
+    move_blockers = [*find_state_change_blockers(app_id, replace(facts.state, members=()))]
     if not is_moving:
-        open_ends += [*_held(facts), *_unsettled(wish, facts)]
-    is_flowing = growth is None and wish.producers is Producers.GO_ON
-    is_waiting = is_flowing or (facts.has_more and bool(open_ends))
+        move_blockers += [
+            *_find_unclean_stop_blockers(facts),
+            *_find_settling_blockers(request, facts),
+        ]
+    is_flowing = rescale is None and request.producers is ProducerState.RUNNING
+    is_waiting = is_flowing or (facts.has_more and bool(move_blockers))
     forms = {
         each.table: each.placing.forms[0]
         for each in facts.tables
         if each.placing is not None and each.placing.forms
     }
     rows = sum(each.placing.rows for each in facts.tables if each.placing is not None)
-    refusals = [*obstacles(app_id, PresentState({}, {}, facts.state.members))]
+    blockers = [*find_state_change_blockers(app_id, StoppedAppState({}, {}, facts.state.members))]
     if not is_moving:
-        refusals += [*_never_begun(facts), *_of_tables(wish, facts, is_flowing=is_flowing)]
+        blockers += [
+            *_find_missing_offset_blockers(facts),
+            *_find_table_blockers(request, facts, is_flowing=is_flowing),
+        ]
     if facts.taken:
-        refusals.append(
+        blockers.append(
             f"the application already reads {', '.join(facts.taken)} with {count} partitions, so "
             "two separate sets of tasks would be merged. Choose another partition count"
         )
     if not is_waiting:
-        refusals += open_ends
-    if facts.misplaced:  # this is also why rows and unread records seem to lie elsewhere
-        refusals = [
+        blockers += move_blockers
+    if facts.misplaced:  # this is also why rows and unread records seem to be misplaced
+        blockers = [
             (
                 f"the record with key {facts.misplaced} is not in the partition that murmur2 "
                 "selects, so a rescale would separate keys from their state. A producer either "
                 "chooses partitions itself or uses another partitioner, as clients based on "
                 "librdkafka (Python, Go, C#, Node) do by default (crc32). A rescale is not "
-                f"possible. Instead, {ANEW}"
+                f"possible. Instead, {REPARTITION_ADVICE}"
             )
         ]
     return RescalePlan(
         app_id,
-        Stage.SETTLING if is_waiting else Stage.DONE,
+        RescaleStage.SETTLING if is_waiting else RescaleStage.DONE,
         before,
         count,
         facts.topics,
         [each.table for each in facts.tables],
-        refusals,
+        blockers,
         rows - rows * before // count,
-        0.0 if is_waiting else round(facts.took_s * _TIMES_READ, 1),
-        forms if growth is None or not is_moving else growth.forms,
+        0.0 if is_waiting else round(facts.took_s * _MOVE_TO_READ_RATIO, 1),
+        forms if rescale is None or not is_moving else rescale.forms,
     )
 
 
-_TIMES_READ = 4
-"""Moving rows takes about so many times as long as reading them."""
+_MOVE_TO_READ_RATIO = 4
+"""Moving rows takes about this many times as long as reading them."""
 
 
-def _never_begun(facts: RescaleFacts) -> Iterator[str]:
-    """Yield a reason if no worker ever had a partition."""
-    for partition, at in _last_owners(facts):
+def _find_missing_offset_blockers(facts: RescaleFacts) -> Iterator[str]:
+    """Yield a reason that blocks the rescale if a partition has no committed offset."""
+    for partition, at in _iter_committed_offsets(facts):
         if at is None or at.offset is None:
             yield (
                 f"{partition.topic}[{partition.number}] has no committed offset: start the "
@@ -257,18 +277,18 @@ def _never_begun(facts: RescaleFacts) -> Iterator[str]:
             return
 
 
-def _held(facts: RescaleFacts) -> Iterator[str]:
-    """Yield a reason if a worker did not hand its partitions over."""
+def _find_unclean_stop_blockers(facts: RescaleFacts) -> Iterator[str]:
+    """Yield a reason that blocks the rescale if a worker did not release its partitions."""
     held: list[str] = []
-    for partition, at in _last_owners(facts):
+    for partition, at in _iter_committed_offsets(facts):
         if at is None or at.offset is None:
             continue
         try:
-            marker = parse(unguarded(at.metadata))
+            marker = parse_marker(strip_offset_guard(at.metadata))
         except DataAtRisk as error:
             yield str(error)
             return
-        if marker is None or marker.released is not Handover.RELEASED:
+        if marker is None or marker.released is not ReleaseState.RELEASED:
             held.append(f"{partition.topic}[{partition.number}]")
     if held:
         yield (
@@ -277,21 +297,25 @@ def _held(facts: RescaleFacts) -> Iterator[str]:
         )
 
 
-def _last_owners(facts: RescaleFacts) -> Iterator[tuple[Partition, Committed | None]]:
-    """Yield what is committed of the partitions that the application reads so far."""
+def _iter_committed_offsets(
+    facts: RescaleFacts,
+) -> Iterator[tuple[Partition, OffsetAndMetadata | None]]:
+    """Yield each partition the application read before the rescale, with its committed offset."""
     for name in sorted(facts.inputs | facts.between):
         for number in range(facts.topics[name].before):
             partition = Partition(name, number)
             yield partition, facts.state.committed.get(partition)
 
 
-def _of_tables(wish: RescaleWish, facts: RescaleFacts, *, is_flowing: bool) -> Iterator[str]:
+def _find_table_blockers(
+    request: RescaleRequest, facts: RescaleFacts, *, is_flowing: bool
+) -> Iterator[str]:
     for table in facts.tables:
-        name, placing = table.table, table.placing
+        name, placement = table.table, table.placing
         if table.cannot:
             yield f"{name} {table.cannot}"
-        elif placing is not None and not placing.forms:
-            number, key = next(iter(placing.elsewhere.values()))
+        elif placement is not None and not placement.forms:
+            number, key = next(iter(placement.counterexamples.values()))
             yield (
                 f"{name} has an entry in partition {number} whose key "
                 f"({key.decode(errors='backslashreplace')}) maps to another partition, so its keys "
@@ -299,7 +323,7 @@ def _of_tables(wish: RescaleWish, facts: RescaleFacts, *, is_flowing: bool) -> I
                 "function that returns the record key for a table key, or rename the table so that "
                 "it starts empty"
             )
-        elif placing is not None and not placing.is_certain and name not in wish.record_keys:
+        elif placement is not None and not placement.is_certain and name not in request.record_keys:
             yield (
                 f"{name} has too few entries to verify that its keys are the record keys and that "
                 "producers partition with murmur2 (librdkafka: partitioner=murmur2_random). If "
@@ -307,10 +331,10 @@ def _of_tables(wish: RescaleWish, facts: RescaleFacts, *, is_flowing: bool) -> I
                 f"--record-key {name}=module:function"
             )
     if is_flowing:
-        yield from _needs_stop(facts)
+        yield from _find_producer_blockers(facts)
 
 
-def _needs_stop(facts: RescaleFacts) -> Iterator[str]:
+def _find_producer_blockers(facts: RescaleFacts) -> Iterator[str]:
     reasons = [f"{each.table} {each.needs_stop}" for each in facts.tables if each.needs_stop]
     if reasons:
         yield (
@@ -319,12 +343,12 @@ def _needs_stop(facts: RescaleFacts) -> Iterator[str]:
         )
 
 
-def _unsettled(wish: RescaleWish, facts: RescaleFacts) -> Iterator[str]:
-    """Yield why rows cannot move yet."""
-    growth = facts.growth
-    if growth is not None:
-        left_s = growth.since_ms / 1000 + wish.settle_s - facts.now_ms / 1000
-        if left_s > 0 and wish.producers is Producers.GO_ON:
+def _find_settling_blockers(request: RescaleRequest, facts: RescaleFacts) -> Iterator[str]:
+    """Yield the reasons why rows cannot be moved yet."""
+    rescale = facts.growth
+    if rescale is not None:
+        left_s = rescale.since_ms / 1000 + request.settle_s - facts.now_ms / 1000
+        if left_s > 0 and request.producers is ProducerState.RUNNING:
             yield (
                 f"producers may use the old partition count for another {left_s:.0f} s: let the "
                 "workers run until then. If all producers were restarted after the partitions were "
@@ -345,54 +369,54 @@ def _unsettled(wish: RescaleWish, facts: RescaleFacts) -> Iterator[str]:
         )
 
 
-def _plan_return(
-    app_id: str, wish: RescaleWish, facts: RescaleFacts, growth: Growth
+def _plan_undo(
+    app_id: str, request: RescaleRequest, facts: RescaleFacts, rescale: RescaleState
 ) -> RescalePlan:
-    """Return how rows go back into the partitions that they left, and what speaks against it."""
-    before, count = next((each.before, each.count) for each in growth.topics.values())
-    refusals = [*obstacles(app_id, facts.state)]
+    """Plan moving the rows back to their original partitions, with the reasons that block it."""
+    before, count = next((each.before, each.count) for each in rescale.topics.values())
+    blockers = [*find_state_change_blockers(app_id, facts.state)]
     markers = [
-        parse(unguarded(at.metadata))
+        parse_marker(strip_offset_guard(at.metadata))
         for partition, at in facts.state.committed.items()
-        if partition.topic in growth.topics
+        if partition.topic in rescale.topics
     ]
     owners = {each.incarnation for each in markers if each is not None}
-    if not is_interrupted(facts.state.committed) and not owners <= {*growth.owners}:
-        refusals.append(
+    if not is_rescale_in_progress(facts.state.committed) and not owners <= {*rescale.owners}:
+        blockers.append(
             "a worker has started since the state was moved, and its work cannot be undone. "
             f"Continue with {count} partitions"
         )
-    if wish.producers is Producers.GO_ON:
-        refusals += _needs_stop(facts)
+    if request.producers is ProducerState.RUNNING:
+        blockers += _find_producer_blockers(facts)
     known = {each.topic for each in facts.tables} | facts.between
-    strange = sorted({each.topic for each in growth.copied} - known)
-    if strange:
-        refusals.append(
-            f"this version of the code has no table for {', '.join(strange)}, whose entries were "
-            "moved: run the command with the code that was used for the rescale"
+    unknown_topics = sorted({each.topic for each in rescale.copied} - known)
+    if unknown_topics:
+        blockers.append(
+            f"this version of the code has no table for {', '.join(unknown_topics)}, whose entries "
+            "were moved: run the command with the code that was used for the rescale"
         )
     return RescalePlan(
         app_id,
-        Stage.SETTLING,
+        RescaleStage.SETTLING,
         before,
         count,
-        growth.topics,
+        rescale.topics,
         [each.table for each in facts.tables],
-        refusals,
+        blockers,
         0,
         0.0,
         {},
-        Way.BACK,
+        RescaleDirection.BACK,
     )
 
 
-def refuse_rescale(plan: RescalePlan) -> None:
-    """Stop if there is a reason against the rescale."""
+def check_rescale_allowed(plan: RescalePlan) -> None:
+    """Raise `DataAtRisk` if anything blocks the rescale."""
     if plan.refusals:
         wanted = f"be rescaled to {plan.count} partitions"
-        if plan.way is Way.BACK:
+        if plan.way is RescaleDirection.BACK:
             wanted = f"return to a partition count of {plan.before}"
-        is_possible = not any(ANEW in each for each in plan.refusals)
+        is_possible = not any(REPARTITION_ADVICE in each for each in plan.refusals)
         retry = " Fix this, and run the command again." if is_possible else ""
         raise DataAtRisk(
             f"{plan.app_id} cannot {wanted}: {'; '.join(plan.refusals)}. Nothing was "
@@ -400,6 +424,6 @@ def refuse_rescale(plan: RescalePlan) -> None:
         )
 
 
-def is_interrupted(committed: Mapping[Partition, Committed]) -> bool:
-    """Return whether these offsets have the guard of a rescale that moves rows, or was killed."""
+def is_rescale_in_progress(committed: Mapping[Partition, OffsetAndMetadata]) -> bool:
+    """Return whether a running or interrupted rescale has locked these committed offsets."""
     return any(each.metadata.startswith(RESCALE_GUARD) for each in committed.values())

@@ -1,9 +1,9 @@
-"""Finds what a rescale could not keep its promises for, before anything grows.
+"""Detects, before any topic grows, the cases in which a rescale would give wrong results.
 
-While new partitions wait, workers go on with the old ones. Some tables then act without the records
-that wait. Records that wait for a partner in an outer join cannot move, as their timers are named
-after the offsets of their partition. And keys that their producer places in another way than
-`kafka.partitioner` would leave their state.
+During the settling time, workers process only the old partitions, so some tables would act without
+the records that wait in the new ones. Unmatched records of an outer join cannot be moved, because
+their timers are named after offsets of their partition. And if a producer partitions keys
+differently from `kafka.partitioner`, a rescale would separate those keys from their state.
 """
 
 from __future__ import annotations
@@ -12,38 +12,38 @@ from collections.abc import Iterator, Mapping
 from math import inf
 from typing import Any
 
-from onceflow.decisions.rescale import ANEW, Grown
+from onceflow.decisions.rescale import REPARTITION_ADVICE, RescaledTopic
 from onceflow.engine.runtime.runtime import Runtime
-from onceflow.engine.stores.expiry import Clock
-from onceflow.engine.stores.key_warnings import belongs_elsewhere
+from onceflow.engine.stores.expiry import TimeSource
+from onceflow.engine.stores.key_warnings import iter_misplaced_records
 from onceflow.engine.stores.stored_table import StoredTable
 from onceflow.engine.tables.join_table import JoinTable
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.records import Run
-from onceflow.operate.state.changelog_rows import TableRows, pieces
+from onceflow.kafka.records import RecordRun
+from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
 
 
-def passes_on_alone(runtime: Runtime, source: Any) -> bool:
-    """Return whether a table has the timers of records without a partner, of an outer join."""
-    joins = [each for each in runtime.state_registry.tables() if isinstance(each, JoinTable)]
-    return any(each.alone is source for each in joins)
+def is_outer_join_timers(runtime: Runtime, source: Any) -> bool:
+    """Return whether a table holds the timers of an outer join's unmatched records."""
+    joins = [each for each in runtime.state_registry.list_tables() if isinstance(each, JoinTable)]
+    return any(each.unmatched_timers is source for each in joins)
 
 
-def needs_stop(runtime: Runtime, source: Any, settle_s: float) -> str:
-    """Return why no record may wait while others are processed; empty if they may."""
-    if passes_on_alone(runtime, source):
+def explain_why_producers_must_stop(runtime: Runtime, source: Any, settle_s: float) -> str:
+    """Return why a table requires stopped producers during a rescale, or "" if it does not."""
+    if is_outer_join_timers(runtime, source):
         return "would still hold unmatched records of an outer join when the state is moved"
     if not isinstance(source, StoredTable):
         expires_ms = source.spec.expires_ms
         expires_s = 0 if expires_ms is None else expires_ms / 1000
-    elif source.followed:
+    elif source.materialized_topics:
         return (
             "is materialized from a topic, and would lack the updates that wait in the new "
             "partitions"
         )
-    elif source.kind.clock is Clock.WALL:
+    elif source.kind.time_source is TimeSource.WALL:
         return (
             "has wall-clock timers, which could fire while the records that cancel them wait in "
             "the new partitions"
@@ -57,8 +57,10 @@ def needs_stop(runtime: Runtime, source: Any, settle_s: float) -> str:
     )
 
 
-def cannot_move(runtime: Runtime, source: Any, rows: TableRows, before: int) -> str:
-    """Return why the rows of a table cannot move; empty if they can. Blocks."""
+def explain_immovable_table(
+    runtime: Runtime, source: Any, rows: ChangelogRowAccessor, old_count: int
+) -> str:
+    """Return the reason why a table's rows cannot be moved, or "" if they can. Blocks."""
     joined = {
         table.name
         for join in runtime.state_registry.table_joins
@@ -67,68 +69,75 @@ def cannot_move(runtime: Runtime, source: Any, rows: TableRows, before: int) -> 
     if source.name in joined:
         return (
             "is part of a table-table or foreign-key join, whose state cannot be moved. Instead, "
-            f"{ANEW}"
+            f"{REPARTITION_ADVICE}"
         )
-    if passes_on_alone(runtime, source) and _has_rows(runtime.clients.config, rows, before):
+    if is_outer_join_timers(runtime, source) and _has_live_rows(
+        runtime.clients.config, rows, old_count
+    ):
         return (
             "holds unmatched records of an outer join, which cannot be moved: stop the producers, "
             "let the workers run until within= and grace= have passed for all of these records, "
-            f"and pass --producers-stopped. Alternatively, {ANEW}"
+            f"and pass --producers-stopped. Alternatively, {REPARTITION_ADVICE}"
         )
     return ""
 
 
-def _has_rows(config: ClientConfig, rows: TableRows, before: int) -> bool:
+def _has_live_rows(config: ClientConfig, rows: ChangelogRowAccessor, old_count: int) -> bool:
     live: set[tuple[int, bytes]] = set()
-    for number in range(before):
-        for piece in pieces(config, Partition(rows.topic, number)):
-            for key, value in rows.latest(piece.runs)[1].items():
+    for number in range(old_count):
+        for chunk in read_log_chunks(config, Partition(rows.topic, number)):
+            for key, value in rows.collect_latest_values(chunk.runs)[1].items():
                 (live.discard if value is None else live.add)((number, key))
     return bool(live)
 
 
-def misplaced_key(
+def find_misplaced_record(
     config: ClientConfig,
-    topics: Mapping[str, Grown],
+    topics: Mapping[str, RescaledTopic],
     starts: Mapping[Partition, int],
     present: Mapping[str, int],
 ) -> str:
-    """Return a record that lies where neither its key nor fewer partitions put it; "" if none.
+    """Describe a record that is in the wrong partition for its key. Blocks.
 
-    Blocks. ``starts`` says from where on to look, ``present`` how many partitions topics have:
-    others may have added some.
+    A partition is wrong if the key does not hash to it with the current or any earlier partition
+    count. Return "" if there is no such record.
+
+    ``starts`` has the offsets from which to read. ``present`` has the current partition counts,
+    because partitions may have been added externally.
     """
     for partition, start in starts.items():
         at = topics[partition.topic]
-        for run in _runs(config, partition, start):
-            for index, chosen in belongs_elsewhere(run, at.before):
+        for run in _read_runs(config, partition, start):
+            for index, chosen in iter_misplaced_records(run, at.before):
                 if chosen % at.first != run.number % at.first and (
                     partition_for(run.keys[index], present[run.topic]) != run.number
                 ):
-                    return _shown(run, index)
+                    return _describe_record(run, index)
     return ""
 
 
-def unread_stray(
+def find_misrouted_record(
     config: ClientConfig, starts: Mapping[Partition, int], count: int, before_ms: float = inf
 ) -> str:
-    """Return an unread record that lies where its key will not belong; "" if there is none.
+    """Describe an unread record whose key would move to another partition. Blocks.
 
-    Blocks. ``starts`` has the first unread offset of each partition. Those that were sent at
-    ``before_ms`` or later do not count.
+    ``count`` is the new partition count. Return "" if there is no such record.
+
+    ``starts`` has the first unread offset of each partition. Records with a timestamp of
+    ``before_ms`` or later are ignored.
     """
     for partition, start in starts.items():
-        for run in _runs(config, partition, start):
-            for index, _ in belongs_elsewhere(run, count):
+        for run in _read_runs(config, partition, start):
+            for index, _ in iter_misplaced_records(run, count):
                 if run.kafka_timestamps[index] < before_ms:
-                    return _shown(run, index)
+                    return _describe_record(run, index)
     return ""
 
 
-def _runs(config: ClientConfig, partition: Partition, start: int) -> Iterator[Run]:
-    return (run for piece in pieces(config, partition, start) for run in piece.runs)
+def _read_runs(config: ClientConfig, partition: Partition, start: int) -> Iterator[RecordRun]:
+    return (run for chunk in read_log_chunks(config, partition, start) for run in chunk.runs)
 
 
-def _shown(run: Run, index: int) -> str:
+def _describe_record(run: RecordRun, index: int) -> str:
     key = (run.keys[index] or b"").decode(errors="backslashreplace")
     return f"{key} at {run.topic}[{run.number}] offset {run.offsets[index]}"

@@ -1,16 +1,17 @@
-"""Finds the record to which a row of a table belongs, and moves rows between changelog partitions.
+"""Derives the record key of each table row, and moves rows between changelog partitions.
 
-A row is in the partition of the record that wrote it. The changelog has the table's key, which is
-usually the record's, as JSON or as the bytes that the record has. Which of the two it is, and
-whether the table has the records' keys at all, shows in where the rows lie (`Placing`).
+A row is in the partition of the record that wrote it. The changelog has the table key, which is
+usually the record key, either as JSON or as the record's raw bytes. The current placement of the
+rows shows which of the two applies, and whether the table uses record keys at all
+(`KeyPlacementCheck`).
 
-Rows are copied first, piece by piece and in the order of the changelog, and then deleted in their
-old partition. A deletion in between could let Kafka compact away what is still to be copied. Memory
-is bounded by the size of a piece, and by what is remembered for the deletion.
+Rows are first copied, chunk by chunk in changelog order, and only then deleted from their old
+partition. A deletion in between could let Kafka compact away rows that are not yet copied. Memory
+is limited by the chunk size and by the cache of keys to delete.
 
-A partition whose copy was interrupted is copied anew, into empty ones. Kafka forgets deletions some
-time later (``delete.retention.ms``), so that the rest of the changelog may lack that of a row which
-is copied already.
+If the copy of a partition was interrupted, the new partitions are emptied and the copy restarts.
+Kafka drops tombstones after ``delete.retention.ms``, so the rest of the changelog may lack the
+tombstone of a row that was already copied.
 """
 
 from __future__ import annotations
@@ -20,213 +21,257 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from onceflow.decisions.rescale import Copied, Placing, new_partitions
+from onceflow.decisions.rescale import CopyProgress, KeyPlacementCheck, split_target_partitions
 from onceflow.engine.tables.row_layouts import (
-    AggregateShape,
-    Shape,
-    WaitingShape,
-    plain,
+    AggregateRowDecoder,
+    JoinBufferDecoder,
+    RowDecoder,
+    decode_for_display,
 )
 from onceflow.errors import ConfigError
 from onceflow.kafka.changelog_reader import LOG_START
+from onceflow.kafka.command_writer import OutgoingPartitionBatch
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.kafka.partitioner import partitions_for
-from onceflow.kafka.producer import OutgoingRows
 from onceflow.limits import RESCALE_MEMORY_BYTES
-from onceflow.operate.rescale.planning import SAME
-from onceflow.operate.state.changelog_rows import Form, Keys, Rows, TableRows
-from onceflow.state.keys import record_key
+from onceflow.operate.rescale.planning import SAME_AS_RECORD_KEY
+from onceflow.operate.state.changelog_rows import ChangedRows, ChangelogRowAccessor, KeyForm, Keys
+from onceflow.state.keys import to_record_key
 from onceflow.state.restore import KeyLayout
-from onceflow.state.set_rows import BYTES_SHOWN, bare
+from onceflow.state.set_rows import BYTES_REPR_PREFIXES, unquote_raw_bytes
 
 _QUOTE = ord('"')
-_ENDS = itemgetter(0, -1)
+_FIRST_AND_LAST = itemgetter(0, -1)
 
 
-def _as_text(inner: Keys) -> Keys:
-    """Return the texts that the JSON of keys stands for; other JSON as it is."""
-    if min(map(len, inner), default=0) > 1 and {*map(_ENDS, inner)} == {(_QUOTE, _QUOTE)}:
+def _unquote_text_keys(inner: Keys) -> Keys:
+    """Unquote the keys that are JSON strings, and return other keys unchanged."""
+    if min(map(len, inner), default=0) > 1 and {*map(_FIRST_AND_LAST, inner)} == {(_QUOTE, _QUOTE)}:
         joined = b"".join(inner)
         if b"\\" not in joined:
-            return [each[1:-1] for each in inner]  # some times faster than one by one
-    return [*map(record_key, inner)]
+            return [each[1:-1] for each in inner]  # several times faster than one by one
+    return [*map(to_record_key, inner)]
 
 
-def _as_text_or_bytes(inner: Keys) -> Keys:
-    """Return the same where bytes are in JSON as Python shows them, as in windows and sets."""
+def _unquote_text_or_bytes_keys(inner: Keys) -> Keys:
+    """Like `_unquote_text_keys`, but also decode bytes keys stored as their ``repr``."""
     joined = b"".join(inner)
-    if not any(begin in joined for begin in BYTES_SHOWN):
-        return _as_text(inner)
-    found = zip(map(bare, inner), inner, strict=True)
-    return [record_key(each) if key is each else key for key, each in found]
+    if not any(begin in joined for begin in BYTES_REPR_PREFIXES):
+        return _unquote_text_keys(inner)
+    found = zip(map(unquote_raw_bytes, inner), inner, strict=True)
+    return [to_record_key(each) if key is each else key for key, each in found]
 
 
-def _as_it_is(inner: Keys) -> Keys:
+def _keep_json_keys(inner: Keys) -> Keys:
     return inner
 
 
-FORMS: Final[Mapping[str, Form]] = {"text": _as_text, "json": _as_it_is}
-"""Those of tables without windows, which have keys of bytes as they are."""
+PLAIN_KEY_FORMS: Final[Mapping[str, KeyForm]] = {
+    "text": _unquote_text_keys,
+    "json": _keep_json_keys,
+}
+"""The ways to derive a record key from the key of a table without windows.
 
-_WINDOWED: Final[Mapping[str, Form]] = {"text": _as_text_or_bytes, "json": _as_it_is}
-_OF_TEXT: Final[Mapping[str, Form]] = {"only text": _as_text}
-"""In sets, text such as ``b'3'`` and the bytes ``3`` are the same row."""
+Such a table stores bytes keys unchanged.
+"""
+
+_WINDOWED_KEY_FORMS: Final[Mapping[str, KeyForm]] = {
+    "text": _unquote_text_or_bytes_keys,
+    "json": _keep_json_keys,
+}
+_TEXT_ONLY_KEY_FORMS: Final[Mapping[str, KeyForm]] = {"only text": _unquote_text_keys}
+"""A way to derive a record key from a set table's key, treating every key as text.
+
+A set table stores the string ``b'3'`` and the bytes ``3`` as the same row. This conversion never
+turns such a key back into bytes.
+"""
 
 
-def forms_of(
-    shape: Shape, form: str, find: Callable[[str], Any], *, has_bytes: bool
-) -> Mapping[str, Form]:
-    """Return the ways to get the key of a record from that of its row, by their names.
+def select_record_key_converters(
+    decoder: RowDecoder, form: str, import_function: Callable[[str], Any], *, has_bytes: bool
+) -> Mapping[str, KeyForm]:
+    """Return the candidate functions that derive record keys from table keys, by name.
 
     Args:
-        shape: of the table.
-        form: one of them; or ``module:function``, which gets the key of the table; or `SAME`.
-        find: imports what ``module:name`` names.
+        decoder: the table's row layout.
+        form: the name of one candidate; or a ``module:function`` that takes the table key; or
+            `SAME_AS_RECORD_KEY` for all built-in candidates.
+        import_function: imports the object that ``module:name`` refers to.
         has_bytes: whether the application reads keys as bytes.
     """
-    if isinstance(shape, AggregateShape | WaitingShape):
-        known = {"json": _as_it_is}  # they have the bytes of the records' keys
-    elif shape.layout is KeyLayout.PLAIN:
-        known = FORMS
-    elif not shape.has_members:
-        known = _WINDOWED
+    if isinstance(decoder, AggregateRowDecoder | JoinBufferDecoder):
+        known = {"json": _keep_json_keys}  # these store the raw record keys
+    elif decoder.layout is KeyLayout.PLAIN:
+        known = PLAIN_KEY_FORMS
+    elif not decoder.has_members:
+        known = _WINDOWED_KEY_FORMS
     else:  # the first form that fits is taken
-        known = {**_WINDOWED, **_OF_TEXT} if has_bytes else {**_OF_TEXT, **_WINDOWED}
-    if form == SAME:
+        known = (
+            {**_WINDOWED_KEY_FORMS, **_TEXT_ONLY_KEY_FORMS}
+            if has_bytes
+            else {**_TEXT_ONLY_KEY_FORMS, **_WINDOWED_KEY_FORMS}
+        )
+    if form == SAME_AS_RECORD_KEY:
         return known
     if form in known:
         return {form: known[form]}
-    function = find(form)
+    function = import_function(form)
     if not callable(function):
         raise ConfigError(
             f"{form} is not a function. Nothing was changed. Specify a function as module:name."
         )
-    has_shown = known is not FORMS
+    has_bytes_repr = known is not PLAIN_KEY_FORMS
 
-    def keys_of(inner: Keys) -> Keys:
-        seen = map(bare, inner) if has_shown else inner
-        keys = (function(plain(each, is_json=True)) for each in seen)
+    def derive_record_keys(inner: Keys) -> Keys:
+        seen = map(unquote_raw_bytes, inner) if has_bytes_repr else inner
+        keys = (function(decode_for_display(each, is_json=True)) for each in seen)
         return [key if isinstance(key, bytes) else str(key).encode() for key in keys]
 
-    return {form: keys_of}
+    return {form: derive_record_keys}
 
 
-def look_at_rows(config: ClientConfig, rows: TableRows, before: int) -> Placing:
-    """Compare the partitions of all rows with those that their keys choose. Blocks."""
-    placing = Placing([*rows.forms], before)
+def inspect_row_placement(
+    config: ClientConfig, rows: ChangelogRowAccessor, before: int
+) -> KeyPlacementCheck:
+    """Compare each row's partition with the one that its key hashes to. Blocks."""
+    placement = KeyPlacementCheck([*rows.forms], before)
     for number in range(before):
-        for piece in rows.pieces(config, number):
-            keys = [*rows.latest(piece.runs)[1]]
-            placing.rows += len(keys)
-            inner = rows.inner(keys)
-            for form in placing.forms:
+        for chunk in rows.read_partition_chunks(config, number):
+            keys = [*rows.collect_latest_values(chunk.runs)[1]]
+            placement.rows += len(keys)
+            inner = rows.extract_table_keys(keys)
+            for form in placement.forms:
                 chosen = rows.forms[form](inner)
-                placing.look(form, number, chosen, partitions_for(chosen, before))
-            if keys and not placing.forms:
-                return placing
-    return placing
+                placement.check_key_partitions(form, number, chosen, partitions_for(chosen, before))
+            if keys and not placement.forms:
+                return placement
+    return placement
 
 
-class Copies(NamedTuple):
-    """What one transaction writes into new partitions, and what is true after it."""
+class RowCopyBatch(NamedTuple):
+    """The rows that one transaction of a rescale copies to the new partitions.
 
-    written: list[OutgoingRows]
+    Fields:
+        written: the records for the new partitions.
+        left: the keys of the rows that leave the old partition.
+        copied: the progress of the copy after this transaction.
+    """
+
+    written: list[OutgoingPartitionBatch]
     left: Keys
-    copied: Copied
+    copied: CopyProgress
 
 
-class Remembered:
-    """Rows that left a partition, as many as memory is to hold. Others have to be read again."""
+class MovedKeyCache:
+    """Remembers the keys of copied rows, which must be deleted from their old partition.
 
-    def __init__(self, at: Copied | None) -> None:
+    Keys beyond the memory limit are not cached, and must be read from the changelog again.
+    """
+
+    def __init__(self, at: CopyProgress | None) -> None:
         self.rows: list[Keys] = []
         self.position = LOG_START
         self._left_bytes = 0 if at is not None else RESCALE_MEMORY_BYTES
 
-    def add(self, copies: Copies) -> None:
-        """Remember what was copied, unless it is too much."""
-        self._left_bytes -= sum(map(len, copies.left)) + len(copies.left) * _OBJECT_BYTES
+    def add(self, copies: RowCopyBatch) -> None:
+        """Cache the keys of a copied batch, unless the memory limit is reached."""
+        self._left_bytes -= sum(map(len, copies.left)) + len(copies.left) * _BYTES_OBJECT_OVERHEAD
         if self._left_bytes > 0:
             self.rows.append(copies.left)
             self.position = copies.copied.position
 
 
-_OBJECT_BYTES = 41
-"""What Python takes for bytes in a list, besides themselves."""
+_BYTES_OBJECT_OVERHEAD = 41
+"""Python's memory overhead for one ``bytes`` object in a list."""
 
 
 @dataclass(frozen=True, slots=True)
-class Mover:
+class RowPartitionMover:
     """Moves the rows of a table from its old partitions into new ones."""
 
     config: ClientConfig
-    rows: TableRows
+    rows: ChangelogRowAccessor
     form: str
     before: int
     count: int
 
-    def copies(self, number: int, at: Copied | None) -> Iterator[Copies]:
-        """Yield what is to be written into the new partitions, and how far they are then.
+    def iter_copy_batches(self, number: int, at: CopyProgress | None) -> Iterator[RowCopyBatch]:
+        """Yield the batches that copy a partition's rows to the new partitions.
 
-        ``at`` is how far an interrupted run came; None if there was none.
+        ``at`` is the progress of an interrupted run, or None if there was none.
         """
         if at is not None:
             begun = at._replace(position=LOG_START)
-            for other in new_partitions(number, self.before, self.count):
-                for gone in self.rows.emptied(self.config, other):
-                    yield Copies([gone], [], begun)
-        for piece in self.rows.pieces(self.config, number):
-            notes, changed = self.rows.latest(piece.runs)
-            parts = self._parted(number, changed)
-            left = [row for rows, _ in parts.values() for row in rows]
+            for other in split_target_partitions(number, self.before, self.count):
+                for tombstones in self.rows.iter_clearing_tombstones(self.config, other):
+                    yield RowCopyBatch([tombstones], [], begun)
+        for chunk in self.rows.read_partition_chunks(self.config, number):
+            metadata, changed = self.rows.collect_latest_values(chunk.runs)
+            parts = self._group_by_new_partition(number, changed)
+            moved_keys = [row for rows, _ in parts.values() for row in rows]
             written = [
-                self.rows.records(other, [*notes, *rows], [*notes.values(), *values])
+                self.rows.build_records(other, [*metadata, *rows], [*metadata.values(), *values])
                 for other, (rows, values) in parts.items()
-                if notes or rows
+                if metadata or rows
             ]
-            yield Copies(written, left, Copied(piece.position, piece.end))
+            yield RowCopyBatch(written, moved_keys, CopyProgress(chunk.position, chunk.end))
 
-    def deletions(self, number: int, end: int, known: Remembered) -> Iterator[OutgoingRows]:
-        """Yield what deletes the rows that left a partition, which was copied up to ``end``."""
-        for left in filter(None, known.rows):
-            yield self.rows.records(number, left, [None] * len(left))
+    def iter_tombstones(
+        self, number: int, end: int, known: MovedKeyCache
+    ) -> Iterator[OutgoingPartitionBatch]:
+        """Yield tombstones that delete the copied rows from their old partition.
+
+        ``end`` is the changelog offset up to which the partition was copied.
+        """
+        for moved_keys in filter(None, known.rows):
+            yield self.rows.build_records(number, moved_keys, [None] * len(moved_keys))
         if known.position < end:
-            yield from self._departed(number, known.position, end)
+            yield from self._scan_for_tombstones(number, known.position, end)
 
-    def _departed(
+    def _scan_for_tombstones(
         self, number: int, start: int = LOG_START, end: int | None = None
-    ) -> Iterator[OutgoingRows]:
-        """Yield what deletes the rows of a partition that belong into new ones."""
-        for piece in self.rows.pieces(self.config, number, start, end):
-            _, changed = self.rows.latest(piece.runs)
-            left = [row for rows, _ in self._parted(number, changed).values() for row in rows]
-            if left:
-                yield self.rows.records(number, left, [None] * len(left))
+    ) -> Iterator[OutgoingPartitionBatch]:
+        """Read a partition, and yield tombstones for the rows that belong in new partitions."""
+        for chunk in self.rows.read_partition_chunks(self.config, number, start, end):
+            _, changed = self.rows.collect_latest_values(chunk.runs)
+            moved_keys = [
+                row
+                for rows, _ in self._group_by_new_partition(number, changed).values()
+                for row in rows
+            ]
+            if moved_keys:
+                yield self.rows.build_records(number, moved_keys, [None] * len(moved_keys))
 
-    def back(self, number: int, *, was_interrupted: bool) -> Iterator[OutgoingRows]:
-        """Yield what writes the rows that left a partition into it again. Blocks."""
+    def iter_undo_writes(
+        self, number: int, *, was_interrupted: bool
+    ) -> Iterator[OutgoingPartitionBatch]:
+        """Yield the records that write the moved rows back to their original partition. Blocks."""
         if was_interrupted:
-            yield from self._departed(number)
-        for other in new_partitions(number, self.before, self.count):
-            for piece in self.rows.pieces(self.config, other):
-                _, changed = self.rows.latest(piece.runs)  # the old one still has its own notes
+            yield from self._scan_for_tombstones(number)
+        for other in split_target_partitions(number, self.before, self.count):
+            for chunk in self.rows.read_partition_chunks(self.config, other):
+                _, changed = self.rows.collect_latest_values(
+                    chunk.runs
+                )  # the old partition still has its metadata
                 if changed:
-                    yield self.rows.records(number, [*changed], [*changed.values()])
+                    yield self.rows.build_records(number, [*changed], [*changed.values()])
 
-    def _parted(self, number: int, changed: Rows) -> Mapping[int, Part]:
-        """Return the rows that leave a partition, by their new ones."""
+    def _group_by_new_partition(
+        self, number: int, changed: ChangedRows
+    ) -> Mapping[int, KeysAndValues]:
+        """Return the rows that leave a partition, grouped by their new partition."""
         keys = [*changed]
-        records = self.rows.forms[self.form](self.rows.inner(keys))
-        others = new_partitions(number, self.before, self.count)
-        parts: dict[int, Part] = {each: ([], []) for each in (number, *others)}
+        records = self.rows.forms[self.form](self.rows.extract_table_keys(keys))
+        others = split_target_partitions(number, self.before, self.count)
+        parts: dict[int, KeysAndValues] = {each: ([], []) for each in (number, *others)}
         chosen = partitions_for(records, self.count)
-        for row, value, place in zip(keys, changed.values(), chosen, strict=True):
-            rows, values = parts[place]
+        for row, value, target in zip(keys, changed.values(), chosen, strict=True):
+            rows, values = parts[target]
             rows.append(row)
             values.append(value)
         del parts[number]
         return parts
 
 
-Part = tuple[list[bytes], list[bytes | None]]
-"""Rows and their values."""
+KeysAndValues = tuple[list[bytes], list[bytes | None]]
+"""Parallel lists of row keys and row values."""

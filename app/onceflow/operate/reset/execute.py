@@ -1,24 +1,20 @@
-"""Collects the facts from which a reset is planned, and carries out the plan.
+"""Collects the facts from which a reset is planned, and executes the plan.
 
-Collecting changes nothing. The order of the steps of the plan lets it be killed at any moment:
+Collecting changes nothing. The steps are ordered so that the command can be killed at any time:
 
-1. Fence incarnations that did not release their partitions. If such a process was only suspended,
-it can write nothing more when it wakes up.
-
+1. Fence the incarnations that did not release their partitions, so that a process that was only
+   suspended cannot write when it wakes up.
 2. Set the guard: give the committed offsets metadata that no worker accepts. Kafka allows this only
-while the group has no members. From now on, workers that start exit with code 4. The positions that
-the application keeps itself get the guard too, because Kafka deletes offsets after a week.
-
+   while the group has no members. From now on, starting workers exit with code 4. The offset backup
+   gets the guard too, because Kafka deletes offsets after a week.
 3. Write a tombstone to the changelogs for each row, and a discard for each member of a set.
+4. Write the new offset backup, and delete its metadata records about topics. Remove this machine's
+   local stores and the pinned topic ids (``topics.json``).
+5. Replace the guard with the new offsets, in one request.
 
-4. Write the new positions that the application keeps itself, and take back its notes about topics.
-Remove the local stores of this machine, and the pinned topic ids (``topics.json``).
-
-5. Replace the guard by the new offsets, in one request.
-
-Repeating all steps has the same result, so an interrupted reset simply runs again. The guard names
-the run that set it. If a run was suspended meanwhile, it finds the guard of another run, or none if
-the application works again. Then it changes nothing more.
+All steps are idempotent, so an interrupted reset is simply run again. The guard identifies the run
+that set it. A run that was suspended finds the guard of another run, or none if the application is
+running again, and then makes no further changes.
 """
 
 from __future__ import annotations
@@ -31,196 +27,225 @@ from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
-from onceflow.decisions.commit.marker import KeptPosition
-from onceflow.decisions.replay_checkpoints import reset_note
-from onceflow.engine.clients.context import moments_topic, positions_topic, wall_ms
+from onceflow.decisions.commit.marker import OffsetBackupRecord
+from onceflow.decisions.replay_checkpoints import encode_reset_checkpoint
+from onceflow.engine.clients.context import (
+    offset_backup_topic_name,
+    replay_checkpoint_topic,
+    wall_ms,
+)
 from onceflow.engine.clients.kafka_clients import transactional_id, transactional_ids
-from onceflow.engine.clients.offset_backup import no_note_of_topic, record_of
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.topology_description import topology_of
+from onceflow.engine.clients.offset_backup import encode_backup_record, encode_topic_tombstone
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.stores.topic_id_check import FILE_NAME
-from onceflow.engine.tables.row_layouts import shape_of
+from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin, describe_group
+from onceflow.kafka.admin import KafkaAdmin, describe_group
+from onceflow.kafka.command_writer import CommandTxnWriter, OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.offsets import CommittedOffsets, Stability, commit_from_outside
-from onceflow.kafka.producer import Outgoing, ToolWriter, fence
+from onceflow.kafka.offsets import CommittedOffsetReader, OffsetStability, commit_as_non_member
+from onceflow.kafka.producer import fence_transactional_id
 from onceflow.limits import ADMIN_S_MAX, FENCE_S_MAX, OFFSETS_S_MAX, TOMBSTONES_MAX
-from onceflow.operate.lag import asking, kept_positions, read_decided
-from onceflow.operate.progress import Tell, progress
+from onceflow.operate.lag import fetch_committed_offsets, load_offset_backup, open_admin_clients
+from onceflow.operate.progress import PrintLine, create_progress_reporter
 from onceflow.operate.reset.planning import (
-    EMPTYING,
-    GUARD,
-    Bounds,
-    Changelog,
-    PresentState,
+    EMPTYING_SUFFIX,
+    RESET_GUARD,
+    ChangelogInfo,
+    OffsetBounds,
     ResetPlan,
-    ResetWish,
+    ResetRequest,
     StartAt,
-    Tables,
+    StoppedAppState,
+    TableResetMode,
 )
-from onceflow.operate.state.changelog_rows import TableRows
+from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 from onceflow.state.directory import MARKER_NAME, StoreDirectory
 
 
-async def look(app: Any, wish: ResetWish, in_doubt: Sequence[str]) -> PresentState:
-    runtime = runtime_of(app)
+async def collect_app_state(
+    app: Any, request: ResetRequest, in_doubt: Sequence[str]
+) -> StoppedAppState:
+    runtime = get_runtime(app)
     config = runtime.clients.config
-    async with asking(config) as (admin, offsets):
-        await app.tables.add_former_timers(admin)
-        every = await admin.partitions()
-        kept = await kept_positions(config, admin, app.conf.id, every)
-        found, is_pending = await read_decided(
-            offsets, app.conf.id, every, OFFSETS_S_MAX, ADMIN_S_MAX
+    async with open_admin_clients(config) as (admin, offsets):
+        await app.tables.add_former_outer_join_timers(admin)
+        all_partitions = await admin.list_partitions()
+        backup = await load_offset_backup(config, admin, app.conf.id, all_partitions)
+        found, is_pending = await fetch_committed_offsets(
+            offsets, app.conf.id, all_partitions, OFFSETS_S_MAX, ADMIN_S_MAX
         )
-        topics = _topics_read(app) | {each.topic for each in kept.positions}
+        topics = _list_input_topics(app) | {each.topic for each in backup.positions}
         committed = {
             partition: at
             for partition, at in found.items()
             if at.offset is not None or partition.topic in topics
         }
-        existing = [each for each in committed if each in every]
+        existing = [each for each in committed if each in all_partitions]
         changelogs = {
-            each.name: each.changelog_topic_name for each in runtime.state_registry.sources()
+            each.name: each.changelog_topic_name
+            for each in runtime.state_registry.list_state_sources()
         }
-        own = sorted(each for each in every if each.topic in changelogs.values())
-        spans = {p: marks.high - marks.low for p, marks in (await admin.watermarks(own)).items()}
+        own = sorted(each for each in all_partitions if each.topic in changelogs.values())
+        spans = {
+            p: watermarks.high - watermarks.low
+            for p, watermarks in (await admin.fetch_watermarks(own)).items()
+        }
         partitions = {
             topic: [each for each in own if each.topic == topic] for topic in changelogs.values()
         }
-        return PresentState(
+        return StoppedAppState(
             committed,
-            await _bounds(admin, existing, wish),
+            await _fetch_offset_bounds(admin, existing, request),
             (await describe_group(admin, app.conf.id)).members,
-            await _with_open_transactions(admin, own),
+            await _find_open_transactions(admin, own),
             is_pending,
             in_doubt,
             [
-                Changelog(table, topic, partitions[topic], sum(spans[p] for p in partitions[topic]))
+                ChangelogInfo(
+                    table, topic, partitions[topic], sum(spans[p] for p in partitions[topic])
+                )
                 for table, topic in sorted(changelogs.items())
             ],
-            store_directories(app),
-            kept.positions,
-            kept.topic_ids,
-            runtime.state_registry.followed,
+            find_store_directories(app),
+            backup.positions,
+            backup.topic_ids,
+            runtime.state_registry.materialized_topics,
             frozenset(runtime.context.repartition_topics),
             frozenset(
                 str(topic)
                 for join in runtime.state_registry.table_joins
-                if join.left.followed or join.right.followed
+                if join.left.materialized_topics or join.right.materialized_topics
                 for topic in join.topics
             ),
-            topology_of(runtime),
-            kept.made_again,
-            kept.known_topics,
-            Partition(moments_topic(app.conf.id), 0) in every,
+            describe_topology(runtime),
+            backup.made_again,
+            backup.known_topics,
+            Partition(replay_checkpoint_topic(app.conf.id), 0) in all_partitions,
         )
 
 
-def _topics_read(app: Any) -> frozenset[str]:
-    """Return the topics that agents read by name, even those without a committed offset."""
+def _list_input_topics(app: Any) -> frozenset[str]:
+    """Return the topics that agents subscribe to by name, with or without committed offsets."""
     channels = [agent.channel for agent in app.agents.values()]
     return frozenset(
         topic for channel in channels if hasattr(channel, "topics") for topic in channel.topics
     )
 
 
-async def _with_open_transactions(admin: Admin, partitions: list[Partition]) -> list[Partition]:
-    # In this order, an end that moves in between looks like an open transaction. In the other
+async def _find_open_transactions(
+    admin: KafkaAdmin, partitions: list[Partition]
+) -> list[Partition]:
+    # In this order, an append between the two requests looks like an open transaction. In the other
     # order, an open transaction could be missed.
     stable = await admin.last_stable_offsets(partitions)
-    ends = await admin.end_offsets(partitions)
+    ends = await admin.fetch_end_offsets(partitions)
     return [each for each in partitions if stable[each] < ends[each]]
 
 
-async def _bounds(
-    admin: Admin, partitions: Sequence[Partition], wish: ResetWish
-) -> Mapping[Partition, Bounds]:
-    marks = await admin.watermarks(partitions)
+async def _fetch_offset_bounds(
+    admin: KafkaAdmin, partitions: Sequence[Partition], request: ResetRequest
+) -> Mapping[Partition, OffsetBounds]:
+    watermarks = await admin.fetch_watermarks(partitions)
     at_time: dict[Partition, int | None] = {}
-    if wish.start_at is StartAt.TIME and wish.time_ms is not None:
-        at_time = await admin.offsets_for_times(dict.fromkeys(partitions, wish.time_ms))
-    return {p: Bounds(m.low, m.high, at_time.get(p)) for p, m in marks.items()}
+    if request.start_at is StartAt.TIME and request.time_ms is not None:
+        at_time = await admin.offsets_for_times(dict.fromkeys(partitions, request.time_ms))
+    return {p: OffsetBounds(m.low, m.high, at_time.get(p)) for p, m in watermarks.items()}
 
 
-def store_directories(app: Any) -> list[Path]:
-    """Return the directories on this machine with stores of the application, for all its workers.
+def find_store_directories(app: Any) -> list[Path]:
+    """Return the state store directories of all of the application's workers on this machine.
 
     A supervisor gives each of its workers the folder ``worker-<number>`` in the data directory.
     """
     own = Path(app.conf.appdir)
     datadir = Path(app.conf.datadir)
-    places = [own / "onceflow"]
+    candidates = [own / "onceflow"]
     if own.is_relative_to(datadir):
         inner = own.relative_to(datadir)
-        places += [each / inner / "onceflow" for each in sorted(datadir.glob("worker-*"))]
-    return [each for each in places if each.is_dir()]
+        candidates += [each / inner / "onceflow" for each in sorted(datadir.glob("worker-*"))]
+    return [each for each in candidates if each.is_dir()]
 
 
-WRITER = "reset"
-"""Part of the transactional id that all resets and rescales of an application share. So a later one
-fences an earlier one."""
+RESET_WRITER_NAME = "reset"
+"""The part of the transactional id that an application's resets and rescales share.
+
+Because they share the id, a later run fences an earlier one.
+"""
 
 
-def end_earlier_reset(app: Any) -> None:
-    """Abort the transaction of a reset that was killed, so that nobody waits for it. Blocks."""
-    fence(runtime_of(app).clients.config, transactional_id(app.conf.id, WRITER), FENCE_S_MAX)
+def fence_earlier_reset(app: Any) -> None:
+    """Abort the open transaction of a killed reset, so that it does not block readers. Blocks."""
+    fence_transactional_id(
+        get_runtime(app).clients.config,
+        transactional_id(app.conf.id, RESET_WRITER_NAME),
+        FENCE_S_MAX,
+    )
 
 
-def do_reset(app: Any, plan: ResetPlan, tell: Tell) -> dict[str, int]:
-    """Reset an application, and return how many rows each table had. Blocks.
+def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int]:
+    """Execute a reset plan, and return the number of deleted rows per table. Blocks.
 
     Raises:
-        OutcomeUnknown, Unreachable: Kafka did not answer. Run it again.
+        OutcomeUnknown, Unreachable: Kafka did not respond. Run the command again.
     """
-    config = runtime_of(app).clients.config
+    config = get_runtime(app).clients.config
     for incarnation in plan.to_fence:
         # The guard will replace the markers that name these incarnations, so fence them first.
-        tell(f"fencing worker instance {incarnation}, which did not release its partitions")
+        report(f"fencing worker instance {incarnation}, which did not release its partitions")
         for each in transactional_ids(plan.app_id, incarnation):
-            fence(config, each, FENCE_S_MAX)
-    tell("locking the committed offsets, so that no worker can start during the reset")
-    guard = Guard(config, plan, f"{GUARD} ({uuid4()})")
-    guard.put()
-    emptied = _empty_changelogs(app, plan, guard, tell)
-    guard.check()
+            fence_transactional_id(config, each, FENCE_S_MAX)
+    report("locking the committed offsets, so that no worker can start during the reset")
+    guard = OffsetGuard(config, plan, f"{RESET_GUARD} ({uuid4()})")
+    guard.install()
+    emptied = _empty_changelogs(app, plan, guard, report)
+    guard.check_still_held()
     for directory in plan.directories:
-        tell(f"removing the state stores in {directory}")
+        report(f"removing the state stores in {directory}")
         remove_stores(directory)
-    for directory in store_directories(app):
+    for directory in find_store_directories(app):
         (directory / FILE_NAME).unlink(missing_ok=True)
-    tell("committing the new offsets")
-    guard.check()
+    report("committing the new offsets")
+    guard.check_still_held()
     moved = {move.partition: (move.after, plan.stays[move.partition].marker) for move in plan.moves}
-    commit_from_outside(config, plan.app_id, moved)
+    commit_as_non_member(config, plan.app_id, moved)
     return emptied
 
 
 @dataclass(frozen=True, slots=True)
-class Guard:
-    """The guard of one run; it begins with ``text`` in every partition."""
+class OffsetGuard:
+    """Keeps workers from starting during one run of a reset or rescale.
+
+    The guard is offset metadata that no worker accepts. In every partition, that metadata begins
+    with ``text``.
+    """
 
     config: ClientConfig
     plan: ResetPlan
     text: str
 
-    def of(self, partition: Partition) -> str:
-        """Return the metadata that guards a partition."""
-        is_emptying = self.plan.tables is Tables.EMPTIED
-        return f"{self.text} {EMPTYING if is_emptying else self.plan.stays[partition].marker}"
+    def build_guard_metadata(self, partition: Partition) -> str:
+        """Return the offset metadata that marks a partition as guarded."""
+        is_emptying = self.plan.tables is TableResetMode.EMPTIED
+        return (
+            f"{self.text} {EMPTYING_SUFFIX if is_emptying else self.plan.stays[partition].marker}"
+        )
 
-    def put(self) -> None:
-        """Write the guard, which keeps workers from starting."""
+    def install(self) -> None:
+        """Commit offset metadata that no worker accepts, so that workers cannot start."""
         at = {m.partition: m.after if m.before is None else m.before for m in self.plan.moves}
-        guarded = {p: (offset, self.of(p)) for p, offset in at.items()}
-        commit_from_outside(self.config, self.plan.app_id, guarded)
+        guarded = {p: (offset, self.build_guard_metadata(p)) for p, offset in at.items()}
+        commit_as_non_member(self.config, self.plan.app_id, guarded)
 
-    def check(self) -> None:
-        """Stop if the guard of this run is gone."""
+    def check_still_held(self) -> None:
+        """Raise `DataAtRisk` if another run has replaced this run's lock on the offsets."""
         partitions = frozenset(move.partition for move in self.plan.moves)
-        with closing(CommittedOffsets(self.config)) as offsets:
-            found = offsets.read(self.plan.app_id, partitions, Stability.LATEST, ADMIN_S_MAX)
+        with closing(CommittedOffsetReader(self.config)) as offsets:
+            found = offsets.read_blocking(
+                self.plan.app_id, partitions, OffsetStability.LATEST, ADMIN_S_MAX
+            )
         if not all(each.metadata.startswith(self.text) for each in found.values()):
             raise DataAtRisk(
                 f"Another reset or rescale of {self.plan.app_id} started after this command, so "
@@ -230,75 +255,110 @@ class Guard:
             )
 
 
-def _empty_changelogs(app: Any, plan: ResetPlan, guard: Guard, tell: Tell) -> dict[str, int]:
-    runtime = runtime_of(app)
-    shapes = {each.name: shape_of(each) for each in runtime.state_registry.sources()}
+def _empty_changelogs(
+    app: Any, plan: ResetPlan, guard: OffsetGuard, report: PrintLine
+) -> dict[str, int]:
+    runtime = get_runtime(app)
+    decoders = {
+        each.name: create_row_decoder(each) for each in runtime.state_registry.list_state_sources()
+    }
     emptied: dict[str, int] = {}
-    with ToolWriter(runtime.clients.config, transactional_id(plan.app_id, WRITER)) as writer:
+    with CommandTxnWriter(
+        runtime.clients.config, transactional_id(plan.app_id, RESET_WRITER_NAME)
+    ) as writer:
         # Needed even without rows: it fences another reset that was suspended in the middle.
-        take_over(writer, guard)
-        writer.write(new_positions(plan, guard.of))
+        take_over_writer_id(writer, guard)
+        writer.write(build_offset_backup_records(plan, guard.build_guard_metadata))
         for table, topic, partitions, _ in plan.changelogs:
-            tell(f"emptying {table} ({topic})")
-            seen = progress(f"reading {topic}", tell)
-            rows = TableRows(table, topic, shapes[table], seen=seen)
+            report(f"emptying {table} ({topic})")
+            on_progress = create_progress_reporter(f"reading {topic}", report)
+            rows = ChangelogRowAccessor(table, topic, decoders[table], seen=on_progress)
             emptied[table] = sum(
-                _empty(guard, writer, rows, partition.number, tell) for partition in partitions
+                _empty_partition(guard, writer, rows, partition.number, report)
+                for partition in partitions
             )
         if not writer.holds_id:
-            take_over(writer, guard)
-        positions = new_positions(plan, lambda partition: plan.stays[partition].marker)
+            take_over_writer_id(writer, guard)
+        backup_records = build_offset_backup_records(
+            plan, lambda partition: plan.stays[partition].marker
+        )
         # Without topic ids, the application has no offset backup topic.
-        notes = plan.notes if plan.topic_ids else ()
-        writer.write([*positions, *(Outgoing(positions_topic(plan.app_id), 0, *n) for n in notes)])
+        metadata_records = plan.notes if plan.topic_ids else ()
+        writer.write(
+            [
+                *backup_records,
+                *(
+                    OutgoingRecord(offset_backup_topic_name(plan.app_id), 0, *n)
+                    for n in metadata_records
+                ),
+            ]
+        )
     return emptied
 
 
-def new_positions(plan: ResetPlan, metadata_of: Callable[[Partition], str]) -> Iterator[Outgoing]:
-    """Yield the records with the new positions, if the application has a topic for them.
+def build_offset_backup_records(
+    plan: ResetPlan, metadata_of: Callable[[Partition], str]
+) -> Iterator[OutgoingRecord]:
+    """Yield the records that store the new offsets in the offset backup, if there is one.
 
-    What is noted about topics goes: the next worker takes them as they are. The past ends here.
+    The metadata records about topics are deleted, so the next worker accepts the topics as they
+    are. A reset record ends the state history.
     """
     if plan.has_past:
-        yield Outgoing(moments_topic(plan.app_id), 0, None, reset_note(wall_ms()))
+        yield OutgoingRecord(
+            replay_checkpoint_topic(plan.app_id), 0, None, encode_reset_checkpoint(wall_ms())
+        )
     for name in sorted(plan.known_topics):
-        yield Outgoing(positions_topic(plan.app_id), 0, *no_note_of_topic(name))
+        yield OutgoingRecord(
+            offset_backup_topic_name(plan.app_id), 0, *encode_topic_tombstone(name)
+        )
     for partition, _, offset in plan.moves:
         if (topic_id := plan.topic_ids.get(partition.topic)) is not None:
             tables, metadata = plan.stays[partition].tables, metadata_of(partition)
-            kept = KeptPosition(topic_id, offset, metadata, is_last=True, tables=tables)
-            yield Outgoing(positions_topic(plan.app_id), 0, *record_of(partition, kept))
+            backup = OffsetBackupRecord(topic_id, offset, metadata, is_last=True, tables=tables)
+            yield OutgoingRecord(
+                offset_backup_topic_name(plan.app_id), 0, *encode_backup_record(partition, backup)
+            )
 
 
-def take_over(writer: ToolWriter, guard: Guard) -> None:
-    """Take over the shared transactional id, unless another reset has set its guard since."""
+def take_over_writer_id(writer: CommandTxnWriter, guard: OffsetGuard) -> None:
+    """Take over the transactional id that resets and rescales share.
+
+    Raise `DataAtRisk` if another reset has locked the offsets since this run did.
+    """
     # If another reset has set its guard, end here without fencing that reset.
-    guard.check()
+    guard.check_still_held()
     writer.take_over()
     # A reset that sets its guard after this check takes over the id later too, and fences this one.
-    guard.check()
+    guard.check_still_held()
 
 
-def _empty(guard: Guard, writer: ToolWriter, rows: TableRows, number: int, tell: Tell) -> int:
+def _empty_partition(
+    guard: OffsetGuard,
+    writer: CommandTxnWriter,
+    rows: ChangelogRowAccessor,
+    number: int,
+    report: PrintLine,
+) -> int:
     """Write a tombstone for each row of a changelog partition. Return the number of rows."""
     live: set[bytes] = set()
-    for piece in rows.pieces(guard.config, number):
-        for part in rows.latest(piece.runs):
+    for chunk in rows.read_partition_chunks(guard.config, number):
+        for part in rows.collect_latest_values(chunk.runs):
             live.difference_update(part)
             live.update(row for row, value in part.items() if value is not None)
-    deleted, seen = 0, progress(f"emptying {rows.topic}[{number}]", tell)
+    deleted, on_progress = 0, create_progress_reporter(f"emptying {rows.topic}[{number}]", report)
     left = iter(live)
     while batch := [*islice(left, TOMBSTONES_MAX)]:
         if not writer.holds_id:
-            take_over(writer, guard)
-        writer.write([rows.records(number, batch, [None] * len(batch))])
+            take_over_writer_id(writer, guard)
+        writer.write([rows.build_records(number, batch, [None] * len(batch))])
         deleted += len(batch)
-        seen(deleted, len(live) - deleted)
+        on_progress(deleted, len(live) - deleted)
     return len(live)
 
 
 def remove_stores(directory: Path) -> None:
-    """Remove the stores in a directory and ``topics.json`` beside them. Leave other files alone."""
+    """Remove the state stores and ``topics.json`` in a directory, but no other files."""
     for path in sorted(each.parent for each in directory.glob(f"*/{MARKER_NAME}")):
         StoreDirectory(path).remove()
     (directory / FILE_NAME).unlink(missing_ok=True)

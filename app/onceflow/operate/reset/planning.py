@@ -1,4 +1,4 @@
-"""Plans a reset: which offsets, tables and stores it changes, and what speaks against it.
+"""Plans a reset: the offsets, tables and stores that it changes, and the reasons that block it.
 
 A reset lets an application start over. It empties the tables and sets the committed offsets. Three
 things must change together, but are in different places: offsets, changelogs and local stores. So
@@ -23,24 +23,31 @@ from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
 
-from onceflow.decisions.commit.marker import NO_COMMIT_EPOCH, Handover, KeptPosition, Marker, parse
+from onceflow.decisions.commit.marker import (
+    NO_COMMIT_EPOCH,
+    CommitMarker,
+    OffsetBackupRecord,
+    ReleaseState,
+    parse_marker,
+)
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
-from onceflow.engine.runtime.topology_description import EdgeKind, Topology, reached
+from onceflow.engine.runtime.topology_description import EdgeKind, Topology, find_reachable_nodes
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import Incarnation, Partition
-from onceflow.kafka.admin import Member
-from onceflow.kafka.offsets import Committed
+from onceflow.kafka.admin import GroupMember
+from onceflow.kafka.offsets import OffsetAndMetadata
 
 
-class Again(NamedTuple):
-    """Topics and sinks that get results twice, as far as the agents' code shows it; names, sorted.
+class DuplicatedOutputs(NamedTuple):
+    """The topics and sinks that would receive the same results again after a reset. They are found
+    by analyzing the application's code.
 
     Fields:
         topics: topics to which agents and tables send results again.
         sinks: sinks that get rows again; rows with a key replace the existing ones.
-        read_twice: those of the topics that the application also reads, from a point before its
-            earlier results: it would process the earlier and the new ones.
-        sink_labels: what people call the sinks, in their order.
+        read_twice: the subset of ``topics`` that the application also reads from before its earlier
+            results, so that it would process both the earlier and the new ones.
+        sink_labels: the display names of ``sinks``, in the same order.
     """
 
     topics: tuple[str, ...] = ()
@@ -49,34 +56,38 @@ class Again(NamedTuple):
     sink_labels: tuple[str, ...] = ()
 
 
-GUARD = "unfinished onceflow reset: run it again with --execute"
-"""Start of the offset metadata while a reset is under way; the id of the run follows in brackets.
-Then follows what the next run has to know: `EMPTYING`, or the marker that stays. Workers refuse
-metadata that is not a marker, and show it in their error."""
+RESET_GUARD = "unfinished onceflow reset: run it again with --execute"
+"""The prefix of the offset metadata that keeps workers from starting during a reset.
+
+Workers reject metadata that is not a commit marker, and show it in their error message.
+
+The run's id follows the prefix, in parentheses. After the id comes `EMPTYING_SUFFIX`, or else the
+commit marker to preserve, which a repeated run needs.
+"""
 
 RESCALE_GUARD = "unfinished onceflow rescale: run it again with --execute"
-"""The same while rows move into new partitions."""
+"""Prefix of the offset metadata while a rescale moves rows; see `RESET_GUARD`."""
 
-EMPTYING = "emptying tables"
-"""End of the guard of a reset that does not keep the tables."""
+EMPTYING_SUFFIX = "emptying tables"
+"""The end of the offset metadata while a reset that empties the tables is unfinished."""
 
-_WAIT = (
+_OPEN_TRANSACTION_ADVICE = (
     "wait for the transaction to time out (30 s by default). If it stays open, it is a hanging "
     "transaction: run 'onceflow txn end-forgotten MODULE:APP'"
 )
 
 
 class StartAt(StrEnum):
-    """Offset at which the application starts to read its input."""
+    """The position from which the application reads its input after a reset."""
 
     EARLIEST = "earliest"
     LATEST = "latest"
     TIME = "time"
     KEPT = "kept"
-    """The last known position of the application."""
+    """Resume at the committed offsets, or at the offset backup if they have expired."""
 
 
-class Tables(StrEnum):
+class TableResetMode(StrEnum):
     """Whether the reset empties the tables."""
 
     EMPTIED = "emptied"
@@ -84,11 +95,11 @@ class Tables(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class ResetWish:
+class ResetRequest:
     """Options of a reset.
 
     Attributes:
-        start_at: start of every partition that the other options do not name.
+        start_at: the start position of partitions that ``offsets`` and ``at_end`` do not cover.
         at_end: topics to read from their end, because the application writes them itself.
     """
 
@@ -96,27 +107,31 @@ class ResetWish:
     time_ms: int | None = None
     offsets: Mapping[Partition, int] = field(default_factory=dict["Partition", int])
     at_end: frozenset[str] = frozenset()
-    tables: Tables = Tables.EMPTIED
+    tables: TableResetMode = TableResetMode.EMPTIED
 
 
-class Bounds(NamedTuple):
-    """Log start and end of a partition, and its first offset at the chosen time (None: none)."""
+class OffsetBounds(NamedTuple):
+    """A partition's start and end offsets, and its first offset at the requested time, if any."""
 
     low: int
     high: int
     at_time: int | None = None
 
 
-class Move(NamedTuple):
-    """Change of a partition's committed offset."""
+class OffsetChange(NamedTuple):
+    """A partition's committed offset before and after a reset."""
 
     partition: Partition
     before: int | None
     after: int
 
 
-class Changelog(NamedTuple):
-    """Changelog of a table. ``offsets`` is its length; a missing topic has no partitions."""
+class ChangelogInfo(NamedTuple):
+    """The name, partitions and size of a table's changelog topic.
+
+    ``offsets`` is the total length of the topic in offsets. ``partitions`` is empty if the topic
+    does not exist.
+    """
 
     table: str
     topic: str
@@ -125,35 +140,35 @@ class Changelog(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class PresentState:
-    """Present state of the application, from which the plan is made.
+class StoppedAppState:
+    """The current state of a stopped application, from which a reset is planned.
 
     Attributes:
         committed: offset and metadata of each partition that the group committed or reads.
-        bounds: log start and end of those that exist.
+        bounds: the start and end offsets of the partitions that still exist.
         open_on: partitions of the application's own topics with an open transaction.
         is_pending: whether an open transaction holds committed offsets.
         directories: directories with stores on this machine.
-        kept: positions that the application keeps itself.
-        topic_ids: topic ids for these positions; empty if the application has no topic for them.
-        followed: topics that tables follow.
-        between: topics between parts of the application, as far as they are known at its import.
-        of_followers: those of them that belong to joins of tables which follow topics.
+        kept: the offset backup.
+        topic_ids: the current topic ids; empty if the application has no offset backup topic.
+        followed: topics that are materialized into tables.
+        between: the internal repartition topics that are known when the application is imported.
+        of_followers: the internal topics of joins that involve a materialized table.
         made_again: partitions whose last position belongs to a topic that was deleted since.
-        known_topics: those of which workers have noted how they found them.
-        has_past: whether they have noted what ``onceflow replay`` needs.
+        known_topics: the topics for which workers have written a metadata record.
+        has_past: whether the topic of replay checkpoints exists.
     """
 
-    committed: Mapping[Partition, Committed]
-    bounds: Mapping[Partition, Bounds]
-    members: Sequence[Member] = ()
+    committed: Mapping[Partition, OffsetAndMetadata]
+    bounds: Mapping[Partition, OffsetBounds]
+    members: Sequence[GroupMember] = ()
     open_on: Sequence[Partition] = ()
     is_pending: bool = False
     in_doubt: Sequence[str] = ()
-    changelogs: Sequence[Changelog] = ()
+    changelogs: Sequence[ChangelogInfo] = ()
     directories: Sequence[Path] = ()
-    kept: Mapping[Partition, KeptPosition] = field(
-        default_factory=dict["Partition", "KeptPosition"]
+    kept: Mapping[Partition, OffsetBackupRecord] = field(
+        default_factory=dict["Partition", "OffsetBackupRecord"]
     )
     topic_ids: Mapping[str, str] = field(default_factory=dict[str, str])
     followed: frozenset[str] = frozenset()
@@ -165,12 +180,12 @@ class PresentState:
     has_past: bool = False
 
 
-class Stay(NamedTuple):
-    """What a reset keeps of a partition, apart from its tables.
+class PreservedOffsetMetadata(NamedTuple):
+    """The metadata that a partition's offset retains when a reset keeps the tables.
 
     Fields:
-        marker: metadata for its offset, with the clock of event time; empty if none is known.
-        tables: as in ``KeptPosition``.
+        marker: the commit marker for its offset, including the watermark; "" if none is known.
+        tables: the table names from the partition's ``OffsetBackupRecord``, if it has one.
     """
 
     marker: str = ""
@@ -185,85 +200,104 @@ class ResetPlan:
         moves: changes of committed offsets, sorted by partition.
         directories: directories on this machine whose stores are removed.
         to_fence: incarnations that did not release their partitions.
-        refusals: reasons against the reset, each with advice.
-        is_unfinished: whether an earlier reset was interrupted. This one then does everything.
-        topic_ids: as in ``PresentState``.
+        refusals: the reasons that block the reset, each with advice.
+        is_unfinished: whether an earlier reset was interrupted. This reset then repeats all steps.
+        topic_ids: as in ``StoppedAppState``.
         again: topics and sinks that get results twice.
-        known_topics, has_past: as in ``PresentState``.
+        known_topics, has_past: as in ``StoppedAppState``.
         notes: further records for the offset backup topic, as key and value.
         obsolete_letters: how many dead letters can no longer be replayed, because their original
             records are processed again.
     """
 
     app_id: str
-    moves: Sequence[Move]
-    changelogs: Sequence[Changelog]
+    moves: Sequence[OffsetChange]
+    changelogs: Sequence[ChangelogInfo]
     directories: Sequence[Path]
     to_fence: Sequence[Incarnation]
     refusals: Sequence[str]
     is_unfinished: bool
-    stays: Mapping[Partition, Stay]
-    tables: Tables
+    stays: Mapping[Partition, PreservedOffsetMetadata]
+    tables: TableResetMode
     topic_ids: Mapping[str, str]
-    again: Again
+    again: DuplicatedOutputs
     known_topics: frozenset[str] = frozenset()
     has_past: bool = False
     notes: Sequence[tuple[bytes, bytes | None]] = ()
     obsolete_letters: int = 0
 
 
-def plan_reset(app_id: str, wish: ResetWish, found: PresentState) -> ResetPlan:
-    read = {partition.topic for partition in found.bounds}
-    strange = sorted((wish.at_end - read) | {p.topic for p in wish.offsets} - read)
-    if strange:
+def plan_reset(app_id: str, request: ResetRequest, state: StoppedAppState) -> ResetPlan:
+    read = {partition.topic for partition in state.bounds}
+    unknown_topics = sorted((request.at_end - read) | {p.topic for p in request.offsets} - read)
+    if unknown_topics:
         raise ConfigError(
-            f"The application does not read {', '.join(strange)}. Nothing was changed. Its input "
-            f"topics are: {', '.join(sorted(read)) or 'none yet'}."
+            f"The application does not read {', '.join(unknown_topics)}. Nothing was changed. Its "
+            f"input topics are: {', '.join(sorted(read)) or 'none yet'}."
         )
-    known = {p: at.offset for p, at in found.kept.items()}
-    known |= {p: at.offset for p, at in found.committed.items() if at.offset is not None}
-    known = {p: offset for p, offset in known.items() if p not in found.made_again}
-    starts = {p: _start(p, wish, found, known.get(p)) for p in found.bounds}
-    _check_starts({**wish.offsets, **starts}, found.bounds)
+    known = {p: at.offset for p, at in state.kept.items()}
+    known |= {p: at.offset for p, at in state.committed.items() if at.offset is not None}
+    known = {p: offset for p, offset in known.items() if p not in state.made_again}
+    starts = {p: _choose_start_offset(p, request, state, known.get(p)) for p in state.bounds}
+    _check_start_offsets({**request.offsets, **starts}, state.bounds)
     moves = [
-        Move(p, found.committed[p].offset, at) for p, at in sorted(starts.items()) if at is not None
+        OffsetChange(p, state.committed[p].offset, at)
+        for p, at in sorted(starts.items())
+        if at is not None
     ]
     return ResetPlan(
         app_id,
         moves,
-        [each for each in found.changelogs if each.offsets and wish.tables is Tables.EMPTIED],
-        found.directories if wish.tables is Tables.EMPTIED else (),
-        owners_to_fence(found),
-        [*obstacles(app_id, found), *_refusals(wish, found)],
-        any(each.metadata.startswith(GUARD) for each in found.committed.values()),
-        {p: _stay(p, found) if wish.tables is Tables.KEPT else Stay() for p in found.bounds},
-        wish.tables,
-        found.topic_ids,
-        _again(moves, known, found),
-        found.known_topics,
-        found.has_past,
+        [
+            each
+            for each in state.changelogs
+            if each.offsets and request.tables is TableResetMode.EMPTIED
+        ],
+        state.directories if request.tables is TableResetMode.EMPTIED else (),
+        find_owners_to_fence(state),
+        [
+            *find_state_change_blockers(app_id, state),
+            *_find_unfinished_run_blockers(request, state),
+        ],
+        any(each.metadata.startswith(RESET_GUARD) for each in state.committed.values()),
+        {
+            p: _get_preserved_metadata(p, state)
+            if request.tables is TableResetMode.KEPT
+            else PreservedOffsetMetadata()
+            for p in state.bounds
+        },
+        request.tables,
+        state.topic_ids,
+        _find_duplicated_outputs(moves, known, state),
+        state.known_topics,
+        state.has_past,
     )
 
 
-def owners_to_fence(found: PresentState) -> list[Incarnation]:
+def find_owners_to_fence(state: StoppedAppState) -> list[Incarnation]:
     """Return the incarnations that did not release their partitions, and may still write."""
-    markers = [_marker(each.metadata) for each in (*found.kept.values(), *found.committed.values())]
-    return sorted({m.incarnation for m in markers if m and m.released is Handover.HELD})
+    markers = [
+        _parse_marker_or_none(each.metadata)
+        for each in (*state.kept.values(), *state.committed.values())
+    ]
+    return sorted({m.incarnation for m in markers if m and m.released is ReleaseState.HELD})
 
 
-def _again(moves: Sequence[Move], known: Mapping[Partition, int], found: PresentState) -> Again:
-    """Return the topics and sinks that get results twice."""
-    topology = found.topology
+def _find_duplicated_outputs(
+    moves: Sequence[OffsetChange], known: Mapping[Partition, int], state: StoppedAppState
+) -> DuplicatedOutputs:
+    """Return the topics and sinks that would receive results twice after the reset."""
+    topology = state.topology
     if topology is None:
-        return Again()
+        return DuplicatedOutputs()
     earlier = [f"topic:{p.topic}" for p, _, after in moves if after < known.get(p, 0)]
-    ways = [edge for edge in topology.edges if edge.kind is not EdgeKind.LOGS]
-    again = reached(earlier, ways)
-    written = {edge.end for edge in ways if edge.start in again}
+    edges = [edge for edge in topology.edges if edge.kind is not EdgeKind.LOGS]
+    reprocessed = find_reachable_nodes(earlier, edges)
+    written = {edge.end for edge in edges if edge.start in reprocessed}
     topics = [e.name for e in topology.topics if not e.is_own and f"topic:{e.name}" in written]
-    unread = {p.topic for p, _, after in moves if after < found.bounds[p].high}
+    unread = {p.topic for p, _, after in moves if after < state.bounds[p].high}
     sinks = [each for each in topology.sinks if f"sink:{each.name}" in written]
-    return Again(
+    return DuplicatedOutputs(
         tuple(sorted(topics)),
         tuple(each.name for each in sinks),
         tuple(sorted(topology.read_topics.intersection(topics, unread))),
@@ -271,42 +305,42 @@ def _again(moves: Sequence[Move], known: Mapping[Partition, int], found: Present
     )
 
 
-def _start(
-    partition: Partition, wish: ResetWish, found: PresentState, known: int | None
+def _choose_start_offset(
+    partition: Partition, request: ResetRequest, state: StoppedAppState, known: int | None
 ) -> int | None:
     """Return the offset at which a partition will be read.
 
-    ``known`` is the last known position. Return None if that is wanted, and missing.
+    ``known`` is the last known position. Return None if that is requested but missing.
     """
-    bounds, topic = found.bounds[partition], partition.topic
-    is_between = topic in found.between or topic.endswith(REPARTITION_SUFFIX)
-    is_emptied = wish.tables is Tables.EMPTIED
-    is_kept = wish.start_at is StartAt.KEPT and topic not in found.of_followers
-    if partition in wish.offsets:
-        start = wish.offsets[partition]
-    elif topic in wish.at_end or (is_between and is_emptied and not is_kept):
+    bounds, topic = state.bounds[partition], partition.topic
+    is_internal = topic in state.between or topic.endswith(REPARTITION_SUFFIX)
+    is_emptied = request.tables is TableResetMode.EMPTIED
+    is_kept = request.start_at is StartAt.KEPT and topic not in state.of_followers
+    if partition in request.offsets:
+        start = request.offsets[partition]
+    elif topic in request.at_end or (is_internal and is_emptied and not is_kept):
         start = bounds.high
-    elif is_between and not is_emptied:
-        # Records on their way there are in no table yet, and nobody sends them again.
+    elif is_internal and not is_emptied:
+        # Unread repartitioned records are in no table yet, and will not be sent again.
         start = min(max(known or 0, bounds.low), bounds.high)
-    elif is_emptied and topic in found.followed:
-        # A table that follows a topic is rebuilt from the whole topic, and so are its joins.
+    elif is_emptied and topic in state.followed:
+        # A materialized table is rebuilt from the whole topic, and so are its joins.
         start = bounds.low
-    elif wish.start_at is StartAt.KEPT:
+    elif request.start_at is StartAt.KEPT:
         start = known
-    elif wish.start_at is StartAt.EARLIEST:
+    elif request.start_at is StartAt.EARLIEST:
         start = bounds.low
     else:
-        at_time = bounds.at_time if wish.start_at is StartAt.TIME else None
+        at_time = bounds.at_time if request.start_at is StartAt.TIME else None
         # Records that came since the bounds were read may be the first ones at that time.
         start = bounds.high if at_time is None else min(at_time, bounds.high)
     return start
 
 
-def _check_starts(
-    starts: Mapping[Partition, int | None], bounds: Mapping[Partition, Bounds]
+def _check_start_offsets(
+    starts: Mapping[Partition, int | None], bounds: Mapping[Partition, OffsetBounds]
 ) -> None:
-    """Refuse offsets at which workers could not start."""
+    """Reject offsets at which workers could not start."""
     names = {each: f"{each.topic}[{each.number}]" for each in sorted(starts)}
     missing = [name for each, name in names.items() if starts[each] is None]
     if missing:
@@ -326,98 +360,109 @@ def _check_starts(
             )
 
 
-def unguarded(metadata: str) -> str:
-    """Return the metadata that a guard stands before; other metadata as it is."""
-    is_guarded = metadata.startswith((GUARD, RESCALE_GUARD))
+def strip_offset_guard(metadata: str) -> str:
+    """Return offset metadata without the prefix that an unfinished reset or rescale adds."""
+    is_guarded = metadata.startswith((RESET_GUARD, RESCALE_GUARD))
     return metadata.partition(") ")[2] if is_guarded else metadata
 
 
-def _marker(metadata: str) -> Marker | None:
-    """Parse a marker. Return None for other metadata, which a reset replaces too."""
+def _parse_marker_or_none(metadata: str) -> CommitMarker | None:
+    """Parse a commit marker. Return None for any other metadata, which a reset overwrites."""
     try:
-        return parse(unguarded(metadata))
+        return parse_marker(strip_offset_guard(metadata))
     except DataAtRisk:
         return None
 
 
-def _stay(partition: Partition, found: PresentState) -> Stay:
-    """Return the marker and tables to keep for a partition.
+def _get_preserved_metadata(
+    partition: Partition, state: StoppedAppState
+) -> PreservedOffsetMetadata:
+    """Return the commit marker and table names that a partition keeps through a reset.
 
-    Without the clock in the marker, closed windows would begin again. The marker also names the
-    owner, from which joins of tables see whether a program ran without them. Its two-phase sinks
-    are left out, because the position may be an earlier one.
+    The marker holds the watermark, without which closed windows would reopen. The marker also names
+    the partition's owner, which lets table-table joins detect that the application ran without
+    them.
+
+    The two-phase sinks are removed from the marker, because the new offset may be an earlier one.
     """
-    committed, kept = found.committed[partition], found.kept.get(partition)
-    last = committed if committed.offset is not None or kept is None else kept
-    marker = _marker(last.metadata)
+    committed, backup = state.committed[partition], state.kept.get(partition)
+    last = committed if committed.offset is not None or backup is None else backup
+    marker = _parse_marker_or_none(last.metadata)
     if marker is not None:
         marker = replace(
             marker,
-            released=Handover.RELEASED,
+            released=ReleaseState.RELEASED,
             attempts=0,
             with_participants=NO_COMMIT_EPOCH,
             participants=(),
         )
-    return Stay("" if marker is None else marker.encode(), None if kept is None else kept.tables)
+    return PreservedOffsetMetadata(
+        "" if marker is None else marker.encode(), None if backup is None else backup.tables
+    )
 
 
-def obstacles(app_id: str, found: PresentState) -> Iterable[str]:
-    """Yield what speaks against any change of a stopped application's state, each with advice."""
-    if found.members:
-        who = ", ".join(f"{each.client_id}@{each.host}" for each in found.members)
+def find_state_change_blockers(app_id: str, state: StoppedAppState) -> Iterable[str]:
+    """Yield the reasons that block any change to an application's state, each with advice."""
+    if state.members:
+        who = ", ".join(f"{each.client_id}@{each.host}" for each in state.members)
         yield (
             f"active members are in the group {app_id} ({who}): stop all workers. A killed worker "
             "leaves the consumer group after its session timeout (10 s by default)"
         )
-    if found.is_pending:
+    if state.is_pending:
         yield (
             "an open transaction includes offsets of the consumer group, so the committed offsets "
-            f"are not known yet: {_WAIT}"
+            f"are not known yet: {_OPEN_TRANSACTION_ADVICE}"
         )
-    if found.open_on:
-        names = ", ".join(f"{each.topic}[{each.number}]" for each in found.open_on)
-        yield f"a transaction is open on {names}: {_WAIT}"
-    if found.in_doubt:
+    if state.open_on:
+        names = ", ".join(f"{each.topic}[{each.number}]" for each in state.open_on)
+        yield f"a transaction is open on {names}: {_OPEN_TRANSACTION_ADVICE}"
+    if state.in_doubt:
         yield (
-            f"transactions of two-phase-commit sinks are in doubt ({len(found.in_doubt)} in total, "
-            f"including {', '.join(found.in_doubt[:5])}): start a worker, which resolves them, and "
+            f"transactions of two-phase-commit sinks are in doubt ({len(state.in_doubt)} in total, "
+            f"including {', '.join(state.in_doubt[:5])}): start a worker, which resolves them, and "
             "stop it again, or use 'onceflow txn list --app' and 'onceflow txn resolve'"
         )
 
 
-def _refusals(wish: ResetWish, found: PresentState) -> Iterable[str]:
-    guards = [each.metadata for each in found.committed.values()]
+def _find_unfinished_run_blockers(request: ResetRequest, state: StoppedAppState) -> Iterable[str]:
+    guards = [each.metadata for each in state.committed.values()]
     if any(each.startswith(RESCALE_GUARD) for each in guards):
         yield "a rescale has moved only part of the state: finish it with 'onceflow rescale'"
-    if any(each.endswith(EMPTYING) for each in guards) and wish.tables is Tables.KEPT:
+    if (
+        any(each.endswith(EMPTYING_SUFFIX) for each in guards)
+        and request.tables is TableResetMode.KEPT
+    ):
         yield (
             "an interrupted reset has already emptied some tables: run the reset without "
             "--keep-tables"
         )
 
 
-def refuse_doubles(plan: ResetPlan, sent_back: Iterable[tuple[Partition, int]]) -> ResetPlan:
-    """Return the plan with a refusal if records are read again beside their copies.
+def block_if_redrives_duplicate(
+    plan: ResetPlan, redriven: Iterable[tuple[Partition, int]]
+) -> ResetPlan:
+    """Block the plan if it would reprocess both failed records and their redriven copies.
 
-    ``sent_back`` has the partition and offset of each record that was sent back after it had
-    failed. Its copy lies behind it.
+    ``redriven`` has the partition and offset of each failed record that was replayed from the DLQ.
+    Its copy is at a later offset.
     """
     starts = {partition: after for partition, _, after in plan.moves}
-    doubled = [at for partition, at in sent_back if at >= starts.get(partition, at + 1)]
-    if not doubled:
+    duplicates = [at for partition, at in redriven if at >= starts.get(partition, at + 1)]
+    if not duplicates:
         return plan
-    noun = "record" if len(doubled) == 1 else "records"
+    noun = "record" if len(duplicates) == 1 else "records"
     reason = (
-        f"{len(doubled)} {noun} that 'onceflow dlq replay' resent would count twice, because the "
-        "application would read both the original and the copy: make the agents skip records with "
-        "the header onceflow-replay-of until all existing input is processed, and add "
+        f"{len(duplicates)} {noun} that 'onceflow dlq replay' resent would count twice, because "
+        "the application would read both the original and the copy: make the agents skip records "
+        "with the header onceflow-replay-of until all existing input is processed, and add "
         "--sent-back-skipped"
     )
     return replace(plan, refusals=[*plan.refusals, reason])
 
 
-def refuse(plan: ResetPlan) -> None:
-    """Stop if there is a reason against the reset."""
+def check_reset_allowed(plan: ResetPlan) -> None:
+    """Raise `DataAtRisk` if anything blocks the reset."""
     if plan.refusals:
         raise DataAtRisk(
             f"{plan.app_id} cannot be reset yet, because data could be lost or duplicated: "

@@ -7,5 +7,6 @@ with the same seed, and only the clock, the random numbers or the variables of t
 change. The simulation is deterministic, so that change is the cause of any difference.
 
 The parent process (`checker`, `diagnosis`, `launcher`) never imports the application. Each run has
-a sandboxed process of its own (`tasks`, `sandbox`, `scenario`); `protocol` defines the messages.
+a sandboxed process of its own (`sandbox_main`, `sandbox`, `scenario`); `protocol` defines the
+messages.
 """

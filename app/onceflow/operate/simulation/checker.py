@@ -17,34 +17,44 @@ import msgspec
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.operate.records.line_parser import lines_of
-from onceflow.operate.simulation.diagnosis import Diagnosis, Difference, Explanation, differences
-from onceflow.operate.simulation.launcher import Launcher, input_error
+from onceflow.operate.records.line_parser import read_line_batches
+from onceflow.operate.simulation.diagnosis import (
+    ExplainedFinding,
+    NondeterminismCauseFinder,
+    ResultDifference,
+    compare_run_outcomes,
+)
+from onceflow.operate.simulation.launcher import SandboxLauncher, build_input_error
 from onceflow.operate.simulation.protocol import (
     InputFile,
     InputRecord,
     Inspect,
-    Outcome,
     Run,
-    Schedule,
+    RunSchedule,
+    SandboxTaskOutcome,
+    SimulationWorkload,
     StubResponse,
-    Workload,
 )
 from onceflow.operate.simulation.report import Finding, FindingKind, SimulationReport
 from onceflow.simulation.scheduler import START_WALL_S
 
 RECORDS_MAX: Final = 10_000
-"""Every seed processes the whole input, and a few hundred records reach the same code."""
+"""Maximum number of input records. Every seed processes the whole input, and a few hundred records
+usually cover the same code.
+"""
 
 _YEAR_S: Final = 365 * 86_400
-_AGE_S: Final = 86_400
-"""The age of records without a timestamp. The watermark of historical data does not follow the wall
-clock, so downtime does not close windows."""
+_DEFAULT_RECORD_AGE_S: Final = 86_400
+"""How old an input record without a timestamp is made to appear.
+
+The records then count as historical data, whose watermark does not follow the wall clock. So
+simulated downtime does not close windows.
+"""
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
-    """How to simulate. ``on_progress`` receives the number of finished seeds."""
+class SimulationOptions:
+    """Options of a simulation. ``on_progress`` receives the number of finished seeds."""
 
     seeds: Sequence[int]
     workers: int
@@ -91,27 +101,27 @@ def simulate(
         OnceflowError: The application fails even without faults.
     """
     files: list[InputFile] = []
-    for topic, given in inputs.items():
-        if isinstance(given, str | Path):
-            name, lines = str(given), read_lines(str(given))
+    for topic, source in inputs.items():
+        if isinstance(source, str | Path):
+            name, lines = str(source), read_numbered_lines(str(source))
         else:
-            texts = (msgspec.json.encode(value).decode() for value in given)
+            texts = (msgspec.json.encode(value).decode() for value in source)
             name, lines = f"inputs[{topic!r}]", list(enumerate(texts, 1))
         field = key if key is None or isinstance(key, str) else key.get(topic)
         files.append(InputFile(topic, name, lines, field, time))
     chosen = [*(range(1, seeds + 1) if isinstance(seeds, int) else seeds)]
-    options = Options(chosen, workers, jobs, stub_responses([*responses]))
-    with Launcher(app) as launcher:
-        return check(launcher, files, options)
+    options = SimulationOptions(chosen, workers, jobs, parse_stub_responses([*responses]))
+    with SandboxLauncher(app) as launcher:
+        return run_simulation(launcher, files, options)
 
 
-def read_lines(file: str | None) -> list[tuple[int, str]]:
+def read_numbered_lines(file: str | None) -> list[tuple[int, str]]:
     """Return the numbered lines of a file, or of the standard input."""
     name = file or "the input"
     lines: list[tuple[int, str]] = []
     try:
         with FileIO(file or os.dup(0)) as source:
-            for chunk in lines_of(cast("RawIOBase", source), name):
+            for chunk in read_line_batches(cast("RawIOBase", source), name):
                 lines += [(line.number, line.text) for line in chunk]
                 if len(lines) > RECORDS_MAX:
                     break
@@ -120,14 +130,14 @@ def read_lines(file: str | None) -> list[tuple[int, str]]:
             f"{name} cannot be read: {error.strerror}. Check the path and its permissions."
         ) from error
     except ConfigError as error:
-        raise input_error(error, name) from error
+        raise build_input_error(error, name) from error
     return lines
 
 
-def stub_responses(given: object) -> list[StubResponse]:
-    """Validate the responses to HTTP requests."""
+def parse_stub_responses(raw: object) -> list[StubResponse]:
+    """Validate the user's stub HTTP responses, and convert them to `StubResponse` objects."""
     try:
-        return msgspec.convert(given, list[StubResponse])
+        return msgspec.convert(raw, list[StubResponse])
     except msgspec.ValidationError as error:
         raise ConfigError(
             f"The responses are not valid: {error}. Nothing was simulated. Pass a list of objects "
@@ -135,8 +145,10 @@ def stub_responses(given: object) -> list[StubResponse]:
         ) from error
 
 
-def check(launcher: Launcher, files: Sequence[InputFile], options: Options) -> SimulationReport:
-    """Run the reference, the experiments and all seeds."""
+def run_simulation(
+    launcher: SandboxLauncher, files: Sequence[InputFile], options: SimulationOptions
+) -> SimulationReport:
+    """Run the fault-free reference run, all seeds and the experiments, and return the report."""
     count = sum(len(file.lines) for file in files)
     if not 0 < count <= RECORDS_MAX:
         raise ConfigError(
@@ -145,49 +157,54 @@ def check(launcher: Launcher, files: Sequence[InputFile], options: Options) -> S
         )
     if not options.seeds or options.workers < 1 or (options.jobs or 1) < 1:
         raise ConfigError("seeds, workers and jobs must be at least 1. Nothing was simulated.")
-    inspected = completed(launcher.perform(Inspect(options.responses, [*files])))
+    inspected = raise_if_task_failed(launcher.perform(Inspect(options.responses, [*files])))
     if inspected.error is not None:
         return SimulationReport(inspected.findings, [], 0, count, {})
-    workload = _workload(inspected.records, options)
-    reference = completed(launcher.perform(Run(workload)))
+    workload = _build_workload(inspected.records, options)
+    reference = raise_if_task_failed(launcher.perform(Run(workload)))
     if reference.error is not None:
         return SimulationReport(reference.findings, [], 0, count, {})
     launcher.preload = reference.modules
-    sweep = _Sweep(reference, Diagnosis(launcher.perform, workload, reference))
-    runs = [Run(workload, Schedule.FAULTS, seed) for seed in options.seeds]
+    sweep = _SeedOutcomeCollector(
+        reference, NondeterminismCauseFinder(launcher.perform, workload, reference)
+    )
+    runs = [Run(workload, RunSchedule.FAULTS, seed) for seed in options.seeds]
     jobs = options.jobs or os.cpu_count() or 1
-    with closing(launcher.perform_all(runs, jobs)) as outcomes:
+    with closing(launcher.run_all_in_parallel(runs, jobs)) as outcomes:
         for finished, (run, outcome) in enumerate(outcomes, 1):
             sweep.add(run.seed, outcome)
             if options.on_progress is not None:
                 options.on_progress(finished)
-    findings, notes = sweep.conclude()
+    findings, notes = sweep.build_findings_and_notes()
     return SimulationReport(findings, notes, len(runs), count, dict(sweep.faults))
 
 
-def completed(outcome: Outcome) -> Outcome:
-    """Return an outcome, or raise its error unless the sandbox has caused it."""
+def raise_if_task_failed(outcome: SandboxTaskOutcome) -> SandboxTaskOutcome:
+    """Raise the error of a failed simulation task, or else return the task's outcome.
+
+    An error that the sandbox caused is not raised, because it is reported as a finding.
+    """
     if outcome.error is not None and not outcome.findings:
         is_usage = outcome.exit_code == ConfigError.exit_code
         raise (ConfigError if is_usage else OnceflowError)(outcome.error)
     return outcome
 
 
-def _workload(records: list[InputRecord], options: Options) -> Workload:
-    """Choose the time of the simulation, and the order in which the records arrive."""
+def _build_workload(records: list[InputRecord], options: SimulationOptions) -> SimulationWorkload:
+    """Choose the simulation's start time, and the order in which the records arrive."""
     known_ms = [each.timestamp_ms for each in records if each.timestamp_ms is not None]
     # Whole years, so that a seed repeats exactly on the following days.
-    latest_s = max([env.time(), *(each / 1000 for each in known_ms)]) + _AGE_S
+    latest_s = max([env.time(), *(each / 1000 for each in known_ms)]) + _DEFAULT_RECORD_AGE_S
     start_s = START_WALL_S + _YEAR_S * max(0, math.ceil((latest_s - START_WALL_S) / _YEAR_S))
     if len(known_ms) == len(records):
-        records = _merged_by_time(records)
+        records = _merge_by_timestamp(records)
     for index, record in enumerate(records):
         if record.timestamp_ms is None:
-            record.timestamp_ms = int(start_s - _AGE_S) * 1000 + index
-    return Workload(records, start_s, options.workers, options.responses)
+            record.timestamp_ms = int(start_s - _DEFAULT_RECORD_AGE_S) * 1000 + index
+    return SimulationWorkload(records, start_s, options.workers, options.responses)
 
 
-def _merged_by_time(records: Sequence[InputRecord]) -> list[InputRecord]:
+def _merge_by_timestamp(records: Sequence[InputRecord]) -> list[InputRecord]:
     """Interleave the topics by timestamp, and keep the order within each topic."""
     latest_ms: dict[str, int] = {}
     arrivals: list[tuple[int, int]] = []
@@ -197,21 +214,21 @@ def _merged_by_time(records: Sequence[InputRecord]) -> list[InputRecord]:
     return [records[index] for _, index in sorted(arrivals)]
 
 
-class _Sweep:
-    """Accumulates the outcomes of the seeds, and keeps the lowest seed of each observation."""
+class _SeedOutcomeCollector:
+    """Accumulates the outcomes of all seeds, and keeps the lowest seed for each finding."""
 
-    def __init__(self, reference: Outcome, diagnosis: Diagnosis) -> None:
+    def __init__(self, reference: SandboxTaskOutcome, diagnosis: NondeterminismCauseFinder) -> None:
         self.faults = Counter[str]()
         self._reference = reference
         self._diagnosis = diagnosis
         self._findings: list[Finding] = []
-        self._differences: dict[str, dict[int, Difference]] = {}
+        self._differences: dict[str, dict[int, ResultDifference]] = {}
 
-    def add(self, seed: int, outcome: Outcome) -> None:
+    def add(self, seed: int, outcome: SandboxTaskOutcome) -> None:
         self.faults.update(outcome.faults)
         self._findings += [replace(each, seed=seed) for each in outcome.findings]
         if outcome.error is None:
-            for destination, difference in differences(self._reference, outcome).items():
+            for destination, difference in compare_run_outcomes(self._reference, outcome).items():
                 self._differences.setdefault(destination, {})[seed] = difference
         elif not outcome.findings:
             summary = "A worker failed in a run with faults, but not in the run without faults."
@@ -222,18 +239,18 @@ class _Sweep:
             failure = Finding(FindingKind.FAILURE, summary, advice, evidence=outcome.error)
             self._findings.append(replace(failure, seed=seed))
 
-    def conclude(self) -> tuple[list[Finding], list[str]]:
+    def build_findings_and_notes(self) -> tuple[list[Finding], list[str]]:
         """Run the experiments, and return the findings and the notes."""
         unique: dict[object, Finding] = {}
         for finding in sorted(self._findings, key=lambda each: each.seed or 0):
             unique.setdefault((finding.kind, finding.code), finding)
-        explanations = [*self._diagnosis.explanations()]
-        findings = [*map(self._with_seed, explanations), *unique.values()]
-        notes = _notes(self._reference)
+        explanations = [*self._diagnosis.find_explanations()]
+        findings = [*map(self._attach_first_seed, explanations), *unique.values()]
+        notes = _list_report_caveats(self._reference)
         explained = frozenset[str]().union(*(each.destinations for each in explanations))
         unexplained = sorted(self._differences.keys() - explained)
         if unexplained and self._reference.is_order_independent:
-            findings.append(self._unexplained(unexplained))
+            findings.append(self._build_unexplained_finding(unexplained))
         elif unexplained:
             seeds = {seed for each in unexplained for seed in self._differences[each]}
             notes.append(
@@ -241,31 +258,31 @@ class _Sweep:
                 "but no variable, clock or random number was found to cause that. Results may "
                 "depend on the order between partitions and on commit boundaries. For example, "
                 f"in seed {min(self._differences[unexplained[0]])}:\n"
-                + indent(self._example(unexplained[0]), "  ")
+                + indent(self._describe_first_difference(unexplained[0]), "  ")
             )
         return findings, notes
 
-    def _with_seed(self, explanation: Explanation) -> Finding:
+    def _attach_first_seed(self, explanation: ExplainedFinding) -> Finding:
         seeds = [s for each in explanation.destinations for s in self._differences.get(each, ())]
         return replace(explanation.finding, seed=min(seeds, default=None))
 
-    def _unexplained(self, destinations: Sequence[str]) -> Finding:
+    def _build_unexplained_finding(self, destinations: Sequence[str]) -> Finding:
         return Finding(
             FindingKind.DIFFERENCE,
             f"The results in {', '.join(destinations)} depend on something other than the input.",
             "Look for state in a library object, a generator or a file, and for a clock or random "
             "numbers in a C library such as NumPy. Keep state in a table.",
             seed=min(self._differences[destinations[0]]),
-            evidence=self._example(destinations[0]),
+            evidence=self._describe_first_difference(destinations[0]),
         )
 
-    def _example(self, destination: str) -> str:
+    def _describe_first_difference(self, destination: str) -> str:
         by_seed = self._differences[destination]
         return by_seed[min(by_seed)].describe(destination, "with faults")
 
 
-def _notes(reference: Outcome) -> list[str]:
-    """Return what limits the meaning of the report."""
+def _list_report_caveats(reference: SandboxTaskOutcome) -> list[str]:
+    """Return notes about the limits of what the simulation has checked."""
     notes: list[str] = []
     if reference.dead_letters:
         notes.append(

@@ -8,47 +8,50 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from onceflow.operate.simulation.protocol import (
-    Cause,
-    Origin,
-    Outcome,
-    Result,
+    NondeterminismCause,
+    ObservedResult,
+    OperationOrigin,
     Run,
-    Schedule,
-    Workload,
+    RunSchedule,
+    SandboxTaskOutcome,
+    SimulationWorkload,
 )
 from onceflow.operate.simulation.report import Finding, FindingKind
 
 SUSPECTS_MAX: Final = 12
-"""How many suspects of one cause get an experiment of their own."""
+"""How many variables or call sites are tested one at a time for causing a difference.
+
+The limit applies separately to variables, clock reads and random draws.
+"""
 
 _STAGGERED_SEEDS: Final = (1, 2, 3)
-_SHOWN_MAX: Final = 160
-"""The characters of a result that a finding shows."""
+_RESULT_CHARACTERS_MAX: Final = 160
+"""Maximum length of a result that is quoted in a finding."""
 
 
-class _Wording(NamedTuple):
+class _FindingTemplate(NamedTuple):
     kind: FindingKind
     summary: str
     experiment: str
     advice: str
 
 
-_WORDINGS: Final = {
-    Cause.VARIABLE: _Wording(
+_FINDING_TEMPLATES: Final = {
+    NondeterminismCause.VARIABLE: _FindingTemplate(
         FindingKind.VARIABLE,
         "State is kept in the variable {suspect}, and {destinations} on it.",
         "after a restart",
         "Keep this state in a table (app.Table). A variable is lost in a crash, is not rolled back "
         "with a transaction, and does not move to another worker with its partition.",
     ),
-    Cause.CLOCK: _Wording(
+    NondeterminismCause.CLOCK: _FindingTemplate(
         FindingKind.CLOCK,
         "The application reads the clock with {suspect}, and {destinations} on it.",
         "at another time",
         "Use the time of the record (faust.current_event().timestamp) or a field of its value. The "
         "clock shows another time when a record is reprocessed.",
     ),
-    Cause.RANDOM: _Wording(
+    NondeterminismCause.RANDOM: _FindingTemplate(
         FindingKind.RANDOM,
         "The application draws {suspect}, and {destinations} on it.",
         "with another draw",
@@ -58,110 +61,141 @@ _WORDINGS: Final = {
 }
 
 
-class Difference(NamedTuple):
+class ResultDifference(NamedTuple):
     """An example of how the results in one destination differ from those of the reference run."""
 
-    expected: Result | None
-    actual: Result | None
+    expected: ObservedResult | None
+    actual: ObservedResult | None
 
     def describe(self, destination: str, circumstance: str) -> str:
         return (
-            f"{destination} without faults: {_shown(self.expected)}\n"
-            f"{destination} {circumstance}: {_shown(self.actual)}"
+            f"{destination} without faults: {_format_result(self.expected)}\n"
+            f"{destination} {circumstance}: {_format_result(self.actual)}"
         )
 
 
-def differences(reference: Outcome, other: Outcome) -> dict[str, Difference]:
-    """Compare the results of two runs as multisets, and return a difference by destination."""
-    found: dict[str, Difference] = {}
+def compare_run_outcomes(
+    reference: SandboxTaskOutcome, other: SandboxTaskOutcome
+) -> dict[str, ResultDifference]:
+    """Compare the results of two simulated runs, ignoring their order.
+
+    Return one example difference for each destination (topic, sink or table) that differs.
+    """
+    differences: dict[str, ResultDifference] = {}
     for destination in {**reference.results, **other.results}:
         expected, actual = (each.results.get(destination, []) for each in (reference, other))
-        missing, extra = _unmatched(expected, actual), _unmatched(actual, expected)
+        missing, extra = (
+            _find_unmatched_results(expected, actual),
+            _find_unmatched_results(actual, expected),
+        )
         if missing:
             same_key = (each for each in extra if each.key == missing[0].key)
-            found[destination] = Difference(missing[0], next(same_key, extra[0] if extra else None))
+            differences[destination] = ResultDifference(
+                missing[0], next(same_key, extra[0] if extra else None)
+            )
         elif extra:
-            found[destination] = Difference(None, extra[0])
-    return found
+            differences[destination] = ResultDifference(None, extra[0])
+    return differences
 
 
-class Explanation(NamedTuple):
-    """A finding, and the destinations whose results its cause affects."""
+class ExplainedFinding(NamedTuple):
+    """A finding, and the topics, sinks and tables whose differences it explains."""
 
     finding: Finding
     destinations: frozenset[str]
 
 
-class Diagnosis:
-    """Repeats the reference run with single changes.
+class NondeterminismCauseFinder:
+    """Finds the causes of differences by repeating the reference run with one change at a time.
 
     Args:
         perform: Performs a run.
-        workload: That of the reference run.
+        workload: The workload of the reference run.
         reference: The outcome of the reference run.
     """
 
     def __init__(
-        self, perform: Callable[[Run], Outcome], workload: Workload, reference: Outcome
+        self,
+        perform: Callable[[Run], SandboxTaskOutcome],
+        workload: SimulationWorkload,
+        reference: SandboxTaskOutcome,
     ) -> None:
         self._perform = perform
         self._workload = workload
         self._reference = reference
 
     @cached_property
-    def _unrepeatable(self) -> dict[str, Difference]:
-        """The differences of an identical run, whose causes the simulation does not control."""
-        return self._differences(self._perform(Run(self._workload)))
+    def _unrepeatable(self) -> dict[str, ResultDifference]:
+        """The results that differ when the fault-free run is repeated without any change.
+
+        The simulation does not control the causes of these differences.
+        """
+        return self._compare_with_reference(self._perform(Run(self._workload)))
 
     @cached_property
     def _timing_dependent(self) -> frozenset[str]:
-        """The destinations whose results change with the arrival times of the input alone."""
-        runs = [Run(self._workload, Schedule.STAGGERED, seed) for seed in _STAGGERED_SEEDS]
-        return frozenset(name for run in runs for name in self._differences(self._perform(run)))
+        """The topics, sinks and tables whose results depend on when the input arrives."""
+        runs = [Run(self._workload, RunSchedule.STAGGERED, seed) for seed in _STAGGERED_SEEDS]
+        return frozenset(
+            name for run in runs for name in self._compare_with_reference(self._perform(run))
+        )
 
-    def explanations(self) -> Iterator[Explanation]:
-        """Yield an explanation for each suspect of the reference run that affects a result.
+    def find_explanations(self) -> Iterator[ExplainedFinding]:
+        """Yield a finding for each variable, clock read or random draw that affects a result.
 
-        All suspects of a cause are first changed together, as a restart changes them. Only if that
-        has an effect are they changed one by one, since a cache and its flag must be reset
-        together.
+        The candidates (suspects) come from the fault-free reference run. All suspects of one kind
+        are first changed together, as a restart would change them. This matters because a cache and
+        its flag, for example, must be reset together. Only if that has an effect are the suspects
+        changed one by one.
         """
         for cause, suspects in self._reference.suspects.items():
             names = [*suspects]
-            outcome, joint = self._experiment(cause, names) if names else (self._reference, {})
-            culprits: list[Explanation] = []
+            outcome, joint = self._run_experiment(cause, names) if names else (self._reference, {})
+            culprits: list[ExplainedFinding] = []
             for name in names[:SUSPECTS_MAX] if joint and len(names) > 1 else ():
-                alone, found = self._experiment(cause, [name])
-                if found := {each: found[each] for each in found if each in joint}:
-                    culprits.append(self._explain(cause, [name], alone, found))
+                alone, differences = self._run_experiment(cause, [name])
+                if differences := {
+                    each: differences[each] for each in differences if each in joint
+                }:
+                    culprits.append(self._build_explanation(cause, [name], alone, differences))
             if joint:
-                yield from culprits or [self._explain(cause, names, outcome, joint)]
+                yield from culprits or [self._build_explanation(cause, names, outcome, joint)]
 
-    def _differences(self, outcome: Outcome) -> dict[str, Difference]:
-        return {} if outcome.error else differences(self._reference, outcome)
+    def _compare_with_reference(self, outcome: SandboxTaskOutcome) -> dict[str, ResultDifference]:
+        return {} if outcome.error else compare_run_outcomes(self._reference, outcome)
 
-    def _experiment(self, cause: Cause, names: list[str]) -> tuple[Outcome, dict[str, Difference]]:
-        """Change some suspects, and return the differences that only this change can explain."""
+    def _run_experiment(
+        self, cause: NondeterminismCause, names: list[str]
+    ) -> tuple[SandboxTaskOutcome, dict[str, ResultDifference]]:
+        """Repeat the fault-free run with the named variables or calls changed. Return its outcome,
+        and the differences that the change causes.
+        """
         outcome = self._perform(Run(self._workload, cause=cause, suspects=names))
-        found = self._differences(outcome)
-        excluded = set(self._unrepeatable if found else ())
-        if found and outcome.commit_times != self._reference.commit_times:
+        differences = self._compare_with_reference(outcome)
+        excluded = set(self._unrepeatable if differences else ())
+        if differences and outcome.commit_times != self._reference.commit_times:
             # The change has altered the schedule, as a random delay or an emptied cache does.
             excluded |= self._timing_dependent
-        return outcome, {name: each for name, each in found.items() if name not in excluded}
+        return outcome, {name: each for name, each in differences.items() if name not in excluded}
 
-    def _explain(
-        self, cause: Cause, names: list[str], outcome: Outcome, found: Mapping[str, Difference]
-    ) -> Explanation:
-        destination, difference = next(iter(found.items()))
-        if cause is Cause.VARIABLE:
-            origin = outcome.suspects[cause].get(names[0], [Origin(None)])[0]
+    def _build_explanation(
+        self,
+        cause: NondeterminismCause,
+        names: list[str],
+        outcome: SandboxTaskOutcome,
+        differences: Mapping[str, ResultDifference],
+    ) -> ExplainedFinding:
+        destination, difference = next(iter(differences.items()))
+        if cause is NondeterminismCause.VARIABLE:
+            origin = outcome.suspects[cause].get(names[0], [OperationOrigin(None)])[0]
             suspect = " or ".join(names)
         else:
-            origin = _origin_of(difference, self._reference.suspects[cause][names[0]])
+            origin = _find_likely_origin(difference, self._reference.suspects[cause][names[0]])
             suspect = names[0].rpartition(" at ")[0] if len(names) == 1 else " or ".join(names)
-        wording = _WORDINGS[cause]
-        dependents = f"{' and '.join(found)} {'depends' if len(found) == 1 else 'depend'}"
+        wording = _FINDING_TEMPLATES[cause]
+        dependents = (
+            f"{' and '.join(differences)} {'depends' if len(differences) == 1 else 'depend'}"
+        )
         finding = Finding(
             wording.kind,
             wording.summary.format(suspect=suspect, destinations=dependents),
@@ -171,21 +205,28 @@ class Diagnosis:
             origin.record,
             evidence=difference.describe(destination, wording.experiment),
         )
-        return Explanation(finding, frozenset(found))
+        return ExplainedFinding(finding, frozenset(differences))
 
 
-def _origin_of(difference: Difference, reads: Sequence[Origin]) -> Origin:
-    """Return the read that most likely led to a result: one of its step, and with its key."""
+def _find_likely_origin(
+    difference: ResultDifference, reads: Sequence[OperationOrigin]
+) -> OperationOrigin:
+    """Return the clock read or random draw that most likely caused a difference.
+
+    A read in the same input step and with the same key as the differing result is preferred.
+    """
     result = difference.expected or difference.actual
     if result is None:
         return reads[0]
     return max(reads, key=lambda read: (read.step == result.step, read.key == result.key))
 
 
-def _unmatched(results: Sequence[Result], others: Sequence[Result]) -> list[Result]:
-    """Return the results that have no counterpart, in their order."""
+def _find_unmatched_results(
+    results: Sequence[ObservedResult], others: Sequence[ObservedResult]
+) -> list[ObservedResult]:
+    """Return the ``results`` that have no equal counterpart in ``others``, in order."""
     available = Counter((each.key, each.value) for each in others)
-    unmatched: list[Result] = []
+    unmatched: list[ObservedResult] = []
     for result in results:
         available[result.key, result.value] -= 1
         if available[result.key, result.value] < 0:
@@ -193,8 +234,8 @@ def _unmatched(results: Sequence[Result], others: Sequence[Result]) -> list[Resu
     return unmatched
 
 
-def _shown(result: Result | None) -> str:
+def _format_result(result: ObservedResult | None) -> str:
     if result is None:
         return "(no such result)"
     text = f"{result.key} -> {result.value}" if result.key else result.value
-    return text if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}..."
+    return text if len(text) <= _RESULT_CHARACTERS_MAX else f"{text[:_RESULT_CHARACTERS_MAX]}..."

@@ -1,4 +1,4 @@
-"""Answers the HTTP requests of a simulated application, without a network.
+"""Responds to the HTTP requests of a simulated application, without a network.
 
 aiohttp, urllib and urllib3 (which requests uses) get connections that end in this process, so their
 own code still builds the requests and parses the responses. httpx gets a replaced transport.
@@ -36,7 +36,7 @@ Responder = Callable[[HttpRequest], StubResponse]
 
 
 class HttpStub:
-    """Connects the HTTP libraries to a function that answers their requests.
+    """Connects the HTTP libraries to a function that responds to their requests.
 
     Args:
         connect: Called on the stack of the code that makes a request. Returns its responder.
@@ -45,12 +45,12 @@ class HttpStub:
     def __init__(self, connect: Callable[[], Responder]) -> None:
         self._connect = connect
 
-    def patches(self) -> dict[str, Callable[[ModuleType], None]]:
+    def get_module_patches(self) -> dict[str, Callable[[ModuleType], None]]:
         """Return the function that patches each supported module, by the name of the module."""
         return {
             "aiohttp.connector": self._patch_aiohttp,
-            "http.client": self._patch_connections,
-            "urllib3.connection": self._patch_connections,
+            "http.client": self._patch_http_connections,
+            "urllib3.connection": self._patch_http_connections,
             "httpx": self._patch_httpx,
             "httpx2": self._patch_httpx,
         }
@@ -59,17 +59,17 @@ class HttpStub:
         async def create_connection(_: object, request: Any, *_args: object) -> object:
             loop = asyncio.get_running_loop()
             protocol = import_module("aiohttp.client_proto").ResponseHandler(loop)
-            exchange = _Exchange(str(request.url.origin()), self._connect())
-            protocol.connection_made(_Transport(exchange, protocol))
+            exchange = _HttpExchange(str(request.url.origin()), self._connect())
+            protocol.connection_made(_StubTransport(exchange, protocol))
             return protocol
 
         module.TCPConnector._create_connection = create_connection  # noqa: SLF001 - the hook for subclasses
 
-    def _patch_connections(self, module: Any) -> None:
+    def _patch_http_connections(self, module: Any) -> None:
         def connect(connection: Any, scheme: str) -> None:
             port = "" if connection.port == connection.default_port else f":{connection.port}"
-            exchange = _Exchange(f"{scheme}://{connection.host}{port}", self._connect())
-            connection.sock, connection.is_verified = _Socket(exchange), True
+            exchange = _HttpExchange(f"{scheme}://{connection.host}{port}", self._connect())
+            connection.sock, connection.is_verified = _StubSocket(exchange), True
 
         module.HTTPConnection.connect = partialmethod(connect, "http")
         module.HTTPSConnection.connect = partialmethod(connect, "https")
@@ -79,7 +79,7 @@ class HttpStub:
             body = request.read()
             sent = HttpRequest(request.method, str(request.url), dict(request.headers), body)
             response = self._connect()(sent)
-            headers, content = _content_of(response)
+            headers, content = _build_headers_and_body(response)
             stream = module.ByteStream(content)
             return module.Response(response.status, headers=headers, stream=stream)
 
@@ -92,7 +92,7 @@ class HttpStub:
         module.AsyncHTTPTransport.handle_async_request = respond_async
 
 
-class _Exchange:
+class _HttpExchange:
     """The server's side of a connection that carries one HTTP/1.1 request."""
 
     def __init__(self, origin: str, respond: Responder) -> None:
@@ -118,16 +118,16 @@ class _Exchange:
         url = target if urlsplit(target).scheme else self._origin + target
         self._received = b""
         response = self._respond(HttpRequest(method, url, headers, body))
-        fields, content = _content_of(response)
+        fields, content = _build_headers_and_body(response)
         fields |= {"Content-Length": str(len(content)), "Connection": "close"}
         lines = [f"HTTP/1.1 {response.status} Simulated", *(f"{n}: {v}" for n, v in fields.items())]
         return "\r\n".join([*lines, "", ""]).encode() + (b"" if method == "HEAD" else content)
 
 
-class _Socket:
+class _StubSocket:
     """The part of a socket that `http.client` and urllib3 use."""
 
-    def __init__(self, exchange: _Exchange) -> None:
+    def __init__(self, exchange: _HttpExchange) -> None:
         self._exchange = exchange
         self._response = b""
 
@@ -144,10 +144,10 @@ class _Socket:
         """Do nothing, because there is nothing to release."""
 
 
-class _Transport(asyncio.Transport):
+class _StubTransport(asyncio.Transport):
     """The transport of an aiohttp connection."""
 
-    def __init__(self, exchange: _Exchange, protocol: asyncio.Protocol) -> None:
+    def __init__(self, exchange: _HttpExchange, protocol: asyncio.Protocol) -> None:
         super().__init__()
         self._exchange = exchange
         self._protocol = protocol
@@ -177,7 +177,7 @@ class _Transport(asyncio.Transport):
         """Do nothing, because reading is never paused."""
 
 
-def _content_of(response: StubResponse) -> tuple[dict[str, str], bytes]:
+def _build_headers_and_body(response: StubResponse) -> tuple[dict[str, str], bytes]:
     """Return the headers and the body of a response. The default body is an empty JSON object."""
     if response.text is not None:
         kind, text = "text/plain; charset=utf-8", response.text

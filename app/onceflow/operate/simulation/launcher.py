@@ -1,4 +1,4 @@
-"""Sends tasks to sandboxed subprocesses, and interprets the ways in which these can end."""
+"""Runs tasks in sandboxed subprocesses, and interprets their results and crashes."""
 
 from __future__ import annotations
 
@@ -15,23 +15,29 @@ from typing import Any, Final, Self
 import msgspec
 
 from onceflow.errors import ConfigError
-from onceflow.observe.logs import INSTALLED
-from onceflow.operate.simulation.protocol import Inspect, Origin, Outcome, Request, Run
+from onceflow.observe.logs import LIBRARY_PATHS
+from onceflow.operate.simulation.protocol import (
+    Inspect,
+    OperationOrigin,
+    Run,
+    SandboxTaskOutcome,
+    SandboxTaskRequest,
+)
 from onceflow.operate.simulation.report import Finding, FindingKind
 from onceflow.operate.simulation.sandbox import BLOCKED_TEXT, START_THREAD
-from onceflow.simulation.runner import Crash, run_in_subprocesses
+from onceflow.simulation.runner import CrashedRunResult, run_in_subprocesses
 
 PRELOAD_VARIABLE: Final = "SIMULATION_PRELOADED_MODULES"
 
-_TARGET: Final = "onceflow.operate.simulation.sandbox_main:perform"
-_FRAME: Final = re.compile(r'File "([^"<]+)", line (\d+)')
+_ENTRY_POINT: Final = "onceflow.operate.simulation.sandbox_main:perform"
+_TRACEBACK_FRAME: Final = re.compile(r'File "([^"<]+)", line (\d+)')
 
 
-class Launcher:
-    """Runs each task in a new process; a context manager.
+class SandboxLauncher:
+    """A context manager that runs each simulation task in a new sandboxed process.
 
     Attributes:
-        preload: Modules that the servers of `perform_all` import before they fork.
+        preload: Modules that the fork servers of `run_all_in_parallel` import in advance.
     """
 
     def __init__(self, app_path: str) -> None:
@@ -41,7 +47,7 @@ class Launcher:
         self._directory = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory()))
         self._numbers = count()
         self._waiting: list[Inspect | Run] = []
-        serial = self._perform_on_servers(iter(self._waiting.pop, None), jobs=1)
+        serial = self._run_on_fork_servers(iter(self._waiting.pop, None), jobs=1)
         self._serial = self._cleanup.enter_context(closing(serial))
 
     def __enter__(self) -> Self:
@@ -50,39 +56,45 @@ class Launcher:
     def __exit__(self, *_: object) -> None:
         self._cleanup.close()
 
-    def perform(self, task: Inspect | Run) -> Outcome:
-        """Perform one task. Successive calls share a server."""
+    def perform(self, task: Inspect | Run) -> SandboxTaskOutcome:
+        """Run one task and return its outcome. Successive calls reuse one fork server."""
         self._waiting.append(task)
         return next(self._serial)[1]
 
-    def perform_all(self, runs: Sequence[Run], jobs: int) -> Generator[tuple[Run, Outcome]]:
+    def run_all_in_parallel(
+        self, runs: Sequence[Run], jobs: int
+    ) -> Generator[tuple[Run, SandboxTaskOutcome]]:
         """Perform runs in parallel, and yield each with its outcome in order of completion."""
         if min(jobs, len(runs)) == 1:  # a new server would take longer than a small run
             return ((run, self.perform(run)) for run in runs)
-        return self._perform_on_servers(runs, jobs)
+        return self._run_on_fork_servers(runs, jobs)
 
-    def _perform_on_servers(
+    def _run_on_fork_servers(
         self, tasks: Iterable[Inspect | Run], jobs: int
-    ) -> Generator[tuple[Any, Outcome]]:
+    ) -> Generator[tuple[Any, SandboxTaskOutcome]]:
         running: dict[str, Inspect | Run] = {}
 
-        def request(task: Inspect | Run) -> object:
+        def encode_request(task: Inspect | Run) -> object:
             file = str(self._directory / str(next(self._numbers)))
             running[file] = task
-            return msgspec.to_builtins(Request(self._app_path, task, file))
+            return msgspec.to_builtins(SandboxTaskRequest(self._app_path, task, file))
 
         variables = {PRELOAD_VARIABLE: " ".join(self.preload)}
         responses = run_in_subprocesses(
-            _TARGET, map(request, tasks), jobs=jobs, runs_per_child=1, variables=variables
+            _ENTRY_POINT,
+            map(encode_request, tasks),
+            jobs=jobs,
+            runs_per_child=1,
+            variables=variables,
         )
         with closing(responses):
             for sent, response in responses:
                 file = sent["traceback_file"]
-                yield running.pop(file), _outcome(response, Path(file))
+                yield running.pop(file), _parse_outcome(response, Path(file))
 
 
-def blocked(operation: str, origin: Origin) -> Finding:
-    """Return the finding for an operation that the sandbox has refused."""
+def build_blocked_operation_finding(operation: str, origin: OperationOrigin) -> Finding:
+    """Return the finding for an operation that the sandbox has blocked."""
     if operation == START_THREAD:
         why = "A thread that the simulation does not schedule would make runs unrepeatable."
         advice = "Use asyncio.to_thread() or a task."
@@ -99,37 +111,41 @@ def blocked(operation: str, origin: Origin) -> Finding:
     )
 
 
-def input_error(error: ConfigError, file: str) -> ConfigError:
-    """Return the error for a line that cannot be read, given that of ``onceflow try``."""
+def build_input_error(error: ConfigError, file: str) -> ConfigError:
+    """Reword an input error of ``onceflow try`` for ``onceflow simulate`` and add the file name."""
     text = str(error).replace("The preceding lines were processed", "Nothing was simulated")
     return ConfigError(text if file in text else f"{file}: {text}")
 
 
-def _outcome(response: Any, traceback_file: Path) -> Outcome:
+def _parse_outcome(response: Any, traceback_file: Path) -> SandboxTaskOutcome:
     operation = "open a connection or run a program from a C library"
-    if isinstance(response, Crash):
+    if isinstance(response, CrashedRunResult):
         if not response.message.endswith(f"code {-signal.SIGSYS}."):
-            return Outcome(error=response.message)
+            return SandboxTaskOutcome(error=response.message)
         # The dump lists the frames of each thread from the inside out.
         _, _, calling_thread = traceback_file.read_text().rpartition("Current thread")
-        lines = _own_lines(calling_thread.partition("\n\n")[0])
-        finding = blocked(operation, Origin(lines[0] if lines else None))
-        return Outcome(error=finding.summary, findings=[finding])
-    outcome = msgspec.convert(response, Outcome)
+        lines = _find_app_locations(calling_thread.partition("\n\n")[0])
+        finding = build_blocked_operation_finding(
+            operation, OperationOrigin(lines[0] if lines else None)
+        )
+        return SandboxTaskOutcome(error=finding.summary, findings=[finding])
+    outcome = msgspec.convert(response, SandboxTaskOutcome)
     for error in [outcome.error or "", *outcome.dead_letters]:
         if outcome.has_kernel_sandbox and BLOCKED_TEXT in error:
-            lines = _own_lines(error)
-            finding = blocked(operation, Origin(lines[-1] if lines else None))
+            lines = _find_app_locations(error)
+            finding = build_blocked_operation_finding(
+                operation, OperationOrigin(lines[-1] if lines else None)
+            )
             outcome.findings.append(replace(finding, evidence=error))
             outcome.error = finding.summary
             break
     return outcome
 
 
-def _own_lines(traceback: str) -> list[str]:
+def _find_app_locations(traceback: str) -> list[str]:
     """Return ``file:line`` for the frames of a traceback that belong to the application."""
     return [
         f"{file.removeprefix(f'{Path.cwd()}/')}:{number}"
-        for file, number in _FRAME.findall(traceback)
-        if not file.startswith(INSTALLED)
+        for file, number in _TRACEBACK_FRAME.findall(traceback)
+        if not file.startswith(LIBRARY_PATHS)
     ]

@@ -19,32 +19,48 @@ from types import ModuleType
 from typing import Any, Final
 
 from onceflow.environment import env
-from onceflow.operate.simulation.call_sites import Origins, current_event, identity_of, line_of
-from onceflow.operate.simulation.protocol import Cause, Origin, Run, Schedule
+from onceflow.operate.simulation.call_sites import (
+    OperationOriginTracker,
+    current_event,
+    format_frame_location,
+    get_event_identity,
+)
+from onceflow.operate.simulation.protocol import (
+    NondeterminismCause,
+    OperationOrigin,
+    Run,
+    RunSchedule,
+)
 
-_IGNORED: Final = frozenset(
+_IGNORED_PACKAGES: Final = frozenset(
     {"asyncio", "logging", "structlog", "loguru", "prometheus_client", "opentelemetry", "tempfile"}
     | {"aiohttp", "http", "httpx", "httpx2", "requests", "urllib", "urllib3", "importlib"}
 )
 """Packages that use the clock and random numbers only for their own purposes."""
 
 _SHIFT_S: Final = 400 * 86_400 + 11_843.567
-"""How far an experiment sets the clock back. Every field of a date and a time changes. It cannot be
-set forward, because brokers reject records with timestamps in the future."""
+"""How far the clock is set back to test whether results depend on it, in seconds.
+
+The value is chosen so that every field of the date and time changes. The clock cannot be set
+forward, because brokers reject future timestamps.
+"""
 
 _DRIFT_S: Final = 0.0013
-"""How much time passes with each read in an experiment, so that measured durations change too."""
+"""Seconds added at each clock read, to test whether results depend on durations."""
 
 
-class Probes:
-    """Replaces the clocks and the sources of randomness.
+class NondeterminismProbes:
+    """Patches the clocks and random sources, to record and vary the application's reads.
 
     Attributes:
         reads: By cause and by ``function() at file:line``, the origins of the reads.
     """
 
-    def __init__(self, run: Run, origins: Origins) -> None:
-        self.reads: dict[Cause, dict[str, list[Origin]]] = {Cause.CLOCK: {}, Cause.RANDOM: {}}
+    def __init__(self, run: Run, origins: OperationOriginTracker) -> None:
+        self.reads: dict[NondeterminismCause, dict[str, list[OperationOrigin]]] = {
+            NondeterminismCause.CLOCK: {},
+            NondeterminismCause.RANDOM: {},
+        }
         self._run = run
         self._origins = origins
         self._drift_s = 0.0
@@ -52,43 +68,46 @@ class Probes:
         self._seeded: tuple[object, random.Random] | None = None
 
     def install(self) -> None:
-        self._install_clocks()
-        self._install_randomness()
+        self._patch_clock_functions()
+        self._patch_random_functions()
 
-    def _observe(self, cause: Cause, function: str) -> tuple[bool, bool]:
-        """Return whether the application makes this call, and whether this run varies it."""
-        frame = self._origins.code.caller(_IGNORED)
+    def _record_call(self, cause: NondeterminismCause, function: str) -> tuple[bool, bool]:
+        """Record a call that reads the clock or draws a random number.
+
+        Return whether the application made the call, and whether this run must change its result.
+        """
+        frame = self._origins.code.find_calling_frame(_IGNORED_PACKAGES)
         if frame is None:
             return False, False
-        line = line_of(frame)
+        line = format_frame_location(frame)
         name = f"{function} at {line}"
-        if self._run.schedule is Schedule.REFERENCE:
-            self.reads[cause].setdefault(name, []).append(self._origins.at(line))
+        if self._run.schedule is RunSchedule.REFERENCE:
+            self.reads[cause].setdefault(name, []).append(self._origins.capture_origin(line))
         return True, self._run.cause is cause and name in self._run.suspects
 
-    def _offset_s(self, function: str) -> float:
-        _, is_varied = self._observe(Cause.CLOCK, function)
+    def _next_clock_offset_s(self, function: str) -> float:
+        _, is_varied = self._record_call(NondeterminismCause.CLOCK, function)
         if not is_varied:
             return 0.0
         self._drift_s += _DRIFT_S
         return self._drift_s - _SHIFT_S
 
-    def _install_clocks(self) -> None:
+    def _patch_clock_functions(self) -> None:
         def wall_s(function: str) -> float:
-            return env.time() + self._offset_s(function)
+            return env.time() + self._next_clock_offset_s(function)
 
         def monotonic_s(function: str) -> float:
-            return env.monotonic() + self._offset_s(function)
+            return env.monotonic() + self._next_clock_offset_s(function)
 
         clocks: dict[str, Callable[..., object]] = {}
         for name in ("time", "monotonic", "perf_counter"):
             read = wall_s if name == "time" else monotonic_s
             clocks[name] = partial(read, f"time.{name}()")
-            clocks[f"{name}_ns"] = partial(_nanoseconds, read, f"time.{name}_ns()")
+            clocks[f"{name}_ns"] = partial(_read_nanoseconds, read, f"time.{name}_ns()")
         for name in ("gmtime", "localtime", "ctime"):
-            clocks[name] = partial(_converted, getattr(time, name), wall_s)
-        clocks["strftime"] = partial(_formatted, time.strftime, clocks["localtime"])
-        _replace(time, clocks)
+            clocks[name] = partial(_convert_time, getattr(time, name), wall_s)
+        clocks["strftime"] = partial(_format_time, time.strftime, clocks["localtime"])
+        _patch_module_functions(time, clocks)
 
         def now(cls: type[dt.datetime], tz: dt.tzinfo | None = None) -> object:
             return cls.fromtimestamp(wall_s("datetime.now()"), tz)
@@ -103,29 +122,32 @@ class Probes:
         _set_class_method(dt.datetime, utcnow)
         _set_class_method(dt.date, today)
 
-    def _generator(self, function: str) -> random.Random | None:
-        """Return the generator for one draw of the application; None for a draw of other code.
+    def _get_random_generator(self, function: str) -> random.Random | None:
+        """Return the generator for one random draw, or None if the caller is not the application.
 
         Without faults, a draw depends only on its record, so it is the same in every schedule.
         """
-        is_user, is_varied = self._observe(Cause.RANDOM, function)
+        is_user, is_varied = self._record_call(NondeterminismCause.RANDOM, function)
         if not is_user:
             return None
         event = current_event()
         if event is not None and self._seeded is not None and self._seeded[0] is event:
             return self._seeded[1]
-        draw = (function, event and identity_of(event)[:-1])
+        draw = (function, event and get_event_identity(event)[:-1])
         self._draws[draw] += 1
-        salt = self._run.seed if self._run.schedule is Schedule.FAULTS else is_varied
+        salt = self._run.seed if self._run.schedule is RunSchedule.FAULTS else is_varied
         return random.Random(repr((salt, draw, self._draws[draw])))  # noqa: S311 - must repeat
 
-    def _install_randomness(self) -> None:
+    def _patch_random_functions(self) -> None:
         names = set(random.__all__) - {"Random", "SystemRandom", "seed", "getstate", "setstate"}
-        _replace(random, {name: self._drawing(name, getattr(random, name)) for name in names})
+        _patch_module_functions(
+            random,
+            {name: self._wrap_random_function(name, getattr(random, name)) for name in names},
+        )
         urandom, seed_shared, seed_own = os.urandom, random.seed, random.Random.seed
 
         def random_bytes(size: int) -> bytes:
-            generator = self._generator("a random id or token")
+            generator = self._get_random_generator("a random id or token")
             return urandom(size) if generator is None else generator.randbytes(size)
 
         def seed_for_record(a: Any = None, version: int = 2) -> None:
@@ -137,43 +159,50 @@ class Probes:
         def seed_instance(self: random.Random, a: Any = None, version: int = 2) -> None:
             seed_own(self, random_bytes(16) if a is None else a, version)
 
-        _replace(os, {"urandom": random_bytes})
-        _replace(random, {"_urandom": random_bytes, "seed": seed_for_record})
+        _patch_module_functions(os, {"urandom": random_bytes})
+        _patch_module_functions(random, {"_urandom": random_bytes, "seed": seed_for_record})
         random.Random.seed = seed_instance
 
-    def _drawing(self, name: str, replaced: Callable[..., object]) -> Callable[..., object]:
+    def _wrap_random_function(
+        self, name: str, replaced: Callable[..., object]
+    ) -> Callable[..., object]:
         def draw(*arguments: object, **options: object) -> object:
-            generator = self._generator(f"random.{name}()")
+            generator = self._get_random_generator(f"random.{name}()")
             function = replaced if generator is None else getattr(generator, name)
             return function(*arguments, **options)
 
         return draw
 
 
-def _nanoseconds(read_s: Callable[[str], float], function: str) -> int:
+def _read_nanoseconds(read_s: Callable[[str], float], function: str) -> int:
     return int(read_s(function) * 1e9)
 
 
-def _converted(
+def _convert_time(
     convert: Callable[[float], object], wall_s: Callable[[str], float], seconds: float | None = None
 ) -> object:
     return convert(wall_s(f"time.{convert.__name__}()") if seconds is None else seconds)
 
 
-def _formatted(
+def _format_time(
     strftime: Callable[..., str], localtime: Callable[[], object], form: str, at: object = None
 ) -> str:
     return strftime(form, at or localtime())
 
 
-def _replace(module: ModuleType, functions: Mapping[str, Callable[..., object]]) -> None:
-    """Replace built-in functions by ones that likewise do not become methods in a class."""
+def _patch_module_functions(
+    module: ModuleType, functions: Mapping[str, Callable[..., object]]
+) -> None:
+    """Replace built-in functions of a module with wrappers.
+
+    Like a built-in function, a wrapper does not become a bound method when it is stored in a class.
+    """
     for name, function in functions.items():
         setattr(module, name, staticmethod(update_wrapper(function, getattr(module, name))))
 
 
 def _set_class_method(cls: type, function: Callable[..., object]) -> None:
-    """Replace a class method of a built-in type, which `setattr` refuses.
+    """Replace a class method of a built-in type, which `setattr` does not allow.
 
     A subclass in place of `datetime` would break the serializers that compare types by identity.
     """

@@ -23,7 +23,7 @@ class StubResponse(Struct, forbid_unknown_fields=True):
 
 
 class InputFile(Struct):
-    """The numbered lines for one topic, and where they contain the key and the timestamp."""
+    """The numbered input lines for one topic, and the options for parsing them."""
 
     topic: str
     name: str
@@ -46,34 +46,34 @@ class InputRecord(Struct, array_like=True):
     source: str
 
 
-class Cause(StrEnum):
-    """Something other than the input on which results can depend."""
+class NondeterminismCause(StrEnum):
+    """A source of nondeterminism: a variable, the clock or random numbers."""
 
     VARIABLE = "variable"
     CLOCK = "clock"
     RANDOM = "random"
 
 
-class Schedule(StrEnum):
-    """How a run receives its input, and whether it has faults."""
+class RunSchedule(StrEnum):
+    """The way in which a run receives its input, and whether faults are injected."""
 
     REFERENCE = "reference"
     """One worker, no faults. The records of a step arrive together."""
     STAGGERED = "staggered"
-    """The same, but partitions receive their records at different times."""
+    """One worker and no faults, but partitions receive their records at different times."""
     FAULTS = "faults"
     """Several workers, with crashes and rebalances."""
 
 
 class Inspect(Struct, tag=True):
-    """The task to import the application, list its input topics and encode lines as records."""
+    """A task that imports the application, lists its input topics and encodes the input lines."""
 
     responses: list[StubResponse]
     files: list[InputFile] = field(default_factory=list[InputFile])
 
 
-class Workload(Struct):
-    """What all runs of one simulation have in common. Runs start at the Unix time ``start_s``."""
+class SimulationWorkload(Struct):
+    """The input, start time (Unix seconds) and settings shared by all runs of a simulation."""
 
     records: list[InputRecord]
     start_s: float
@@ -82,25 +82,32 @@ class Workload(Struct):
 
 
 class Run(Struct, tag=True):
-    """The task to simulate one run. An experiment changes ``suspects`` of the kind ``cause``."""
+    """A task that simulates one run of the application.
 
-    workload: Workload
-    schedule: Schedule = Schedule.REFERENCE
+    If ``cause`` is set, the run is an experiment: it changes the variables or calls that
+    ``suspects`` names.
+    """
+
+    workload: SimulationWorkload
+    schedule: RunSchedule = RunSchedule.REFERENCE
     seed: int = 0
-    cause: Cause | None = None
+    cause: NondeterminismCause | None = None
     suspects: list[str] = field(default_factory=list[str])
 
 
-class Request(Struct):
-    """A task, and the file for the traceback of a system call that the kernel blocks."""
+class SandboxTaskRequest(Struct):
+    """A task for a sandboxed process.
+
+    If the seccomp filter kills the process, the traceback is written to ``traceback_file``.
+    """
 
     app_path: str
     task: Inspect | Run
     traceback_file: str
 
 
-class Origin(Struct, frozen=True):
-    """Where and when the application did something. ``step`` counts the portions of the input."""
+class OperationOrigin(Struct, frozen=True):
+    """The line of code, agent, record and input step at which an operation occurred."""
 
     code: str | None
     agent: str | None = None
@@ -109,7 +116,7 @@ class Origin(Struct, frozen=True):
     step: int = -1
 
 
-class Result(Struct, frozen=True, array_like=True):
+class ObservedResult(Struct, frozen=True, array_like=True):
     """An output record, sink row, dead-letter record or table entry, as text."""
 
     key: str
@@ -117,15 +124,15 @@ class Result(Struct, frozen=True, array_like=True):
     step: int
 
 
-class Outcome(Struct):
-    """What a task has observed.
+class SandboxTaskOutcome(Struct):
+    """The observations that a sandboxed task returns to the parent process.
 
     Attributes:
         error: Why the task did not complete; ``exit_code`` is that of the error's class.
-        results: By destination, such as ``topic totals``.
+        results: The observed results by destination, such as ``topic totals``.
         suspects: By cause and name, the origins of the clock reads, random draws and changes of
             variables.
-        commit_times: The virtual times of all commits. Runs that agree in them had one schedule.
+        commit_times: The virtual times of all commits. Runs with equal times had the same schedule.
         is_order_independent: Whether the structure of the application rules out results that
             depend on timing.
         dead_letters: The errors of the records that failed.
@@ -138,8 +145,12 @@ class Outcome(Struct):
     findings: list[Finding] = field(default_factory=list[Finding])
     topics: list[str] = field(default_factory=list[str])
     records: list[InputRecord] = field(default_factory=list[InputRecord])
-    results: dict[str, list[Result]] = field(default_factory=dict[str, list[Result]])
-    suspects: dict[Cause, dict[str, list[Origin]]] = field(default_factory=dict[Cause, Any])
+    results: dict[str, list[ObservedResult]] = field(
+        default_factory=dict[str, list[ObservedResult]]
+    )
+    suspects: dict[NondeterminismCause, dict[str, list[OperationOrigin]]] = field(
+        default_factory=dict[NondeterminismCause, Any]
+    )
     commit_times: list[float] = field(default_factory=list[float])
     is_order_independent: bool = False
     dead_letters: list[str] = field(default_factory=list[str])

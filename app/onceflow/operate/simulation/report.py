@@ -62,8 +62,8 @@ class Finding:
     def __str__(self) -> str:
         fields = {"code": self.code, "agent": self.agent, "record": self.record, "seed": self.seed}
         lines = [f"{name + ':':8}{value}" for name, value in fields.items() if value is not None]
-        details = [*lines, *self.evidence.splitlines(), _wrapped(f"{'fix:':8}{self.advice}", 8)]
-        title = _wrapped(f"{self.kind}: {self.summary}", 2)
+        details = [*lines, *self.evidence.splitlines(), _wrap_text(f"{'fix:':8}{self.advice}", 8)]
+        title = _wrap_text(f"{self.kind}: {self.summary}", 2)
         return f"{title}\n" + indent("\n".join(details), "  ")
 
 
@@ -94,18 +94,18 @@ class SimulationReport:
     def __str__(self) -> str:
         faults = ", ".join(f"{kind}: {count}" for kind, count in sorted(self.faults.items()))
         total = (
-            f"{_counted(len(self.findings), 'finding') if self.findings else 'No findings'} in "
-            f"{_counted(self.seeds, 'seed')} with {_counted(self.records, 'record')}."
+            f"{_format_count(len(self.findings), 'finding') if self.findings else 'No findings'} "
+            f"in {_format_count(self.seeds, 'seed')} with {_format_count(self.records, 'record')}."
         )
         notes = [f"Note: {note}" for note in self.notes]
         injected = f" Injected faults: {faults}." if faults else ""
         return "\n\n".join([*map(str, self.findings), *notes, total + injected])
 
 
-def _wrapped(text: str, indentation: int) -> str:
+def _wrap_text(text: str, indentation: int) -> str:
     margin = " " * indentation
     return fill(text, 98, subsequent_indent=margin, break_long_words=False, break_on_hyphens=False)
 
 
-def _counted(count: int, noun: str) -> str:
+def _format_count(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"

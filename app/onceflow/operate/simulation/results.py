@@ -7,19 +7,23 @@ from collections.abc import Container, Iterable, Iterator
 from types import CodeType
 from typing import Any, Final
 
-from onceflow.columns.json_parsing import plain_json
+from onceflow.columns.json_parsing import encode_plain_json
 from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC
 from onceflow.engine.runtime.runtime import Runtime
-from onceflow.engine.runtime.topology_description import TopicRole, Topology, topology_of
-from onceflow.engine.tables.global_table import GlobalReads
-from onceflow.engine.tables.row_layouts import plain, shape_of
+from onceflow.engine.runtime.topology_description import TopicRole, Topology, describe_topology
+from onceflow.engine.tables.global_table import ReplicatedTable
+from onceflow.engine.tables.row_layouts import create_row_decoder, decode_for_display
 from onceflow.ids import LEADER_SUFFIX
-from onceflow.observe.logs import without_libraries
-from onceflow.operate.dlq.dead_letters import split_headers
-from onceflow.operate.simulation.protocol import Result
-from onceflow.operate.state.table_reader import Changes, StateSource, rows_of
+from onceflow.observe.logs import strip_library_frames
+from onceflow.operate.dlq.dead_letters import split_dead_letter_headers
+from onceflow.operate.simulation.protocol import ObservedResult
+from onceflow.operate.state.table_reader import (
+    ChangelogBatch,
+    TableChangelogSource,
+    materialize_rows,
+)
 from onceflow.simulation.kafka import Cluster, StoredRecord
-from onceflow.simulation.sinks import Database
+from onceflow.simulation.sinks import SimulatedDatabase
 
 DEAD_LETTERS: Final = "the dead-letter queue"
 
@@ -30,86 +34,94 @@ _TIMED_METHODS: Final = frozenset(
     {"take", "take_events", "take_with_timestamp", "noack_take", "noack", "batches"}
     | {"group_by", "through", "ask", "lookup", "wait_for", "timeout"}
 )
-"""Calls whose results depend on timing, or on the order of several partitions."""
+"""Names of methods whose results depend on timing, or on the order between partitions."""
 
 
-class ResultLog:
-    """The results of a run, each with the step after which it was first seen.
+class RunResultCollector:
+    """Collects the results of a run, each with the input step after which it first appeared.
 
     Attributes:
-        results: By destination.
+        results: The observed results, by destination.
         errors: The errors of the dead-letter records.
     """
 
     def __init__(self, kafka: Cluster, inputs: Container[tuple[str, int, int]]) -> None:
-        self.results: dict[str, list[Result]] = defaultdict(list)
+        self.results: dict[str, list[ObservedResult]] = defaultdict(list)
         self.errors: list[str] = []
         self._kafka = kafka
         self._inputs = inputs
         self._internal = set[str]()
         self._seen: dict[str, int] = defaultdict(int)
 
-    def collect(self, runtime: Runtime, databases: Iterable[Database], step: int) -> None:
+    def collect(self, runtime: Runtime, databases: Iterable[SimulatedDatabase], step: int) -> None:
         """Add the records and sink rows that have been committed since the last call."""
         self._internal |= runtime.context.own_topics
         for topic in self._kafka.topics():
             records = self._kafka.records(topic)
             new, self._seen[topic] = records[self._seen[topic] :], len(records)
             if topic == runtime.context.dead_letter_topic:
-                self.results[DEAD_LETTERS] += [self._dead_letter(each, step) for each in new]
-            elif topic not in self._internal and not _is_internal(runtime, topic):
+                self.results[DEAD_LETTERS] += [self._record_dead_letter(each, step) for each in new]
+            elif topic not in self._internal and not _is_internal_topic(runtime, topic):
                 self.results[f"topic {topic}"] += [
-                    Result(_text(each.key), _value_of(each), step)
+                    ObservedResult(_decode_for_display(each.key), _format_record_value(each), step)
                     for each in new
                     if (topic, each.partition, each.offset) not in self._inputs
                 ]
         for database in databases:
             seen = f"sink {id(database)}"
             new, self._seen[seen] = database.rows[self._seen[seen] :], len(database.rows)
-            self.results[f"sink {database.name}"] += [Result("", repr(row), step) for row in new]
+            self.results[f"sink {database.name}"] += [
+                ObservedResult("", repr(row), step) for row in new
+            ]
 
     def collect_tables(self, runtime: Runtime) -> None:
         """Add the final entries of all tables, apart from the internal ones of joins."""
-        of_joins = {part for join in runtime.context.joins for part in join.parts}
-        for table in runtime.state_registry.sources():
-            if f"table:{table.name}" in of_joins:
+        join_tables = {part for join in runtime.context.joins for part in join.parts}
+        for table in runtime.state_registry.list_state_sources():
+            if f"table:{table.name}" in join_tables:
                 continue
-            changes: dict[int, list[Changes]] = defaultdict(list)
+            changes: dict[int, list[ChangelogBatch]] = defaultdict(list)
             for record in self._kafka.records(table.changelog_topic_name):
                 changes[record.partition].append(([record.key], [record.value]))
-            source = StateSource(table.name, table.changelog_topic_name, shape_of(table), ())
+            source = TableChangelogSource(
+                table.name, table.changelog_topic_name, create_row_decoder(table), ()
+            )
             self.results[f"table {table.name}"] = [
-                Result(_shown(row.key), _shown(row.value), -1)
+                ObservedResult(_format_value(row.key), _format_value(row.value), -1)
                 for number, each in sorted(changes.items())
-                for row in rows_of(source, number, each, _ROWS_MAX)
+                for row in materialize_rows(source, number, each, _ROWS_MAX)
             ]
 
-    def _dead_letter(self, record: StoredRecord, step: int) -> Result:
-        about, _ = split_headers(record.headers or [])
-        self.errors.append(without_libraries(about.get(STACK) or about.get(ERROR, "")))
-        return Result(_text(record.key), f"{_text(record.value)} of {about.get(TOPIC)}", step)
+    def _record_dead_letter(self, record: StoredRecord, step: int) -> ObservedResult:
+        headers, _ = split_dead_letter_headers(record.headers or [])
+        self.errors.append(strip_library_frames(headers.get(STACK) or headers.get(ERROR, "")))
+        return ObservedResult(
+            _decode_for_display(record.key),
+            f"{_decode_for_display(record.value)} of {headers.get(TOPIC)}",
+            step,
+        )
 
 
-def input_topics(topology: Topology) -> list[str]:
+def list_input_topics(topology: Topology) -> list[str]:
     """Return the topics that the application reads, and that only other programs write."""
     return [each.name for each in topology.topics if each.roles == (TopicRole.SOURCE,)]
 
 
 def is_order_independent(runtime: Runtime) -> bool:
-    """Return whether the results follow from the order of the records within each partition.
+    """Return whether the results depend only on the record order within each partition.
 
     That is certain only for a single agent that processes one topic record by record, without event
     time, background tasks or global tables.
     """
     app: Any = runtime.app
-    topology = topology_of(runtime)
-    if len(app.agents) != 1 or len(topology.read_topics) != 1 or not input_topics(topology):
+    topology = describe_topology(runtime)
+    if len(app.agents) != 1 or len(topology.read_topics) != 1 or not list_input_topics(topology):
         return False
     (agent,) = app.agents.values()
     has_tasks = bool(app._app_tasks or app._extra_services)  # noqa: SLF001 - Faust has no accessor
     has_shared_state = any(
-        isinstance(table, GlobalReads) or table.windows is not None
-        for table in runtime.state_registry.tables()
+        isinstance(table, ReplicatedTable) or table.windows is not None
+        for table in runtime.state_registry.list_tables()
     )
     return not (
         has_tasks
@@ -118,35 +130,35 @@ def is_order_independent(runtime: Runtime) -> bool:
         or runtime.state_registry.aggregates
         or agent.concurrency > 1
         or not hasattr(agent.fun, "__code__")
-        or _TIMED_METHODS.intersection(_names_in(agent.fun.__code__))
+        or _TIMED_METHODS.intersection(_iter_referenced_names(agent.fun.__code__))
     )
 
 
-def _names_in(code: CodeType) -> Iterator[str]:
+def _iter_referenced_names(code: CodeType) -> Iterator[str]:
     yield from code.co_names
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _names_in(constant)
+            yield from _iter_referenced_names(constant)
 
 
-def _is_internal(runtime: Runtime, topic: str) -> bool:
+def _is_internal_topic(runtime: Runtime, topic: str) -> bool:
     conf: Any = runtime.app.conf
     is_own = topic.startswith(f"{conf.id}-") and topic.endswith(("-outbox", LEADER_SUFFIX))
     return is_own or topic.startswith((conf.reply_to_prefix, "__"))
 
 
-def _value_of(record: StoredRecord) -> str:
+def _format_record_value(record: StoredRecord) -> str:
     headers = {
-        name: _text(value)
+        name: _decode_for_display(value)
         for name, value in record.headers or ()
         if not name.startswith(_ENGINE_HEADERS)
     }
-    return _text(record.value) + (f" with headers {headers}" if headers else "")
+    return _decode_for_display(record.value) + (f" with headers {headers}" if headers else "")
 
 
-def _text(raw: bytes | None) -> str:
-    return _shown(plain(raw, is_json=True)) if raw is not None else ""
+def _decode_for_display(raw: bytes | None) -> str:
+    return _format_value(decode_for_display(raw, is_json=True)) if raw is not None else ""
 
 
-def _shown(value: object) -> str:
-    return value if isinstance(value, str) else plain_json(value).decode()
+def _format_value(value: object) -> str:
+    return value if isinstance(value, str) else encode_plain_json(value).decode()

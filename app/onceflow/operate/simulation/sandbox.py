@@ -1,9 +1,9 @@
 """Keeps a simulated application away from real databases, services and programs.
 
-An audit hook refuses the operations of Python code, and knows the line that tried. C libraries such
-as libpq and librdkafka bypass audit hooks, so on Linux a seccomp filter blocks the system calls as
-well. Both are permanent. They protect against accidents; they
-are not a security boundary against hostile code.
+An audit hook blocks the operations of Python code, and identifies the calling line. C libraries
+such as libpq and librdkafka bypass audit hooks, so on Linux a seccomp filter blocks the system
+calls as well. Both are permanent. They protect against accidents; they are not a security boundary
+against hostile code.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, cast
 
 _BLOCKED_ERRNO: Final = 64
-"""ENONET on Linux. Nothing else returns it, so its text identifies a blocked system call."""
+"""The errno of blocked system calls: ENONET on Linux, which nothing else returns."""
 
 BLOCKED_TEXT: Final = os.strerror(_BLOCKED_ERRNO)
 
@@ -36,28 +36,29 @@ _NETWORK_EVENTS: Final = {
     "socket.sendmsg": 1,
     "socket.sendto": 1,
 }
-"""The audit events of the network, each with the index of the argument that has the address."""
+"""Network audit events, each with the index of the argument that holds the address."""
 
 _PROGRAM_EVENTS: Final = ("os.exec", "os.posix_spawn", "os.spawn", "os.system", "subprocess.Popen")
-_EVENTS: Final = frozenset(
+_AUDITED_EVENTS: Final = frozenset(
     {*_NETWORK_EVENTS, *_PROGRAM_EVENTS}
     | {"socket.__new__", "sqlite3.connect", "os.fork", "os.forkpty"}
 )
 
 
 class Sandbox:
-    """The sandbox of this process. Creating it installs it, which must precede any new thread.
+    """Blocks this process from using the network, databases and other programs. Creating the object
+    installs the sandbox, so create it before any thread is started.
 
     Attributes:
         has_kernel_filter: Whether system calls are blocked as well.
-        on_attempt: Receives each operation in words, before it is refused. A new thread is refused
-            only if this function raises, because the simulation itself starts threads.
+        on_attempt: Receives a description of each operation before it is blocked. A new thread is
+            blocked only if this function raises, because the simulation itself starts threads.
     """
 
     def __init__(self) -> None:
         self.on_attempt: Callable[[str], None] | None = None
         self.has_kernel_filter = _install_seccomp_filter()
-        sys.addaudithook(self._audit)
+        sys.addaudithook(self._on_audit_event)
         start = threading.Thread.start
 
         def report_and_start(thread: threading.Thread) -> None:  # Python 3.11 has no audit event
@@ -67,15 +68,18 @@ class Sandbox:
 
         threading.Thread.start = cast("Callable[..., None]", report_and_start)
 
-    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event not in _EVENTS or (operation := _operation(event, arguments)) is None:
+    def _on_audit_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if (
+            event not in _AUDITED_EVENTS
+            or (operation := _describe_blocked_operation(event, arguments)) is None
+        ):
             return
         if self.on_attempt is not None:
             self.on_attempt(operation)
         raise PermissionError(errno.EPERM, f"A simulated application may not {operation}")
 
 
-def _operation(event: str, arguments: tuple[Any, ...]) -> str | None:
+def _describe_blocked_operation(event: str, arguments: tuple[Any, ...]) -> str | None:
     """Describe the operation of an audit event, or return None if it stays within the process."""
     if event in _NETWORK_EVENTS:
         return f"use the network address {arguments[_NETWORK_EVENTS[event]]!r}"
@@ -89,18 +93,18 @@ def _operation(event: str, arguments: tuple[Any, ...]) -> str | None:
     return "fork a process"
 
 
-class _Architecture(NamedTuple):
+class _SeccompArchitecture(NamedTuple):
     """The id of a processor architecture in seccomp, and the numbers of its system calls."""
 
     audit_id: int
     socket: int
     blocked: tuple[int, ...]
-    """connect, execve, execveat and io_uring_setup."""
+    """The system call numbers of connect, execve, execveat and io_uring_setup."""
 
 
 _ARCHITECTURES: Final = {
-    "x86_64": _Architecture(0xC000003E, 41, (42, 59, 322, 425)),
-    "aarch64": _Architecture(0xC00000B7, 198, (203, 221, 281, 425)),
+    "x86_64": _SeccompArchitecture(0xC000003E, 41, (42, 59, 322, 425)),
+    "aarch64": _SeccompArchitecture(0xC00000B7, 198, (203, 221, 281, 425)),
 }
 
 # Classic BPF, and the fields of `struct seccomp_data`; see seccomp(2).
@@ -111,8 +115,8 @@ _SOCKET_TYPE_MASK: Final = 0xF
 _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _SECCOMP_MODE_FILTER = 22, 38, 2
 
 
-def _seccomp_program(architecture: _Architecture) -> list[tuple[int, int, int, int]]:
-    """Return the instructions of the filter.
+def _build_seccomp_program(architecture: _SeccompArchitecture) -> list[tuple[int, int, int, int]]:
+    """Return the BPF instructions of the seccomp filter.
 
     Opening a TCP socket raises SIGSYS, which ends the process with a traceback. The other calls
     merely fail, because the C library tries them for harmless purposes, such as looking up a user.
@@ -140,11 +144,11 @@ def _seccomp_program(architecture: _Architecture) -> list[tuple[int, int, int, i
 
 
 def _install_seccomp_filter() -> bool:
-    """Install the filter, and return whether this system supports it."""
+    """Install the seccomp filter, and return whether that succeeded on this system."""
     architecture = _ARCHITECTURES.get(platform.machine())
     if sys.platform != "linux" or architecture is None or ctypes.sizeof(ctypes.c_void_p) != 8:  # noqa: PLR2004 - 64 bits
         return False
-    program = _seccomp_program(architecture)
+    program = _build_seccomp_program(architecture)
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *each) for each in program))
     header = ctypes.create_string_buffer(struct.pack("HP", len(program), ctypes.addressof(code)))
     prctl = ctypes.CDLL(None).prctl

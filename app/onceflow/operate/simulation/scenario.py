@@ -15,26 +15,45 @@ from functools import partial
 from typing import Any, Final, cast
 
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.event_time.bounded_run import RunUntil
-from onceflow.engine.runtime.runtime import Runtime, runtime_of
-from onceflow.engine.runtime.topology_description import topology_of
+from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+from onceflow.engine.runtime.runtime import Runtime, get_runtime
+from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import OnceflowError
-from onceflow.observe.logs import without_libraries
-from onceflow.operate.simulation.app_loader import ProcessModules, Program, allow_duplicate_metrics
-from onceflow.operate.simulation.call_sites import Origins
+from onceflow.observe.logs import strip_library_frames
+from onceflow.operate.simulation.app_loader import (
+    AppModuleIsolator,
+    SimulatedAppFactory,
+    allow_duplicate_metrics,
+)
+from onceflow.operate.simulation.call_sites import OperationOriginTracker
 from onceflow.operate.simulation.http_stub import HttpStub
-from onceflow.operate.simulation.nondeterminism_probes import Probes
-from onceflow.operate.simulation.protocol import Cause, InputRecord, Origin, Outcome, Run, Schedule
-from onceflow.operate.simulation.repeated_calls import CallLog
-from onceflow.operate.simulation.results import ResultLog, is_order_independent
-from onceflow.operate.simulation.variables import ChangeTracer, Variable, agent_frames, variables_of
-from onceflow.simulation.faults import Fault, FaultKind, inject
+from onceflow.operate.simulation.nondeterminism_probes import NondeterminismProbes
+from onceflow.operate.simulation.protocol import (
+    InputRecord,
+    NondeterminismCause,
+    OperationOrigin,
+    Run,
+    RunSchedule,
+    SandboxTaskOutcome,
+)
+from onceflow.operate.simulation.repeated_calls import HttpCallRecorder
+from onceflow.operate.simulation.results import RunResultCollector, is_order_independent
+from onceflow.operate.simulation.variables import (
+    VariableChangeTracer,
+    VariableSnapshot,
+    get_agent_frames,
+    snapshot_variables,
+)
+from onceflow.simulation.faults import Fault, FaultKind, inject_faults
 from onceflow.simulation.scheduler import START_WALL_S
 from onceflow.simulation.simulation import Simulation
-from onceflow.simulation.worker import Exit, WorkerUnavailable
+from onceflow.simulation.worker import WorkerExit, WorkerUnavailable
 
 _SINGLE_STEPS: Final = 2
-"""The first steps have one record each, so that even a tiny input spans several commits."""
+"""How many of the first input records are each appended and committed on their own.
+
+Even a tiny input therefore takes several commits.
+"""
 
 _BULK_STEPS: Final = 5
 _FAULTS_PER_RUN: Final = 3
@@ -52,11 +71,14 @@ _FAULT_POINTS: Final = (
     CrashPoint.AFTER_COMMIT,
     CrashPoint.AFTER_APPLY,
 )
-_DOWN_S: Final = (0.2, 0.2, 0.2, 1.0, 12.0)
-"""How long a fault lasts. The longest exceeds the default session timeout, so partitions move."""
+_FAULT_DURATIONS_S: Final = (0.2, 0.2, 0.2, 1.0, 12.0)
+"""Possible fault durations. The longest exceeds the session timeout and causes a rebalance."""
 
 _STALL_S: Final = 1.0
-"""How long a step waits without progress. Its records may be waiting for those of later steps."""
+"""How long to wait without progress before the next group of input is appended.
+
+The waiting records may depend on input that comes later.
+"""
 
 _STAGGER_S: Final = (0.0, 0.03, 0.25)
 _START_S_MAX: Final = 120.0
@@ -64,109 +86,124 @@ _FINISH_S_MAX: Final = 3_600.0
 _FINISH_ATTEMPTS: Final = 5
 
 
-class Scenario:
-    """Runs the application once, and records what it observes in an `Outcome`."""
+class SimulationScenario:
+    """Runs the application once, and records its observations in a `SandboxTaskOutcome`."""
 
     def __init__(
-        self, app_path: str, run: Run, simulation: Simulation, origins: Origins, outcome: Outcome
+        self,
+        app_path: str,
+        run: Run,
+        simulation: Simulation,
+        origins: OperationOriginTracker,
+        outcome: SandboxTaskOutcome,
     ) -> None:
         self._run = run
         self._simulation = simulation
         self._origins = origins
         self._outcome = outcome
-        self._random = simulation.scheduler.random("scenario")
-        self._calls = CallLog(run.workload.responses, origins, run.seed)
-        patches = HttpStub(self._calls.connect).patches()
+        self._random = simulation.scheduler.get_random("scenario")
+        self._calls = HttpCallRecorder(run.workload.responses, origins, run.seed)
+        patches = HttpStub(self._calls.create_responder).get_module_patches()
         patches["prometheus_client.registry"] = allow_duplicate_metrics
-        self._modules = ProcessModules(origins.code, patches)
-        self._program = Program(app_path, simulation.scheduler, self._modules)
-        self._results = ResultLog(simulation.kafka, origins.sources)
-        self._variables: list[Variable] = []
+        self._modules = AppModuleIsolator(origins.code, patches)
+        self._app_factory = SimulatedAppFactory(app_path, simulation.scheduler, self._modules)
+        self._results = RunResultCollector(simulation.kafka, origins.sources)
+        self._variables: list[VariableSnapshot] = []
         self._changed: dict[str, None] = {}
         self._topics = set[str]()
         self._runtime: Runtime
         simulation.scheduler.now = run.workload.start_s - START_WALL_S
 
     def run(self) -> None:
-        """Run as the main thread of the simulation."""
+        """Run the scenario. This must be the main thread of the simulation."""
         simulation, run = self._simulation, self._run
-        probes = Probes(run, self._origins)
+        probes = NondeterminismProbes(run, self._origins)
         probes.install()
         simulation.kafka.on_commit.append(
             lambda _: self._outcome.commit_times.append(simulation.scheduler.now)
         )
         self._start_workers()
         tracer = self._watch_variables()
-        steps = steps_of(run.workload.records)
+        steps = split_into_steps(run.workload.records)
         faulty: Sequence[int] = ()
-        if run.schedule is Schedule.FAULTS:
+        if run.schedule is RunSchedule.FAULTS:
             faulty = self._random.sample(range(len(steps)), min(_FAULTS_PER_RUN, len(steps)))
-            self._calls.on_first_call = self._crash_caller
+            self._calls.on_first_call = self._kill_requesting_worker
         for number, records in enumerate(steps):
             self._origins.step = number
-            self._step(records, [self._draw_fault()] if number in faulty else [])
+            self._process_input_step(records, [self._draw_fault()] if number in faulty else [])
         self._origins.step = len(steps)
-        self._finish()
+        self._drain_remaining_input()
         changes = {
-            name: [tracer.found.get(name, Origin(None))] for name in [*self._changed, *tracer.found]
+            name: [tracer.found.get(name, OperationOrigin(None))]
+            for name in [*self._changed, *tracer.found]
         }
-        self._outcome.suspects = {Cause.VARIABLE: changes, **probes.reads}
-        self._report()
+        self._outcome.suspects = {NondeterminismCause.VARIABLE: changes, **probes.reads}
+        self._fill_outcome()
 
     def _start_workers(self) -> None:
         simulation, run = self._simulation, self._run
-        for _ in range(run.workload.workers if run.schedule is Schedule.FAULTS else 1):
-            worker = simulation.add_worker(self._make_app)
-            worker.on_exit.append(self._check_exit)
+        for _ in range(run.workload.workers if run.schedule is RunSchedule.FAULTS else 1):
+            worker = simulation.add_worker(self._create_app)
+            worker.on_exit.append(self._abort_on_unexpected_exit)
             worker.start()
-        if not simulation.wait_until(self._is_running, _START_S_MAX):
+        if not simulation.wait_until(self._are_all_workers_running, _START_S_MAX):
             raise OnceflowError(
                 f"The application did not start within {_START_S_MAX:.0f} s of simulated time. "
                 "Check for startup code that waits for an external system."
             )
         simulation.sleep(_STALL_S / 2)
 
-    def _make_app(self) -> Any:
-        app = self._program.make_app()
-        self._runtime, kafka = runtime_of(app), self._simulation.kafka
+    def _create_app(self) -> Any:
+        app = self._app_factory.create_app()
+        self._runtime, kafka = get_runtime(app), self._simulation.kafka
         if not kafka.topics():
-            topics = {each.name: each for each in topology_of(self._runtime).topics}
+            topics = {each.name: each for each in describe_topology(self._runtime).topics}
             for name in dict.fromkeys(record.topic for record in self._run.workload.records):
                 kafka.create_topic(name, topics[name].partitions, topics[name].config)
         return app
 
-    def _is_running(self) -> bool:
+    def _are_all_workers_running(self) -> bool:
         """Return whether all workers are running and have claimed all partitions."""
         workers = self._simulation.workers
         runtimes = [w.runtime for w in workers if w.runtime and w.runtime.inbox.is_running]
         claimed = {p for each in runtimes for p in each.inbox.machine.committed_offsets}
         self._topics.update(partition.topic for partition in claimed)
         is_complete = len(runtimes) == len(workers) and bool(claimed)
-        return is_complete and all(each.context.subscribed <= claimed for each in runtimes)
+        return is_complete and all(
+            each.context.subscribed_partitions <= claimed for each in runtimes
+        )
 
-    def _check_exit(self, ended: Exit) -> None:
-        """End the run if the application has failed: no fault makes a worker exit by itself."""
+    def _abort_on_unexpected_exit(self, ended: WorkerExit) -> None:
+        """Abort the run if a worker exits on its own, which no injected fault causes."""
         if ended.was_requested:
             return
         error = ended.error
         if not isinstance(error, OnceflowError):
-            text = without_libraries("".join(traceback.format_exception(error)))
+            text = strip_library_frames("".join(traceback.format_exception(error)))
             error = OnceflowError(f"A worker exited with code {ended.code}:\n{text}")
         self._simulation.scheduler.abort(error)
 
-    def _watch_variables(self) -> ChangeTracer:
-        """Record the variables as they are after a start, and trace those of an experiment."""
-        run, worker, code = self._run, self._simulation.workers[0], self._origins.code
-        if run.schedule is not Schedule.REFERENCE:
-            return ChangeTracer([], self._origins)
+    def _watch_variables(self) -> VariableChangeTracer:
+        """Record the values that the application's variables have after startup.
 
-        async def watch(app: Any) -> ChangeTracer:
-            self._variables = variables_of(app, self._modules.current().values(), code)
-            if run.cause is Cause.VARIABLE:
+        If this run is an experiment on variables, also trace where each of those variables changes.
+        """
+        run, worker, code = self._run, self._simulation.workers[0], self._origins.code
+        if run.schedule is not RunSchedule.REFERENCE:
+            return VariableChangeTracer([], self._origins)
+
+        async def watch(app: Any) -> VariableChangeTracer:
+            self._variables = snapshot_variables(
+                app, self._modules.get_app_modules().values(), code
+            )
+            if run.cause is NondeterminismCause.VARIABLE:
                 self._variables = [each for each in self._variables if each.name in run.suspects]
-            tracer = ChangeTracer(self._variables, self._origins)
-            if run.cause is Cause.VARIABLE:
-                tracer.start(f for agent in app.agents.values() for f in agent_frames(agent, code))
+            tracer = VariableChangeTracer(self._variables, self._origins)
+            if run.cause is NondeterminismCause.VARIABLE:
+                tracer.start(
+                    f for agent in app.agents.values() for f in get_agent_frames(agent, code)
+                )
             return tracer
 
         return worker.call(watch, _START_S_MAX)
@@ -175,52 +212,54 @@ class Scenario:
         draw = self._random.choice
         worker = self._random.randrange(len(self._simulation.workers))
         kind, point = draw(_FAULT_KINDS), draw(_FAULT_POINTS).value
-        duration_s = 0.0 if kind is FaultKind.COMMIT_RESPONSE_LOST else draw(_DOWN_S)
+        duration_s = 0.0 if kind is FaultKind.COMMIT_RESPONSE_LOST else draw(_FAULT_DURATIONS_S)
         return Fault(kind, 0.0, worker, duration_s, point)
 
-    def _crash_caller(self) -> None:
+    def _kill_requesting_worker(self) -> None:
         """Kill the worker that has just made a request, so that the request is repeated."""
         scheduler = self._simulation.scheduler
         process = scheduler.current
 
         def kill() -> None:
-            scheduler.count(f"fault.{FaultKind.KILL}")
+            scheduler.count_path(f"fault.{FaultKind.KILL}")
             process.kill()
 
         process.call_later(0.0, kill)
 
-    def _step(self, records: Sequence[InputRecord], faults: Sequence[Fault]) -> None:
+    def _process_input_step(self, records: Sequence[InputRecord], faults: Sequence[Fault]) -> None:
         simulation = self._simulation
         by_topic: dict[str, list[InputRecord]] = defaultdict(list)
-        if self._run.schedule is Schedule.STAGGERED:
+        if self._run.schedule is RunSchedule.STAGGERED:
             for record in records:
                 by_topic[record.topic].append(record)
-            self._append_staggered([*by_topic.values()])
+            self._append_records_with_pauses([*by_topic.values()])
         else:
             for record in records:
-                self._append(record)
+                self._append_record(record)
         if faults:
-            inject(simulation, faults)
-            simulation.wait_until(self._is_running, _START_S_MAX)
-        self._settle()
-        self._results.collect(self._runtime, self._program.databases.values(), self._origins.step)
+            inject_faults(simulation, faults)
+            simulation.wait_until(self._are_all_workers_running, _START_S_MAX)
+        self._wait_for_commits()
+        self._results.collect(
+            self._runtime, self._app_factory.databases.values(), self._origins.step
+        )
         for variable in self._variables:
             if variable.name not in self._changed and variable.has_changed():
                 self._changed[variable.name] = None
-            if self._run.cause is Cause.VARIABLE:
+            if self._run.cause is NondeterminismCause.VARIABLE:
                 variable.reset()
 
-    def _append_staggered(self, topics: list[list[InputRecord]]) -> None:
+    def _append_records_with_pauses(self, topics: list[list[InputRecord]]) -> None:
         """Append the records of each topic in their order, with pauses, one topic at a time."""
         self._random.shuffle(topics)
         for records in topics:
             pauses = self._random.choices(range(len(records)), k=len(_STAGGER_S))
             for index, record in enumerate(records):
-                self._append(record)
+                self._append_record(record)
                 if index in pauses:
                     self._simulation.sleep(self._random.choice(_STAGGER_S))
 
-    def _append(self, record: InputRecord) -> None:
+    def _append_record(self, record: InputRecord) -> None:
         partition, offset = self._simulation.kafka.append(
             record.topic,
             record.key,
@@ -231,8 +270,8 @@ class Scenario:
         )
         self._origins.sources[record.topic, partition, offset] = record.source
 
-    def _settle(self) -> None:
-        """Wait until all records are committed, or none has been for a while."""
+    def _wait_for_commits(self) -> None:
+        """Wait until all records are committed, or the lag has stopped changing."""
         kafka = self._simulation.kafka
         self._topics.update(self._runtime.context.partition_counts)
         lag = partial(kafka.lag, str(self._runtime.app.conf.id), self._topics)
@@ -241,7 +280,7 @@ class Scenario:
             if self._simulation.wait_until(lambda: lag() == 0, _STALL_S) or lag() == before:
                 return
 
-    def _finish(self) -> None:
+    def _drain_remaining_input(self) -> None:
         """Let one worker process the remaining records and close all windows."""
         last, *others = self._simulation.workers
         self._calls.on_first_call = None
@@ -257,9 +296,9 @@ class Scenario:
                 return
         raise OnceflowError("The application did not reach the end of its input.")
 
-    def _report(self) -> None:
+    def _fill_outcome(self) -> None:
         outcome, results, runtime = self._outcome, self._results, self._runtime
-        results.collect(runtime, self._program.databases.values(), self._origins.step)
+        results.collect(runtime, self._app_factory.databases.values(), self._origins.step)
         results.collect_tables(runtime)
         outcome.results, outcome.dead_letters = dict(results.results), results.errors
         outcome.findings += self._calls.findings.values()
@@ -269,8 +308,8 @@ class Scenario:
         outcome.faults = {k.value: paths[f"fault.{k}"] for k in FaultKind if paths[f"fault.{k}"]}
 
 
-def steps_of(records: Sequence[InputRecord]) -> list[Sequence[InputRecord]]:
-    """Divide the input into the portions that are appended together."""
+def split_into_steps(records: Sequence[InputRecord]) -> list[Sequence[InputRecord]]:
+    """Split the input into steps: groups of records that are appended together."""
     rest = records[_SINGLE_STEPS:]
     size = max(1, -(-len(rest) // _BULK_STEPS))
     bulk = [rest[start : start + size] for start in range(0, len(rest), size)]
@@ -278,8 +317,8 @@ def steps_of(records: Sequence[InputRecord]) -> list[Sequence[InputRecord]]:
 
 
 async def _run_to_end(app: Any) -> None:
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     while not runtime.inbox.is_running:  # noqa: ASYNC110 - a restarted worker has no event for it
         await asyncio.sleep(0.1)
-    runtime.ending.until = RunUntil.CLOSED
-    await runtime.ending.reached()
+    runtime.bounded_run.until = WorkerExitCondition.CLOSED
+    await runtime.bounded_run.run_to_end()

@@ -18,37 +18,46 @@ from random import Random
 from types import CellType, FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final, NamedTuple, cast
 
-from onceflow.operate.simulation.call_sites import Origins, UserCode, line_of
-from onceflow.operate.simulation.protocol import Origin
+from onceflow.operate.simulation.call_sites import (
+    OperationOriginTracker,
+    UserCodeDetector,
+    format_frame_location,
+)
+from onceflow.operate.simulation.protocol import OperationOrigin
 
 _MISSING: Final = object()
 _CONTAINERS: Final = frozenset[type]({dict, list, set, deque, bytearray})
 _SCALARS: Final = (bool, int, float, str, bytes)
 
 
-class _Binding(NamedTuple):
-    """Reads and assigns one variable."""
+class _VariableBinding(NamedTuple):
+    """The name, getter and setter of one of the application's variables."""
 
     name: str
     get: Callable[[], Any]
     set: Callable[[Any], None]
 
 
-class Variable:
-    """A variable, with the value that it had when this object was created."""
+class VariableSnapshot:
+    """A variable and its initial value, used to detect changes and to reset it."""
 
-    def __init__(self, binding: _Binding, code: UserCode) -> None:
+    def __init__(self, binding: _VariableBinding, code: UserCodeDetector) -> None:
         self.name, self._get, self._set = binding
         self._value: object = self._get()
-        self._counter = repr(self._value) if _type_of(self._value) is itertools.count else None
-        self._saved = [(each, _contents(each)) for each in _containers(self._value, code)]
+        self._counter = (
+            repr(self._value) if _get_real_type(self._value) is itertools.count else None
+        )
+        self._saved = [
+            (each, _copy_contents(each)) for each in _iter_mutable_containers(self._value, code)
+        ]
 
     def has_changed(self) -> bool:
         value = self._get()
         if self._counter is not None:
             return repr(value) != self._counter
-        return not _is_same(value, self._value) or any(
-            len(now := _contents(container)) != len(saved) or not all(map(_is_same, now, saved))
+        return not _is_unchanged(value, self._value) or any(
+            len(now := _copy_contents(container)) != len(saved)
+            or not all(map(_is_unchanged, now, saved))
             for container, saved in self._saved
         )
 
@@ -59,24 +68,26 @@ class Variable:
             return
         self._set(self._value)
         for container, saved in self._saved:
-            _refill(container, saved)
+            _restore_contents(container, saved)
 
 
-class ChangeTracer:
+class VariableChangeTracer:
     """A trace function that finds the line and the record that first change each variable.
 
     Attributes:
         found: The origin of the first change, by the name of the variable.
     """
 
-    def __init__(self, variables: Iterable[Variable], origins: Origins) -> None:
-        self.found: dict[str, Origin] = {}
+    def __init__(
+        self, variables: Iterable[VariableSnapshot], origins: OperationOriginTracker
+    ) -> None:
+        self.found: dict[str, OperationOrigin] = {}
         self._unchanged = list(variables)
         self._origins = origins
-        self._previous: Origin | None = None
+        self._previous: OperationOrigin | None = None
 
     def start(self, frames: Iterable[FrameType]) -> None:
-        """Trace the calling thread, including these frames, which have already begun."""
+        """Start tracing the calling thread, including ``frames``, which are already running."""
         for frame in frames:
             frame.f_trace = self._trace
         sys.settrace(self._trace)
@@ -86,32 +97,36 @@ class ChangeTracer:
             return None
         for variable in [each for each in self._unchanged if each.has_changed()]:
             self._unchanged.remove(variable)
-            self.found[variable.name] = self._previous or self._origins.at(line_of(frame))
+            self.found[variable.name] = self._previous or self._origins.capture_origin(
+                format_frame_location(frame)
+            )
         if event == "line":
-            self._previous = self._origins.at(line_of(frame))
+            self._previous = self._origins.capture_origin(format_frame_location(frame))
         if not self._unchanged:
             sys.settrace(None)
         return self._trace
 
 
-def variables_of(app: Any, modules: Iterable[ModuleType], code: UserCode) -> list[Variable]:
+def snapshot_variables(
+    app: Any, modules: Iterable[ModuleType], code: UserCodeDetector
+) -> list[VariableSnapshot]:
     """Return the variables of an application whose agents have started."""
-    bindings: list[_Binding] = []
+    bindings: list[_VariableBinding] = []
     definitions: list[Any] = [agent.fun for agent in app.agents.values()]
     for module in modules:
-        bindings += _attributes(module, module.__name__)
+        bindings += _bind_attributes(module, module.__name__)
         definitions += vars(module).values()
     seen = set[int]()
     for definition in definitions:  # grows, because functions and classes refer to others
         if id(definition) not in seen:
             seen.add(id(definition))
-            found = _bindings_in(definition, code)
+            found = _find_variable_bindings(definition, code)
             bindings += found
             definitions += [each.get() for each in found]
     for agent in app.agents.values():
-        for frame in agent_frames(agent, code)[:1]:
+        for frame in get_agent_frames(agent, code)[:1]:
             bindings += [
-                _Binding(
+                _VariableBinding(
                     f"{name} (a local variable of {agent.name})",
                     partial(_get_local, agent, code, name),
                     partial(_set_local, agent, code, name),
@@ -119,12 +134,12 @@ def variables_of(app: Any, modules: Iterable[ModuleType], code: UserCode) -> lis
                 for name in frame.f_locals
                 if name not in frame.f_code.co_freevars
             ]
-    return [Variable(each, code) for each in bindings]
+    return [VariableSnapshot(each, code) for each in bindings]
 
 
-def agent_frames(agent: Any, code: UserCode) -> list[FrameType]:
+def get_agent_frames(agent: Any, code: UserCodeDetector) -> list[FrameType]:
     """Return the frame of each running instance of an agent's function."""
-    running = [actor.it for actor in agent.live_actors()]
+    running = [actor.it for actor in agent.get_live_actors()]
     frames = [
         getattr(each, name)
         for each in running
@@ -134,23 +149,29 @@ def agent_frames(agent: Any, code: UserCode) -> list[FrameType]:
     return [each for each in frames if each is not None and code.has_file(each.f_code.co_filename)]
 
 
-def _bindings_in(definition: Any, code: UserCode) -> list[_Binding]:
+def _find_variable_bindings(definition: Any, code: UserCodeDetector) -> list[_VariableBinding]:
     """Return the variables that a class, function or bound method of the application holds."""
-    kind = _type_of(definition)
+    kind = _get_real_type(definition)
     if issubclass(kind, type) and _is_user_class(definition, code):
-        return _attributes(definition, f"{definition.__module__}.{definition.__qualname__}")
-    if kind is MethodType and _is_user_class(_type_of(definition.__self__), code):
-        return [_Binding(f"self of {definition.__qualname__}", lambda: definition.__self__, _keep)]
+        return _bind_attributes(definition, f"{definition.__module__}.{definition.__qualname__}")
+    if kind is MethodType and _is_user_class(_get_real_type(definition.__self__), code):
+        return [
+            _VariableBinding(
+                f"self of {definition.__qualname__}",
+                lambda: definition.__self__,
+                _ignore_assignment,
+            )
+        ]
     if kind is not FunctionType or not code.has_file(definition.__code__.co_filename):
         return []
     name = f"{definition.__module__}.{definition.__qualname__}"
     cells = zip(definition.__code__.co_freevars, definition.__closure__ or (), strict=True)
     defaults = (definition.__defaults__, definition.__kwdefaults__)
     return [
-        *_attributes(definition, name),
-        _Binding(f"a default argument of {name}", lambda: defaults, _keep),
+        *_bind_attributes(definition, name),
+        _VariableBinding(f"a default argument of {name}", lambda: defaults, _ignore_assignment),
         *(
-            _Binding(
+            _VariableBinding(
                 f"{variable} (a closure variable of {name})",
                 partial(_get_cell, cell),
                 partial(setattr, cell, "cell_contents"),
@@ -160,16 +181,18 @@ def _bindings_in(definition: Any, code: UserCode) -> list[_Binding]:
     ]
 
 
-def _attributes(owner: object, prefix: str) -> list[_Binding]:
+def _bind_attributes(owner: object, prefix: str) -> list[_VariableBinding]:
     return [
-        _Binding(f"{prefix}.{name}", partial(vars(owner).get, name), partial(setattr, owner, name))
+        _VariableBinding(
+            f"{prefix}.{name}", partial(vars(owner).get, name), partial(setattr, owner, name)
+        )
         for name in vars(owner)
         if not name.startswith("__")
     ]
 
 
-def _keep(_: object) -> None:
-    """Assign nothing, for a value that can only be modified in place."""
+def _ignore_assignment(_: object) -> None:
+    """Do nothing. This is the setter for values that can only be modified in place."""
 
 
 def _get_cell(cell: CellType) -> object:
@@ -178,25 +201,25 @@ def _get_cell(cell: CellType) -> object:
     return _MISSING
 
 
-def _get_local(agent: Any, code: UserCode, name: str) -> object:
-    frames = agent_frames(agent, code)
+def _get_local(agent: Any, code: UserCodeDetector, name: str) -> object:
+    frames = get_agent_frames(agent, code)
     return frames[0].f_locals.get(name, _MISSING) if frames else _MISSING
 
 
-def _set_local(agent: Any, code: UserCode, name: str, value: object) -> None:
-    for frame in agent_frames(agent, code)[:1]:
+def _set_local(agent: Any, code: UserCodeDetector, name: str, value: object) -> None:
+    for frame in get_agent_frames(agent, code)[:1]:
         frame.f_locals[name] = value
         if sys.version_info < (3, 13):  # `f_locals` is a copy there
             ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
 
 
-def _type_of(value: object) -> type[object]:
+def _get_real_type(value: object) -> type[object]:
     """Return the real class of a value. `isinstance` would evaluate the lazy proxies of Faust."""
     cls: type[object] = type(value)
     return cls
 
 
-def _is_user_class(cls: type[Any], code: UserCode) -> bool:
+def _is_user_class(cls: type[Any], code: UserCodeDetector) -> bool:
     """Return whether the application defines a class, and no library defines one of its bases."""
     files = [
         vars(sys.modules[base.__module__]).get("__file__")
@@ -206,13 +229,13 @@ def _is_user_class(cls: type[Any], code: UserCode) -> bool:
     return bool(files) and all(file and code.has_file(file) for file in files)
 
 
-def _containers(value: object, code: UserCode) -> Iterator[Any]:
+def _iter_mutable_containers(value: object, code: UserCodeDetector) -> Iterator[Any]:
     """Yield the mutable containers that are part of a value."""
     waiting: list[Any] = [value]
     seen = set[int]()
     while waiting:
         item = waiting.pop()
-        kind = _type_of(item)
+        kind = _get_real_type(item)
         if kind in _SCALARS or id(item) in seen:
             continue
         seen.add(id(item))
@@ -220,12 +243,12 @@ def _containers(value: object, code: UserCode) -> Iterator[Any]:
             waiting += item
         elif kind is Random or not _CONTAINERS.isdisjoint(kind.__mro__):
             yield item
-            waiting += _contents(item)
+            waiting += _copy_contents(item)
         elif (kind is SimpleNamespace or _is_user_class(kind, code)) and hasattr(item, "__dict__"):
             waiting.append(vars(item))
 
 
-def _contents(container: Any) -> list[Any]:
+def _copy_contents(container: Any) -> list[Any]:
     if type(container) is Random:
         version, state, next_gauss = container.getstate()
         return [version, next_gauss, *state]
@@ -234,7 +257,7 @@ def _contents(container: Any) -> list[Any]:
     return list(container)
 
 
-def _refill(container: Any, contents: list[Any]) -> None:
+def _restore_contents(container: Any, contents: list[Any]) -> None:
     if type(container) is Random:
         container.setstate((contents[0], tuple(contents[2:]), contents[1]))
         return
@@ -248,5 +271,5 @@ def _refill(container: Any, contents: list[Any]) -> None:
         container.extend(contents)
 
 
-def _is_same(one: object, other: object) -> bool:
+def _is_unchanged(one: object, other: object) -> bool:
     return one is other or (type(one) is type(other) and type(one) in _SCALARS and one == other)

@@ -1,4 +1,4 @@
-"""The rows of a table as its changelog has them, and the records that write or delete them."""
+"""Reads a table's rows from its changelog, and builds the records that write or delete them."""
 
 from __future__ import annotations
 
@@ -10,147 +10,152 @@ from typing import NamedTuple
 from onceflow.columns.aggregate_rows import START_BYTES
 from onceflow.engine.tables.row_layouts import (
     SET_LAYOUTS,
-    AggregateShape,
-    SessionsShape,
-    Shape,
-    TimedShape,
-    WaitingShape,
+    AggregateRowDecoder,
+    JoinBufferDecoder,
+    RowDecoder,
+    SessionAggregateDecoder,
+    TimerOrSessionRowDecoder,
 )
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
+from onceflow.kafka.command_writer import OutgoingPartitionBatch
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.producer import OutgoingRows
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import RESCALE_PIECE_BYTES, RESCALE_PIECE_RECORDS
-from onceflow.operate.progress import Seen
-from onceflow.operate.state.table_reader import fold
-from onceflow.state.join_buffer_rows import without_timers
-from onceflow.state.keys import from_changelog, to_changelog
+from onceflow.operate.progress import ProgressCallback
+from onceflow.operate.state.table_reader import fold_changelog_to_rows
+from onceflow.state.join_buffer_rows import strip_timer_names
+from onceflow.state.keys import from_changelog_key, to_changelog_key
 from onceflow.state.restore import KeyLayout
-from onceflow.state.set_rows import ADD, DISCARD, operation_key, split_row
-from onceflow.state.timer_rows import key_text
+from onceflow.state.set_rows import ADD, DISCARD, encode_operation_key, split_member_key
+from onceflow.state.timer_rows import extract_key_json
 
-Rows = Mapping[bytes, bytes | None]
-"""Changed rows: changelog keys, or store keys for the members of sets; None deletes a row."""
+ChangedRows = Mapping[bytes, bytes | None]
+"""Row values by changelog key, or by store key for set members. None means deleted."""
 
 
 Keys = Sequence[bytes]
 
-Form = Callable[[Keys], Keys]
-"""Returns the keys of records from those of their rows."""
+KeyForm = Callable[[Keys], Keys]
+"""A function that derives record keys from table keys."""
 
 
 @dataclass(frozen=True, slots=True)
-class TableRows:
-    """The rows of a table, or of an aggregate.
+class ChangelogRowAccessor:
+    """Reads and writes the changelog rows of a table or an aggregate.
 
     Fields:
-        forms: the ways to get the key of a record from that of its row, by their names.
-        seen: shows how far the reading of a partition is.
+        forms: the candidate functions that derive record keys from table keys, by name.
+        seen: called with the progress of reading a partition.
     """
 
     table: str
     topic: str
-    shape: Shape
-    forms: Mapping[str, Form] = field(default_factory=dict[str, Form])
-    seen: Seen | None = None
+    shape: RowDecoder
+    forms: Mapping[str, KeyForm] = field(default_factory=dict[str, KeyForm])
+    seen: ProgressCallback | None = None
 
     @property
     def layout(self) -> KeyLayout:
-        """How store keys come from changelog keys."""
+        """The layout that maps changelog keys to store keys."""
         return self.shape.layout
 
-    def latest(self, runs: Sequence[Run]) -> tuple[Rows, Rows]:
-        """Return the rows that a piece of the changelog changes: the partition's own, and others.
+    def collect_latest_values(self, runs: Sequence[RecordRun]) -> tuple[ChangedRows, ChangedRows]:
+        """Return the latest value of each row that these changelog records write.
 
-        The first ones are what a partition notes for itself.
+        The result is two mappings. The first has the partition's metadata rows, and the second has
+        the table's entries.
         """
         rows: dict[bytes, bytes | None] = {}
         for run in runs:
             if self.layout in SET_LAYOUTS or None in run.keys:
-                rows.update(fold(self.layout, run.keys, run.values))
+                rows.update(fold_changelog_to_rows(self.layout, run.keys, run.values))
             else:
                 rows.update(zip(run.keys, run.values, strict=True))  # pyright: ignore[reportArgumentType, reportCallIssue] - none is None
-        own = {note: rows.pop(note) for note in self.notes() & rows.keys()}
-        if isinstance(self.shape, WaitingShape):
-            # Rows move if all records that were alone found a partner. The store may still have the
-            # names of their timers, which are those of other records in a new partition.
-            rows = {key: row and without_timers(row) for key, row in rows.items()}
-        return own, rows
+        metadata = {note: rows.pop(note) for note in self.get_metadata_keys() & rows.keys()}
+        if isinstance(self.shape, JoinBufferDecoder):
+            # Rows move only after all unmatched records have found a match. The store may still
+            # have the names of their timers, which would refer to other records in a new partition.
+            rows = {key: row and strip_timer_names(row) for key, row in rows.items()}
+        return metadata, rows
 
-    def notes(self) -> frozenset[bytes]:
-        """Return the rows that each partition has for itself."""
-        notes = self.shape.notes
+    def get_metadata_keys(self) -> frozenset[bytes]:
+        """Return the changelog keys of the metadata rows that each partition has."""
+        keys = self.shape.metadata_keys
         is_windowed = self.layout is KeyLayout.WINDOWED
-        return frozenset(map(to_changelog, notes) if is_windowed else notes)
+        return frozenset(map(to_changelog_key, keys) if is_windowed else keys)
 
-    def inner(self, rows: Keys) -> Keys:
-        shape, layout = self.shape, self.layout
-        if isinstance(shape, SessionsShape):
-            first = shape.rows_from
+    def extract_table_keys(self, rows: Keys) -> Keys:
+        decoder, layout = self.shape, self.layout
+        if isinstance(decoder, SessionAggregateDecoder):
+            first = decoder.rows_from
             found = [each[1:] if each[:1] == first else each[START_BYTES:] for each in rows]
-        elif isinstance(shape, AggregateShape):
+        elif isinstance(decoder, AggregateRowDecoder):
             found = [each[START_BYTES:] for each in rows]
-        elif isinstance(shape, TimedShape):
-            found = [key_text(each) for each in rows]
-        elif isinstance(shape, WaitingShape):
-            found = [shape.split(from_changelog(each)).inner for each in rows]
+        elif isinstance(decoder, TimerOrSessionRowDecoder):
+            found = [extract_key_json(each) for each in rows]
+        elif isinstance(decoder, JoinBufferDecoder):
+            found = [decoder.split_key(from_changelog_key(each)).inner for each in rows]
         elif layout in SET_LAYOUTS:
-            found = [split_row(each, windowed=SET_LAYOUTS[layout])[1] for each in rows]
+            found = [split_member_key(each, windowed=SET_LAYOUTS[layout])[1] for each in rows]
         elif layout is KeyLayout.WINDOWED:
             found = [each[1 : each.rfind(b",[")] for each in rows]
         else:
             found = rows
         return found
 
-    def records(
-        self, topic_number: int, rows: Keys, values: Sequence[bytes | None]
-    ) -> OutgoingRows:
-        """Return what writes these rows into a partition of the changelog."""
+    def build_records(
+        self, number: int, rows: Keys, values: Sequence[bytes | None]
+    ) -> OutgoingPartitionBatch:
+        """Return the records that write these rows to a changelog partition."""
         if self.layout not in SET_LAYOUTS:
-            return OutgoingRows(self.topic, topic_number, rows, values)
+            return OutgoingPartitionBatch(self.topic, number, rows, values)
         windowed = SET_LAYOUTS[self.layout]
         keys: list[bytes] = []
         members: list[bytes | None] = []
         for row, value in zip(rows, values, strict=True):
-            bounds, inner, member = split_row(row, windowed=windowed)
-            keys.append(operation_key(DISCARD if value is None else ADD, bounds, inner))
+            bounds, inner, member = split_member_key(row, windowed=windowed)
+            keys.append(encode_operation_key(DISCARD if value is None else ADD, bounds, inner))
             members.append(member)
-        return OutgoingRows(self.topic, topic_number, keys, members)
+        return OutgoingPartitionBatch(self.topic, number, keys, members)
 
-    def pieces(
+    def read_partition_chunks(
         self, config: ClientConfig, number: int, start: int = LOG_START, end: int | None = None
-    ) -> Iterator[Piece]:
-        """Yield a partition of the changelog as `pieces` does."""
+    ) -> Iterator[LogChunk]:
+        """Yield a changelog partition as `read_log_chunks` does, and report progress."""
         records = 0
-        for piece in pieces(config, Partition(self.topic, number), start, end):
-            records += sum(map(len, piece.runs))
+        for chunk in read_log_chunks(config, Partition(self.topic, number), start, end):
+            records += sum(map(len, chunk.runs))
             if self.seen is not None:
-                self.seen(records, piece.end - piece.position)
-            yield piece
+                self.seen(records, chunk.end - chunk.position)
+            yield chunk
 
-    def emptied(self, config: ClientConfig, number: int) -> Iterator[OutgoingRows]:
-        """Yield what deletes everything in a partition. Blocks."""
-        for piece in self.pieces(config, number):
-            changed = chain.from_iterable(part.items() for part in self.latest(piece.runs))
-            left = [row for row, value in changed if value is not None]
-            if left:
-                yield self.records(number, left, [None] * len(left))
+    def iter_clearing_tombstones(
+        self, config: ClientConfig, number: int
+    ) -> Iterator[OutgoingPartitionBatch]:
+        """Yield tombstones for all rows of a partition. Blocks."""
+        for chunk in self.read_partition_chunks(config, number):
+            changed = chain.from_iterable(
+                part.items() for part in self.collect_latest_values(chunk.runs)
+            )
+            live_keys = [row for row, value in changed if value is not None]
+            if live_keys:
+                yield self.build_records(number, live_keys, [None] * len(live_keys))
 
 
-class Piece(NamedTuple):
-    """Consecutive records of a partition; ``position`` follows them, ``end`` is that of the log."""
+class LogChunk(NamedTuple):
+    """Consecutive records of a partition, the next offset to read, and the end offset."""
 
-    runs: list[Run]
+    runs: list[RecordRun]
     position: int
     end: int
 
 
-def pieces(
+def read_log_chunks(
     config: ClientConfig, partition: Partition, start: int = LOG_START, end: int | None = None
-) -> Iterator[Piece]:
-    """Yield a partition in pieces of bounded size, up to ``end`` or its present end. Blocks."""
-    runs: list[Run] = []
+) -> Iterator[LogChunk]:
+    """Yield a partition in chunks of limited size, up to ``end`` or its current end. Blocks."""
+    runs: list[RecordRun] = []
     records = size_bytes = 0
     last = 0
     for found, reading in read_to_end(config, partition, start):
@@ -162,6 +167,6 @@ def pieces(
             records += len(run)
             size_bytes += run.size_bytes
             if records >= RESCALE_PIECE_RECORDS or size_bytes >= RESCALE_PIECE_BYTES:
-                yield Piece(runs, run.offsets[-1] + 1, last)
+                yield LogChunk(runs, run.offsets[-1] + 1, last)
                 runs, records, size_bytes = [], 0, 0
-    yield Piece(runs, last, last)
+    yield LogChunk(runs, last, last)

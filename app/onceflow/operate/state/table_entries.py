@@ -1,8 +1,8 @@
 """Turns the rows of a changelog into the entries that two computations of a table must agree on.
 
-Rows also hold what depends on the timing of commits: alarms, the division of sessions into pages,
-the timers of a join, and windows that are due but not yet closed. Entries leave all of that out.
-The audit and the check of a rebuilt table both compare entries.
+Rows also hold data that depends on the timing of commits: timer index entries, the division of
+sessions into pages, the timers of a join, and windows that are due but not yet closed. Entries
+leave all of that out. The audit and the check of a rebuilt table both compare entries.
 """
 
 from __future__ import annotations
@@ -12,46 +12,48 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from onceflow.engine.tables.row_layouts import (
-    AggregateShape,
-    SessionsShape,
-    Shape,
-    TimedShape,
-    WaitingShape,
-    Window,
+    AggregateRowDecoder,
+    JoinBufferDecoder,
+    RowDecoder,
+    SessionAggregateDecoder,
+    TimerOrSessionRowDecoder,
+    WindowBounds,
 )
 
 
 class EntryKey(NamedTuple):
-    """What identifies an entry within a partition.
+    """Identifies a table entry within a partition.
 
     Attributes:
         inner: the encoded key.
         member: the encoded member of a set.
-        ordinal: tells apart the records of a join that have the same key and time.
+        ordinal: distinguishes the records of a join that have the same key and time.
     """
 
     inner: bytes
-    window: Window | None
+    window: WindowBounds | None
     member: bytes = b""
     ordinal: int = 0
 
 
-def is_internal(shape: Shape, store_key: bytes) -> bool:
-    """Return whether a row is an alarm, or a note that a partition keeps for itself."""
-    return store_key < shape.rows_from or store_key in shape.notes
+def is_internal_row(decoder: RowDecoder, store_key: bytes) -> bool:
+    """Return whether a row is a timer index entry or partition metadata, rather than user data."""
+    return store_key < decoder.rows_from or store_key in decoder.metadata_keys
 
 
-def entries_of(shape: Shape, rows: Iterable[tuple[bytes, bytes | None]]) -> dict[EntryKey, Any]:
-    """Return the entries in rows with their store keys. Values that users encode stay bytes."""
-    if not isinstance(shape, AggregateShape | WaitingShape):
-        shape = replace(shape, decode=bytes)
+def extract_entries(
+    decoder: RowDecoder, rows: Iterable[tuple[bytes, bytes | None]]
+) -> dict[EntryKey, Any]:
+    """Return the entries in these (store key, row) pairs. User-encoded values remain bytes."""
+    if not isinstance(decoder, AggregateRowDecoder | JoinBufferDecoder):
+        decoder = replace(decoder, decode=bytes)
     entries: dict[EntryKey, Any] = {}
     for store_key, row in rows:
-        if row is None or is_internal(shape, store_key):
+        if row is None or is_internal_row(decoder, store_key):
             continue
-        parts = shape.split(store_key)
-        member = (parts.member or b"") if shape.has_members else b""
-        for window, value in shape.values(parts, row):
+        parts = decoder.split_key(store_key)
+        member = (parts.member or b"") if decoder.has_members else b""
+        for window, value in decoder.decode_values(parts, row):
             key = EntryKey(parts.inner, window, member)
             while key in entries:
                 key = key._replace(ordinal=key.ordinal + 1)
@@ -59,25 +61,29 @@ def entries_of(shape: Shape, rows: Iterable[tuple[bytes, bytes | None]]) -> dict
     return entries
 
 
-def is_due(shape: Shape, key: EntryKey, closed_ms: int | None) -> bool:
-    """Return whether the time of an entry is over, so that a worker may have removed it.
+def is_entry_due(decoder: RowDecoder, key: EntryKey, closed_ms: int | None) -> bool:
+    """Return whether an entry's window has expired, so that a worker may have removed it.
 
     Args:
-        shape: of the table.
-        key: of the entry.
+        decoder: the row layout of the table.
+        key: the key of the entry.
         closed_ms: the table's stream time minus the time for which it keeps an entry after the end
             of its window, or after the last record of its session; None if it is unknown.
     """
     if closed_ms is None or key.window is None:
         return False
     gap_ms = 0
-    if isinstance(shape, TimedShape):
-        gap_ms = shape.gap_ms
-    elif isinstance(shape, SessionsShape):
-        gap_ms = shape.spec.gap_ms or 0
-    return key.window.end_ms + max(0, -shape.open_ms) - gap_ms <= closed_ms
+    if isinstance(decoder, TimerOrSessionRowDecoder):
+        gap_ms = decoder.gap_ms
+    elif isinstance(decoder, SessionAggregateDecoder):
+        gap_ms = decoder.spec.gap_ms or 0
+    return key.window.end_ms + max(0, -decoder.open_ms) - gap_ms <= closed_ms
 
 
-def shown_value(shape: Shape, value: Any) -> Any:
-    """Return the value of an entry in a form that JSON has."""
-    return value if isinstance(shape, AggregateShape | WaitingShape) else shape.value(value)
+def decode_entry_value(decoder: RowDecoder, value: Any) -> Any:
+    """Return the value of an entry in JSON-compatible form."""
+    return (
+        value
+        if isinstance(decoder, AggregateRowDecoder | JoinBufferDecoder)
+        else decoder.decode_value(value)
+    )

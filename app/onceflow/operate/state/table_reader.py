@@ -1,4 +1,4 @@
-"""Reads the committed state of a table, from workers or its changelog, for people.
+"""Reads the committed state of a table from the workers or its changelog, for ``onceflow state``.
 
 The last committed record of each key in the changelog is the present row. The changelog is read up
 to the end that it has when the reading starts. This works on any machine, and while workers run.
@@ -17,48 +17,51 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from onceflow.engine.clients.offset_backup import Directory
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.clients.offset_backup import WorkerDirectory
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_layouts import (
     SET_LAYOUTS,
-    RowKey,
-    RowWish,
-    Shape,
-    VersionedShape,
-    Window,
-    order_of,
-    shape_of,
+    RowDecoder,
+    RowFilter,
+    RowKeyParts,
+    VersionedRowDecoder,
+    WindowBounds,
+    create_row_decoder,
+    row_sort_key,
 )
 from onceflow.errors import ConfigError, DeserializationError, OnceflowError, Unanswered
 from onceflow.http.access_control import read_token
-from onceflow.http.query_api import Question, Workers
+from onceflow.http.query_api import QueryClient, StateQuery
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Admin
-from onceflow.kafka.changelog_reader import ReaderPool, read_to_end, reader_pool
+from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.changelog_reader import ReaderPool, open_reader_pool, read_to_end
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import STATE_ROWS_HELD_MAX, STATE_ROWS_MAX
-from onceflow.operate.lag import read_positions
-from onceflow.state.keys import from_changelog_many
+from onceflow.operate.lag import read_offset_backup_topic
+from onceflow.state.keys import from_changelog_keys
 from onceflow.state.restore import KeyLayout
-from onceflow.state.set_rows import fold_operations
+from onceflow.state.set_rows import fold_set_operations
 
-_SERVER_ERRORS = 500
-"""Statuses of HTTP from which on another worker may have an answer."""
+_FIRST_SERVER_ERROR_STATUS = 500
+"""HTTP statuses from this one on are server errors, after which the next worker is tried."""
 
 
 class StateRow(NamedTuple):
-    """A row of a table, with key and value as plain JSON. In a set table, the value is a member."""
+    """A table entry, with key and value as plain JSON. In a set table, the value is one member."""
 
     partition: int
     key: Any
-    window: Window | None
+    window: WindowBounds | None
     value: Any
 
 
-def fold(
+def fold_changelog_to_rows(
     layout: KeyLayout, keys: Sequence[bytes | None], values: Sequence[bytes | None]
 ) -> dict[bytes, bytes | None]:
-    """Return the rows that a piece of a changelog writes, by store key. None means deleted."""
+    """Reduce changelog records to the latest value of each store key.
+
+    The value of a deleted key is None.
+    """
     present = [key for key in keys if key is not None]
     if len(present) < len(keys):
         raise DeserializationError(
@@ -67,46 +70,46 @@ def fold(
             "wrong. Find and stop that producer."
         )
     if layout in SET_LAYOUTS:
-        return fold_operations(present, values, windowed=SET_LAYOUTS[layout])
+        return fold_set_operations(present, values, windowed=SET_LAYOUTS[layout])
     if layout is KeyLayout.WINDOWED:
-        present = from_changelog_many(present)
+        present = from_changelog_keys(present)
     return dict(zip(present, values, strict=True))
 
 
-class StateSource(NamedTuple):
-    """A table, or an aggregate, and its changelog."""
+class TableChangelogSource(NamedTuple):
+    """A table or aggregate, with its changelog topic, row decoder and partitions to read."""
 
     table: str
     topic: str
-    shape: Shape
+    shape: RowDecoder
     numbers: tuple[int, ...]
 
 
-Changes = tuple[Sequence[bytes | None], Sequence[bytes | None]]
-"""Keys and values of records in a changelog, in their order."""
+ChangelogBatch = tuple[Sequence[bytes | None], Sequence[bytes | None]]
+"""Parallel lists of the keys and values of changelog records, in offset order."""
 
 
 @dataclass(frozen=True, slots=True)
-class StateAnswer:
-    """Rows of a table, and the point in the changelog at which they were valid."""
+class StateQueryResult:
+    """Entries of a table, and the changelog offsets as of which they were read."""
 
-    source: StateSource
+    source: TableChangelogSource
     rows: list[StateRow]
     is_cut: bool
     ends: dict[int, int]
 
 
-async def find_source(app: Any, table: str, number: int | None) -> StateSource:
-    """Return a table of an application, with the partitions to read."""
-    runtime = runtime_of(app)
-    sources = {source.name: source for source in runtime.state_registry.sources()}
+async def find_table_changelog(app: Any, table: str, number: int | None) -> TableChangelogSource:
+    """Look up a table by name, and select one or all partitions of its changelog."""
+    runtime = get_runtime(app)
+    sources = {source.name: source for source in runtime.state_registry.list_state_sources()}
     source = sources.get(table)
     if source is None:
         names = ", ".join(sorted(sources)) or "none"
         raise ConfigError(f"The application has no table {table!r}. Its tables are: {names}.")
     topic: str = source.changelog_topic_name
-    with closing(Admin(runtime.clients.config)) as admin:
-        found = await admin.topics([topic])
+    with closing(KafkaAdmin(runtime.clients.config)) as admin:
+        found = await admin.describe_topics([topic])
     if topic not in found:
         raise ConfigError(
             f"The changelog {topic} of the table {table} does not exist. Workers create it when "
@@ -118,21 +121,22 @@ async def find_source(app: Any, table: str, number: int | None) -> StateSource:
             f"{topic} has no partition {number}. Its partitions are numbered 0 to {count - 1}."
         )
     numbers = tuple(range(count)) if number is None else (number,)
-    return StateSource(table, topic, shape_of(source), numbers)
+    return TableChangelogSource(table, topic, create_row_decoder(source), numbers)
 
 
-def read_state(
+def read_state_from_changelog(
     config: ClientConfig,
-    source: StateSource,
-    wish: RowWish,
+    source: TableChangelogSource,
+    selection: RowFilter,
     limit: int,
-    tell: Callable[[int, int], None],
-    past: Mapping[Partition, int] | None = None,
-) -> StateAnswer:
+    on_progress: Callable[[int, int], None],
+    historical_ends: Mapping[Partition, int] | None = None,
+) -> StateQueryResult:
     """Read up to ``limit`` rows, partition by partition. Blocks.
 
-    ``tell`` is called with the number of records read, and of offsets left. ``past`` has the ends
-    that changelogs had at an earlier moment.
+    ``on_progress`` is called with the number of records read and of offsets left.
+    ``historical_ends`` has the changelog's end offsets at an earlier time, for a point-in-time
+    read.
 
     Raises:
         OnceflowError: more rows of a partition match than fit into memory.
@@ -142,115 +146,122 @@ def read_state(
     ends: dict[int, int] = {}
     read = 0
 
-    def changes_of(pool: ReaderPool, number: int) -> Iterator[Changes]:
+    def read_changes(pool: ReaderPool, number: int) -> Iterator[ChangelogBatch]:
         nonlocal read
         partition = Partition(source.topic, number)
-        until = None if past is None else past.get(partition)
+        until = None if historical_ends is None else historical_ends.get(partition)
         for runs, reached in read_to_end(pool, partition, until=until):
             yield from ((run.keys, run.values) for run in runs)
             read += sum(map(len, runs))
             ends[number] = reached.end
-            tell(read, reached.left)
+            on_progress(read, reached.left)
 
-    with reader_pool(config) as pool:
+    with open_reader_pool(config) as pool:
         for number in source.numbers:
-            rows += rows_of(source, number, changes_of(pool, number), limit + 1 - len(rows), wish)
+            rows += materialize_rows(
+                source, number, read_changes(pool, number), limit + 1 - len(rows), selection
+            )
             if len(rows) > limit:
                 break
-    return StateAnswer(source, rows[:limit], len(rows) > limit, ends)
+    return StateQueryResult(source, rows[:limit], len(rows) > limit, ends)
 
 
-async def ask_workers(app: Any, source: StateSource, question: Question) -> StateAnswer | None:
-    """Ask the application's workers for up to ``question.limit`` rows.
+async def query_workers(
+    app: Any, source: TableChangelogSource, query: StateQuery
+) -> StateQueryResult | None:
+    """Query the application's workers for up to ``query.limit`` entries.
 
     Returns:
-        None if no worker answers, or none may be asked: the changelog has the same rows.
+        None if no worker responds or interactive queries cannot be used. The caller can then read
+        the changelog, which has the same entries.
     """
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     token = read_token(runtime.context.settings.http_state_token_file, "http_state_token_file")
-    # Of a table with a history, workers tell the present value only.
-    if not token or isinstance(source.shape, VersionedShape):
+    # For a versioned table, workers return only the current value.
+    if not token or isinstance(source.shape, VersionedRowDecoder):
         return None
-    kept = await asyncio.to_thread(read_positions, runtime.clients.config, app.conf.id)
-    workers = Workers(token, runtime.context.settings.http_tls_ca)
+    backup = await asyncio.to_thread(read_offset_backup_topic, runtime.clients.config, app.conf.id)
+    workers = QueryClient(token, runtime.context.settings.http_tls_ca)
     try:
-        for place in Directory.of(kept).workers.values():
+        for worker in WorkerDirectory.from_metadata(backup).workers.values():
             try:
-                return await _ask_worker(workers, place.url, source, question)
+                return await _query_worker(workers, worker.url, source, query)
             except Unanswered as error:
-                if error.status < _SERVER_ERRORS:
+                if error.status < _FIRST_SERVER_ERROR_STATUS:
                     raise
     finally:
         await workers.close()
     return None
 
 
-async def _ask_worker(
-    workers: Workers, url: str, source: StateSource, question: Question
-) -> StateAnswer:
+async def _query_worker(
+    workers: QueryClient, url: str, source: TableChangelogSource, query: StateQuery
+) -> StateQueryResult:
     rows: list[StateRow] = []
     ends: dict[int, int] = {}
-    following: str | None = ""
-    while following is not None and len(rows) < question.limit:
-        limit = min(question.limit - len(rows), STATE_ROWS_MAX)
-        page = await workers.ask(url, question._replace(limit=limit, next=following))
+    next_page: str | None = ""
+    while next_page is not None and len(rows) < query.limit:
+        limit = min(query.limit - len(rows), STATE_ROWS_MAX)
+        page = await workers.send_query(url, query._replace(limit=limit, next=next_page))
         ends |= {at["partition"]: at["offset"] for at in page["as_of"]}
-        following = page["next"]
+        next_page = page["next"]
         for row in page["rows"]:
-            window = None if row["window"] is None else Window(**row["window"])
+            window = None if row["window"] is None else WindowBounds(**row["window"])
             rows.append(StateRow(row["partition"], row["key"], window, row["value"]))
-    is_cut = following is not None or len(rows) > question.limit
-    return StateAnswer(source, rows[: question.limit], is_cut, ends)
+    is_cut = next_page is not None or len(rows) > query.limit
+    return StateQueryResult(source, rows[: query.limit], is_cut, ends)
 
 
-def rows_of(
-    source: StateSource,
+def materialize_rows(
+    source: TableChangelogSource,
     number: int,
-    changes: Iterable[Changes],
+    changes: Iterable[ChangelogBatch],
     limit: int,
-    wish: RowWish | None = None,
+    selection: RowFilter | None = None,
 ) -> list[StateRow]:
-    """Return the first rows that a partition has after all of its changes; all without a wish.
+    """Apply a partition's changes, and return its first ``limit`` entries that match ``selection``.
 
     Raises:
         DeserializationError, TaskCorrupted: the changes are not of this table.
     """
-    wish = wish or RowWish()
-    held: dict[RowKey, bytes] = {}
+    selection = selection or RowFilter()
+    matching: dict[RowKeyParts, bytes] = {}
     for keys, values in changes:
-        _take(held, source, wish, fold(source.shape.layout, keys, values))
-        if len(held) > STATE_ROWS_HELD_MAX:
+        _apply_changes(
+            matching, source, selection, fold_changelog_to_rows(source.shape.layout, keys, values)
+        )
+        if len(matching) > STATE_ROWS_HELD_MAX:
             raise OnceflowError(
                 f"{source.table}[{number}] has more than {STATE_ROWS_HELD_MAX:,} matching "
                 "entries, too many to hold in memory until the end of the changelog is reached. "
                 "Nothing was changed. Narrow the query with --prefix or --window."
             )
     rows: list[StateRow] = []
-    for key in sorted(held, key=order_of):
+    for key in sorted(matching, key=row_sort_key):
         rows += [
-            StateRow(number, source.shape.key(key.inner), window, value)
-            for window, value in source.shape.values(key, held[key])
-            if wish.covers(window, source.shape.open_ms)
+            StateRow(number, source.shape.format_key(key.inner), window, value)
+            for window, value in source.shape.decode_values(key, matching[key])
+            if selection.matches_window(window, source.shape.open_ms)
         ]
         if len(rows) >= limit:
             break
     return rows[:limit]
 
 
-def _take(
-    held: dict[RowKey, bytes],
-    source: StateSource,
-    wish: RowWish,
+def _apply_changes(
+    matching: dict[RowKeyParts, bytes],
+    source: TableChangelogSource,
+    selection: RowFilter,
     changed: Mapping[bytes, bytes | None],
 ) -> None:
-    """Apply a piece of the changelog to the matching rows."""
+    """Apply changed rows to ``matching``, ignoring those that do not match the selection."""
     for store_key, row in changed.items():
-        if store_key in source.shape.notes or store_key < source.shape.rows_from:
+        if store_key in source.shape.metadata_keys or store_key < source.shape.rows_from:
             continue
-        key = source.shape.split(store_key)
-        if not wish.takes(key, source.shape.open_ms):
+        key = source.shape.split_key(store_key)
+        if not selection.matches_key(key, source.shape.open_ms):
             continue
         if row is None:
-            held.pop(key, None)
+            matching.pop(key, None)
         else:
-            held[key] = row
+            matching[key] = row

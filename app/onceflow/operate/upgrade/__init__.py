@@ -1,5 +1,6 @@
 """The commands of a blue/green upgrade: status, cutover, rollback and finish.
 
-They work from what both versions have published in Kafka, so they need the code of only one. They
-use `env` for time and Kafka clients, and therefore also run in the deterministic simulation.
+The commands use the metadata that both versions publish in Kafka, so they need the code of only one
+version. They use `env` for time and Kafka clients, and therefore also run in the deterministic
+simulation.
 """

@@ -9,116 +9,128 @@ from itertools import chain
 from operator import eq
 from typing import Any, Final, NamedTuple
 
-from onceflow.columns.json_parsing import plain_json
+from onceflow.columns.json_parsing import encode_plain_json
 from onceflow.decisions.joins.stream_join import JoinInterval
 from onceflow.decisions.upgrade.manifest import TablePlan
-from onceflow.engine.stores.value_codec import comparable
+from onceflow.engine.stores.value_codec import canonicalize_row
 from onceflow.engine.tables.row_layouts import (
-    AggregateShape,
-    SessionsShape,
-    Shape,
-    TableShape,
-    TimedShape,
-    VersionedShape,
-    WaitingShape,
-    Window,
-    with_row_format,
+    AggregateRowDecoder,
+    JoinBufferDecoder,
+    RowDecoder,
+    SessionAggregateDecoder,
+    TableRowDecoder,
+    TimerOrSessionRowDecoder,
+    VersionedRowDecoder,
+    WindowBounds,
+    adapt_decoder_to_row_format,
 )
 from onceflow.engine.tables.table import WINDOW_TYPES
 from onceflow.errors import DeserializationError, TaskCorrupted
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.operate.state.table_entries import (
     EntryKey,
-    entries_of,
-    is_due,
-    is_internal,
-    shown_value,
+    decode_entry_value,
+    extract_entries,
+    is_entry_due,
+    is_internal_row,
 )
-from onceflow.operate.state.table_reader import fold
-from onceflow.safe_text import moment
+from onceflow.operate.state.table_reader import fold_changelog_to_rows
+from onceflow.safe_text import format_timestamp
 from onceflow.state.restore import KeyLayout
 
 _ROW_BYTES_MAX: Final = 128
-"""The length from which only the beginning and a digest of a value are held in memory."""
+"""Size above which a value is held in memory only as a prefix and a digest."""
 
-_SHOWN_BYTES: Final = 60
-"""How much of a value an example shows."""
+_EXAMPLE_BYTES: Final = 60
+"""Number of bytes of a value that are shown in an example of a difference."""
 
-_DIGEST: Final = b"\xff\x00digest"
-"""The beginning of a value that was shortened."""
+_DIGEST_PREFIX: Final = b"\xff\x00digest"
+"""The marker at the start of a value that was shortened to a prefix and a digest."""
 
 _DIGEST_BYTES: Final = 16
 
-_SHAPES: Final[dict[str, Shape]] = {
-    "table": TableShape(KeyLayout.PLAIN, json_keys=True, json_values=True),
-    "set": TableShape(KeyLayout.SETS, json_keys=True, json_values=True),
-    "windowed set": TableShape(KeyLayout.WINDOWED_SETS, json_keys=True, json_values=True),
-    "windows": TableShape(KeyLayout.WINDOWED, json_keys=True, json_values=True),
-    "timers": TimedShape(KeyLayout.WINDOWED, json_keys=True, json_values=True),
-    "wall-clock timers": TimedShape(KeyLayout.WINDOWED, json_keys=True, json_values=True),
-    "versioned": VersionedShape(KeyLayout.WINDOWED, json_keys=True, json_values=True),
+_DECODERS: Final[dict[str, RowDecoder]] = {
+    "table": TableRowDecoder(KeyLayout.PLAIN, json_keys=True, json_values=True),
+    "set": TableRowDecoder(KeyLayout.SETS, json_keys=True, json_values=True),
+    "windowed set": TableRowDecoder(KeyLayout.WINDOWED_SETS, json_keys=True, json_values=True),
+    "windows": TableRowDecoder(KeyLayout.WINDOWED, json_keys=True, json_values=True),
+    "timers": TimerOrSessionRowDecoder(KeyLayout.WINDOWED, json_keys=True, json_values=True),
+    "wall-clock timers": TimerOrSessionRowDecoder(
+        KeyLayout.WINDOWED, json_keys=True, json_values=True
+    ),
+    "versioned": VersionedRowDecoder(KeyLayout.WINDOWED, json_keys=True, json_values=True),
 }
 
-_DECLARED_SHAPES: Final[dict[str, type[Shape]]] = {
-    "aggregate": AggregateShape,
-    "session aggregate": SessionsShape,
+_DECLARED_DECODERS: Final[dict[str, type[RowDecoder]]] = {
+    "aggregate": AggregateRowDecoder,
+    "session aggregate": SessionAggregateDecoder,
 }
-"""Kinds whose rows can be decoded only with the table's declaration."""
+"""The decoder classes of the table kinds whose row format depends on the app's code."""
 
-_UNREADABLE: Final = (DeserializationError, TaskCorrupted, ValueError, TypeError)
-"""What decoding raises for the rows of another kind of table."""
+_DECODE_ERRORS: Final = (DeserializationError, TaskCorrupted, ValueError, TypeError)
+"""The errors that decoding raises for the rows of another kind of table."""
 
 
-def shape_for(table: TablePlan, declared: Iterable[Shape]) -> Shape | None:
+def select_row_decoder(table: TablePlan, declared: Iterable[RowDecoder]) -> RowDecoder | None:
     """Return the decoder for a standby's table; None if its rows cannot be compared.
 
     Args:
-        table: its plan.
-        declared: the shapes that the code at hand has under its name, or that of its source.
+        table: the table's plan.
+        declared: the decoders of the imported code's tables that have its name or its source's
+            name.
     """
     kind = table.definition.traits.get("kind", "")
-    if (interval := interval_of(table)) is not None:
-        return WaitingShape(KeyLayout.WINDOWED, json_keys=True, json_values=True, interval=interval)
+    if (interval := get_join_interval(table)) is not None:
+        return JoinBufferDecoder(
+            KeyLayout.WINDOWED, json_keys=True, json_values=True, interval=interval
+        )
     if kind in WINDOW_TYPES and not table.definition.owner:
-        shape = TableShape(KeyLayout.WINDOWED, json_keys=True, json_values=True)
-        return with_row_format(shape, WINDOW_TYPES[kind].row_format)
-    if kind not in _DECLARED_SHAPES:
-        return None if table.definition.owner else _SHAPES.get(kind)
-    fitting = (each for each in declared if type(each) is _DECLARED_SHAPES[kind])
+        decoder = TableRowDecoder(KeyLayout.WINDOWED, json_keys=True, json_values=True)
+        return adapt_decoder_to_row_format(decoder, WINDOW_TYPES[kind].row_format)
+    if kind not in _DECLARED_DECODERS:
+        return None if table.definition.owner else _DECODERS.get(kind)
+    fitting = (each for each in declared if type(each) is _DECLARED_DECODERS[kind])
     return None if table.difference else next(fitting, None)
 
 
-def has_timers(table: TablePlan) -> bool:
+def is_user_timer_table(table: TablePlan) -> bool:
     """Return whether a table holds timers that the user has declared."""
     return table.definition.traits.get("kind") == "timers" and not table.definition.owner
 
 
-def lookback_ms(table: TablePlan) -> int:
-    """Return `WindowType.lookback_ms` for a table of which only the manifest is known."""
+def get_window_lookback_ms(table: TablePlan) -> int:
+    """Return the `WindowType.lookback_ms` of a table, without the application's code.
+
+    The value is read from the table definition that the version has published in Kafka.
+    """
     window_type = WINDOW_TYPES.get(table.definition.traits["kind"])
-    return 0 if window_type is None else trait_ms(table, window_type.lookback_trait)
+    return 0 if window_type is None else get_table_duration_ms(table, window_type.lookback_trait)
 
 
-def trait_ms(table: TablePlan, trait: str) -> int:
-    """Return a duration such as the window size; 0 if the table has none."""
+def get_table_duration_ms(table: TablePlan, trait: str) -> int:
+    """Return a duration from a table's published definition, such as its window size.
+
+    ``trait`` is the name of the duration. Return 0 if the table has no such duration.
+    """
     return int(table.definition.traits.get(trait, "0").removesuffix(" ms"))
 
 
-def interval_of(table: TablePlan) -> JoinInterval | None:
+def get_join_interval(table: TablePlan) -> JoinInterval | None:
     """Return the interval of a join buffer; None for other tables."""
     text = table.definition.traits.get("interval")
     return None if text is None else JoinInterval(*map(int, text.removesuffix(" ms").split(" to ")))
 
 
-class RowPlace(NamedTuple):
-    """A store key and its partition, which is 0 if the tables have different partition counts."""
+class RowLocation(NamedTuple):
+    """A row's partition and store key. The partition is 0 if the partition counts differ."""
 
     number: int
     store_key: bytes
 
 
-class Difference(NamedTuple):
-    """An entry that differs, with its values in both versions; None where it is missing.
+class VersionEntryDifference(NamedTuple):
+    """A table entry whose value differs between the active version and the standby. A value is None
+    in the version that lacks the entry.
 
     The value of a timer is preceded by its window, which begins at the time that it is set for.
     """
@@ -128,8 +140,8 @@ class Difference(NamedTuple):
     standby: Any
 
 
-class Outcome(NamedTuple):
-    """The result of a comparison.
+class RebuildComparisonResult(NamedTuple):
+    """The result of comparing a rebuilt table with its predecessor.
 
     Attributes:
         compared: the number of entries that were compared.
@@ -139,16 +151,17 @@ class Outcome(NamedTuple):
     """
 
     compared: int
-    differences: list[Difference]
+    differences: list[VersionEntryDifference]
     unsettled: int
     has_due: bool
 
 
-class Comparison:
-    """The rows of a table in both versions, as far as their changelogs have been applied.
+class RebuiltTableComparator:
+    """Compares a table that the standby has rebuilt with the active version's table. It holds the
+    rows of both tables, as far as their changelogs have been applied.
 
     Args:
-        shape: the decoder for the rows of both tables.
+        decoder: the decoder for the rows of both tables.
         changelogs: the topics of the active version's table and of the standby's.
         is_copartitioned: whether both have the same number of partitions.
         has_timers: whether the entries are timers, of which a key has at most one.
@@ -158,178 +171,206 @@ class Comparison:
     """
 
     def __init__(
-        self, shape: Shape, changelogs: tuple[str, str], *, is_copartitioned: bool, has_timers: bool
+        self,
+        decoder: RowDecoder,
+        changelogs: tuple[str, str],
+        *,
+        is_copartitioned: bool,
+        has_timers: bool,
     ) -> None:
         self.changelogs = changelogs
         self.is_readable = True
-        self._shape = shape
+        self._decoder = decoder
         self._is_copartitioned = is_copartitioned
         self._has_timers = has_timers
-        self._has_simple_rows = type(shape) is TableShape
+        self._has_simple_rows = type(decoder) is TableRowDecoder
         self._active: dict[int, dict[bytes, bytes]] = defaultdict(dict)
         self._standby: dict[int, dict[bytes, bytes]] = defaultdict(dict)
-        self._unequal: set[RowPlace] = set()
-        self._touched: dict[str, set[RowPlace]] = {}
-        """The rows that were written since the last comparison; empty before the first."""
-        self._changing: dict[str, set[RowPlace]] = {}
-        """The rows that were written since `watch`. Both are by changelog."""
+        self._unequal: set[RowLocation] = set()
+        self._touched: dict[str, set[RowLocation]] = {}
+        """Per changelog, the rows written since the last comparison; empty before the first one."""
+        self._changing: dict[str, set[RowLocation]] = {}
+        """Per changelog, the rows written since `ignore_further_writes` was called."""
 
-    def apply(self, run: Run) -> None:
-        """Apply records of one of the two changelogs. Each may be applied on its own thread."""
+    def apply_run(self, run: RecordRun) -> None:
+        """Apply a run of changelog records. The two changelogs may be applied concurrently."""
         number = run.number if self._is_copartitioned else 0
         rows = (self._active if run.topic == self.changelogs[0] else self._standby)[number]
         try:
-            changed = fold(self._shape.layout, run.keys, run.values) if self.is_readable else {}
-        except _UNREADABLE:
+            changed = (
+                fold_changelog_to_rows(self._decoder.layout, run.keys, run.values)
+                if self.is_readable
+                else {}
+            )
+        except _DECODE_ERRORS:
             self.is_readable = False
             return
-        if self._shape.layout is not KeyLayout.PLAIN or self._shape.notes:
-            changed = {k: row for k, row in changed.items() if not is_internal(self._shape, k)}
+        if self._decoder.layout is not KeyLayout.PLAIN or self._decoder.metadata_keys:
+            changed = {
+                k: row for k, row in changed.items() if not is_internal_row(self._decoder, k)
+            }
         for store_key, row in changed.items():
             if row is None:
                 rows.pop(store_key, None)
             elif len(row) > _ROW_BYTES_MAX and self._has_simple_rows:
-                rows[store_key] = _shortened(row)
+                rows[store_key] = _shorten_value(row)
             else:
                 rows[store_key] = row
         for written in (self._touched, self._changing):
             if run.topic in written:
-                written[run.topic].update(RowPlace(number, store_key) for store_key in changed)
+                written[run.topic].update(RowLocation(number, store_key) for store_key in changed)
 
-    def watch(self, *, is_active: bool) -> None:
-        """Leave the rows that a version changes from now on out of the next comparison."""
+    def ignore_further_writes(self, *, is_active: bool) -> None:
+        """Exclude the rows that one version changes from now on from the next comparison."""
         self._changing[self.changelogs[0 if is_active else 1]] = set()
 
     def compare(
         self, closed_ms: Callable[[int], tuple[int | None, int | None]], *, is_paused: bool
-    ) -> Outcome | None:
+    ) -> RebuildComparisonResult | None:
         """Compare the tables; return None if their rows cannot be decoded. Blocks.
 
         Args:
-            closed_ms: returns for a partition up to when entries of the active version's table and
-                of the standby's are due, as `is_due` takes it.
+            closed_ms: maps a partition to the times up to which entries are due in the active
+                version's table and in the standby's; see `is_entry_due`.
             is_paused: whether both changelogs reflect the same input, so that no row is left out.
         """
-        changing = set[RowPlace]().union(*(() if is_paused else self._changing.values()))
+        changing = set[RowLocation]().union(*(() if is_paused else self._changing.values()))
         self._changing = {}
-        self._update_unequal()
+        self._update_unequal_rows()
         by_partition: dict[int, list[bytes]] = defaultdict(list)
         for number, store_key in self._unequal - changing:
             by_partition[number].append(store_key)
-        differences, has_due = list[Difference](), False
+        differences, has_due = list[VersionEntryDifference](), False
         try:
             for number, store_keys in by_partition.items():
                 active_ms, standby_ms = closed_ms(number)
-                active, _ = self._open_entries(self._active[number], store_keys, active_ms)
-                standby, due = self._open_entries(self._standby[number], store_keys, standby_ms)
-                differences += _differences(active, standby)
+                active, _ = self._get_open_entries(self._active[number], store_keys, active_ms)
+                standby, due = self._get_open_entries(self._standby[number], store_keys, standby_ms)
+                differences += _diff_entries(active, standby)
                 has_due |= due > 0
-        except _UNREADABLE:
+        except _DECODE_ERRORS:
             self.is_readable = False
         if not self.is_readable:
             return None
         only_standby = sum(key not in self._active[number] for number, key in self._unequal)
         unsettled = len(self._unequal & changing)
         compared = sum(map(len, self._active.values())) + only_standby - unsettled
-        return Outcome(max(compared, len(differences)), differences, unsettled, has_due)
+        return RebuildComparisonResult(
+            max(compared, len(differences)), differences, unsettled, has_due
+        )
 
-    def _update_unequal(self) -> None:
+    def _update_unequal_rows(self) -> None:
         active, standby = self._active, self._standby
-        touched = set[RowPlace]().union(*self._touched.values())
+        touched = set[RowLocation]().union(*self._touched.values())
         self._unequal -= touched
         every = (
             (number, key)
             for number in active.keys() | standby.keys()
             for key in chain(active[number], standby[number].keys() - active[number].keys())
         )
-        # Rows that differ only in their spelling are not decoded again while output is paused.
-        is_same = _is_same if self._has_simple_rows else eq
+        # Rows that differ only in serialization are not decoded again while output is paused.
+        is_same = _are_values_equivalent if self._has_simple_rows else eq
         self._unequal.update(
-            RowPlace(number, key)
+            RowLocation(number, key)
             for number, key in (touched if self._touched else every)
             if not is_same(active[number].get(key), standby[number].get(key))
         )
         self._touched = {topic: set() for topic in self.changelogs}
 
-    def _open_entries(
+    def _get_open_entries(
         self, rows: dict[bytes, bytes], store_keys: Collection[bytes], closed_ms: int | None
     ) -> tuple[dict[EntryKey, Any], int]:
-        """Return the entries in some rows that are not due, and the number of those that are."""
-        entries = entries_of(self._shape, ((key, rows.get(key)) for key in store_keys))
-        found = {key: at for key, at in entries.items() if not is_due(self._shape, key, closed_ms)}
+        """Return the entries of these rows that are not yet due, and the number of due entries."""
+        entries = extract_entries(self._decoder, ((key, rows.get(key)) for key in store_keys))
+        found = {
+            key: at
+            for key, at in entries.items()
+            if not is_entry_due(self._decoder, key, closed_ms)
+        }
         due = len(entries) - len(found)
         if self._has_timers:
             return {key._replace(window=None): (key.window, at) for key, at in found.items()}, due
         return found, due
 
-    def differs_at(self, store_key: bytes) -> bool:
+    def is_entry_different(self, store_key: bytes) -> bool:
         """Return whether an entry of a plain table differs in any partition."""
         return not all(
-            _is_same(self._active[number].get(store_key), self._standby[number].get(store_key))
+            _are_values_equivalent(
+                self._active[number].get(store_key), self._standby[number].get(store_key)
+            )
             for number in self._active.keys() | self._standby.keys()
         )
 
-    def first_start_ms(self) -> int | None:
-        """Return when the earliest window or session of both tables begins. Blocks."""
+    def find_earliest_window_start_ms(self) -> int | None:
+        """Return the start time of the earliest window or session in either table. Blocks."""
         partitions = chain(self._active.values(), self._standby.values())
-        keys = (key for rows in partitions for key in entries_of(self._shape, rows.items()))
+        keys = (key for rows in partitions for key in extract_entries(self._decoder, rows.items()))
         try:
             return min((key.window.start_ms for key in keys if key.window), default=None)
-        except _UNREADABLE:
+        except _DECODE_ERRORS:
             self.is_readable = False
             return None
 
-    def describe(self, difference: Difference, versions: tuple[str, str]) -> str:
-        """Return a difference as a line, with the ids of the active version and the standby."""
+    def describe_difference(
+        self, difference: VersionEntryDifference, versions: tuple[str, str]
+    ) -> str:
+        """Format a difference as one line. ``versions`` has the active and standby ids."""
         key = difference.key
-        since = f" in the window from {_time_of(key.window)}" if key.window else ""
+        since = f" in the window from {_format_window_start(key.window)}" if key.window else ""
         values = map(self._describe_value, difference[1:])
         both = ", ".join(f"{value} in {name}" for value, name in zip(values, versions, strict=True))
-        return f"{_cut(plain_json(self._shape.key(key.inner)))}{since} ({both})"
+        return (
+            f"{_truncate_for_display(encode_plain_json(self._decoder.format_key(key.inner)))}"
+            f"{since} ({both})"
+        )
 
     def _describe_value(self, value: Any) -> str:
         if value is None:
             return "no timer" if self._has_timers else "no entry"
         if self._has_timers:
-            return f"a timer for {_time_of(value[0])}"
-        if isinstance(value, bytes) and value.startswith(_DIGEST):
-            return _cut(value[len(_DIGEST) + _DIGEST_BYTES :])
-        return _cut(plain_json(shown_value(self._shape, value)))
+            return f"a timer for {_format_window_start(value[0])}"
+        if isinstance(value, bytes) and value.startswith(_DIGEST_PREFIX):
+            return _truncate_for_display(value[len(_DIGEST_PREFIX) + _DIGEST_BYTES :])
+        return _truncate_for_display(encode_plain_json(decode_entry_value(self._decoder, value)))
 
 
-def _differences(active: dict[EntryKey, Any], standby: dict[EntryKey, Any]) -> Iterator[Difference]:
+def _diff_entries(
+    active: dict[EntryKey, Any], standby: dict[EntryKey, Any]
+) -> Iterator[VersionEntryDifference]:
     for key in chain(active, (key for key in standby if key not in active)):
-        if not _is_same(active.get(key), standby.get(key)):
-            yield Difference(key, active.get(key), standby.get(key))
+        if not _are_values_equivalent(active.get(key), standby.get(key)):
+            yield VersionEntryDifference(key, active.get(key), standby.get(key))
 
 
-def _is_same(one: Any, other: Any) -> bool:
-    """Return whether two values are equal, however they are spelled."""
+def _are_values_equivalent(one: Any, other: Any) -> bool:
+    """Return whether two values are equal, ignoring differences in their serialization."""
     if isinstance(one, bytes) and isinstance(other, bytes):
-        if one == other or not (one.startswith(_DIGEST) or other.startswith(_DIGEST)):
-            return one == other or comparable(one) == comparable(other)
-        return _digest(one) == _digest(other)
+        if one == other or not (one.startswith(_DIGEST_PREFIX) or other.startswith(_DIGEST_PREFIX)):
+            return one == other or canonicalize_row(one) == canonicalize_row(other)
+        return _compute_digest(one) == _compute_digest(other)
     match one, other:
-        case (Window() as window, value), (Window() as other_window, other_value):
-            return window.start_ms == other_window.start_ms and _is_same(value, other_value)
+        case (WindowBounds() as window, value), (WindowBounds() as other_window, other_value):
+            return window.start_ms == other_window.start_ms and _are_values_equivalent(
+                value, other_value
+            )
         case _:
             return one == other
 
 
-def _digest(value: bytes) -> bytes:
-    if value.startswith(_DIGEST):
-        return value[len(_DIGEST) :][:_DIGEST_BYTES]
-    return blake2b(comparable(value), digest_size=_DIGEST_BYTES).digest()
+def _compute_digest(value: bytes) -> bytes:
+    if value.startswith(_DIGEST_PREFIX):
+        return value[len(_DIGEST_PREFIX) :][:_DIGEST_BYTES]
+    return blake2b(canonicalize_row(value), digest_size=_DIGEST_BYTES).digest()
 
 
-def _shortened(value: bytes) -> bytes:
-    return _DIGEST + _digest(value) + value.lstrip()[: _SHOWN_BYTES + 1]
+def _shorten_value(value: bytes) -> bytes:
+    return _DIGEST_PREFIX + _compute_digest(value) + value.lstrip()[: _EXAMPLE_BYTES + 1]
 
 
-def _cut(text: bytes) -> str:
-    shown = " ".join(text[:_SHOWN_BYTES].decode(errors="replace").split())
-    return shown + ("..." if len(text) > _SHOWN_BYTES else "")
+def _truncate_for_display(text: bytes) -> str:
+    excerpt = " ".join(text[:_EXAMPLE_BYTES].decode(errors="replace").split())
+    return excerpt + ("..." if len(text) > _EXAMPLE_BYTES else "")
 
 
-def _time_of(window: Window) -> str:
-    return f"{moment(window.start_ms / 1000)} UTC"
+def _format_window_start(window: WindowBounds) -> str:
+    return f"{format_timestamp(window.start_ms / 1000)} UTC"

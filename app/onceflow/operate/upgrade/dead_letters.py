@@ -10,64 +10,79 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
-from onceflow.decisions.upgrade.cutover import SILENT
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
 from onceflow.decisions.upgrade.manifest import StandbyPlan
-from onceflow.engine.clients.offset_backup import record_of
-from onceflow.engine.clients.state_provenance import correction_keys, first_offset_keys
+from onceflow.engine.clients.offset_backup import encode_backup_record
+from onceflow.engine.clients.state_provenance import iter_correction_keys, iter_first_offset_keys
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.clients.upgrade_lineage import (
-    Failure,
-    ObsoleteLetters,
-    failures_in,
-    obsolete_notes,
-    standby_reset_note,
+    DeadLetterLocation,
+    ObsoleteDeadLetters,
+    build_obsolete_dead_letter_records,
+    build_standby_reset_record,
+    iter_retired_dead_letters,
 )
-from onceflow.engine.clients.upgrade_metadata import Notes, manifest_in, plan_in, standby_keys
-from onceflow.engine.clients.upgrade_role import role_in
-from onceflow.engine.runtime.topology_description import is_within
+from onceflow.engine.clients.upgrade_metadata import (
+    MetadataRecords,
+    find_manifest,
+    find_standby_plan,
+    iter_standby_metadata_keys,
+)
+from onceflow.engine.clients.upgrade_role import find_role
+from onceflow.engine.runtime.topology_description import may_be_internal_topic
 from onceflow.engine.runtime.upgrade_dead_letters import DeadLetterReader
 from onceflow.environment import env
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import Stability
+from onceflow.kafka.offsets import OffsetStability
 from onceflow.limits import OFFSETS_S_MAX
-from onceflow.operate.dlq.dead_letters import LetterId, Replayed, letter_box_of
-from onceflow.operate.reset.planning import PresentState, ResetPlan, Tables
-from onceflow.operate.upgrade_lineage import Family, copy_obstacles, family_of
+from onceflow.operate.dlq.dead_letters import DeadLetterId, RedriveReceipt, open_dlq_of_version
+from onceflow.operate.reset.planning import ResetPlan, StoppedAppState, TableResetMode
+from onceflow.operate.upgrade_lineage import (
+    AppVersionFamily,
+    find_standby_copy_blockers,
+    read_version_family,
+)
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import Runtime
 
 _REPAIR_S_MAX: Final = 5.0
-"""How long a check waits for a standby to process the records that were just replayed."""
+"""Timeout for a standby to process the records that were just replayed from the DLQ."""
 
 _REPAIR_POLL_S: Final = 0.1
 
 
-async def failures_of(runtime: Runtime, family: Family, version: str) -> list[Failure]:
+async def read_agent_failures(
+    runtime: Runtime, family: AppVersionFamily, version: str
+) -> list[DeadLetterLocation]:
     """Return the dead letters of a version's agents, in the order of its queue."""
-    found = await DeadLetterReader(runtime.clients, version).read_on()
-    replays = await _replays(runtime, family, version) if found else {}
-    return [structs.replace(each, was_replayed=each.place in replays) for each in found]
+    failures = await DeadLetterReader(runtime.clients, version).read_new_dead_letters()
+    receipts = await _read_redrive_receipts(runtime, family, version) if failures else {}
+    return [structs.replace(each, was_replayed=each.place in receipts) for each in failures]
 
 
-async def _replays(runtime: Runtime, family: Family, version: str) -> dict[LetterId, Replayed]:
-    return await asyncio.to_thread((await letter_box_of(runtime, family, version)).notes)
+async def _read_redrive_receipts(
+    runtime: Runtime, family: AppVersionFamily, version: str
+) -> dict[DeadLetterId, RedriveReceipt]:
+    return await asyncio.to_thread(
+        (await open_dlq_of_version(runtime, family, version)).read_receipts
+    )
 
 
-async def shadow_failures(runtime: Runtime, standby: str) -> int:
-    """Return how many records a standby has dead-lettered in shadow mode, and its state lacks.
+async def count_shadow_failures(runtime: Runtime, standby: str) -> int:
+    """Count the records that failed in shadow mode and that the standby's state lacks.
 
-    A replayed record counts until the standby has processed it, because it is dropped once the
-    standby is active.
+    A record that was replayed from the DLQ counts until the standby has processed it. The reason is
+    that the standby drops such a record once it is active.
     """
-    failures = await DeadLetterReader(runtime.clients, standby).read_on()
+    failures = await DeadLetterReader(runtime.clients, standby).read_new_dead_letters()
     if not failures:
         return 0
-    family = await family_of(runtime, standby)
-    notes, obsolete = family.notes[standby], ObsoleteLetters(family.bequest)
-    skipped = (plan_in(notes) or StandbyPlan()).skipped
+    family = await read_version_family(runtime, standby)
+    metadata, obsolete = family.notes[standby], ObsoleteDeadLetters(family.inherited_metadata)
+    skipped = (find_standby_plan(metadata) or StandbyPlan()).skipped
     # Release c43723ae does not record the mode in which a record failed.
-    has_modes = manifest_in(notes) is not None and family.was_active(standby)
+    has_modes = find_manifest(metadata) is not None and family.was_active(standby)
     lacking = [
         each
         for each in failures
@@ -75,96 +90,106 @@ async def shadow_failures(runtime: Runtime, standby: str) -> int:
         and each not in obsolete
         and each.source.topic not in skipped
     ]
-    replays = await _replays(runtime, family, standby) if lacking else {}
+    receipts = await _read_redrive_receipts(runtime, family, standby) if lacking else {}
     copies = [
         (each.source, offset)
         for each in lacking
-        if (replay := replays.get(LetterId(*each.place))) and (offset := replay.offset) is not None
+        if (replay := receipts.get(DeadLetterId(*each.place)))
+        and (offset := replay.offset) is not None
     ]
-    not_replayed = sum(each.place not in replays for each in lacking)
-    return not_replayed + await _unprocessed(runtime, standby, copies)
+    not_replayed = sum(each.place not in receipts for each in lacking)
+    return not_replayed + await _count_unprocessed_records(runtime, standby, copies)
 
 
-async def _unprocessed(
+async def _count_unprocessed_records(
     runtime: Runtime, version: str, records: Collection[tuple[Partition, int]]
 ) -> int:
-    """Return how many records a version has not processed after `_REPAIR_S_MAX`."""
+    """Wait up to `_REPAIR_S_MAX` for a version to process records; return how many remain."""
     if not records:
         return 0
     partitions, until_s = sorted({each for each, _ in records}), env.monotonic() + _REPAIR_S_MAX
-    with closing(runtime.clients.makers.offsets(runtime.clients.config)) as offsets:
+    with closing(runtime.clients.factories.offsets(runtime.clients.config)) as offsets:
         while True:
-            found = await offsets.committed(version, partitions, Stability.LATEST, OFFSETS_S_MAX)
+            found = await offsets.fetch_committed(
+                version, partitions, OffsetStability.LATEST, OFFSETS_S_MAX
+            )
             left = sum((found[each].offset or 0) <= offset for each, offset in records)
             if not left or env.monotonic() >= until_s:
                 return left
             await asyncio.sleep(_REPAIR_POLL_S)
 
 
-async def with_lineage(
-    runtime: Runtime, plan: ResetPlan, found: PresentState
+async def add_version_effects_to_plan(
+    runtime: Runtime, plan: ResetPlan, state: StoppedAppState
 ) -> tuple[ResetPlan, list[tuple[Partition, int]]]:
-    """Add to a reset what it means for dead letters and for other versions.
+    """Extend a reset plan with its effects on dead letters and on other versions.
 
     Returns:
         The plan, and the originals of the replayed records that the application would process.
     """
-    own, family = plan.app_id, await family_of(runtime)
-    notes, is_standby = family.notes[own], family.role(own).stage in SILENT
-    failures = [] if is_standby else [*failures_in(family.bequest)]
+    own, family = plan.app_id, await read_version_family(runtime)
+    metadata, is_standby = family.notes[own], family.get_role(own).stage in SHADOW_STAGES
+    failures = [] if is_standby else [*iter_retired_dead_letters(family.inherited_metadata)]
     for version in [own] if is_standby else family.former:
-        failures += await failures_of(runtime, family, version)
-    failures, earlier = [*dict.fromkeys(failures)], ObsoleteLetters(family.bequest)
+        failures += await read_agent_failures(runtime, family, version)
+    failures, earlier = [*dict.fromkeys(failures)], ObsoleteDeadLetters(family.inherited_metadata)
     # A standby leaves out the records that failed in an active version, also after a reset.
     has_modes = is_standby and family.was_active(own)
     affected = [each for each in failures if each.is_shadow or not has_modes]
     obsolete = {
         each
-        for each in _read_again(affected, plan, found)
+        for each in _find_reprocessed_failures(affected, plan, state)
         if not each.was_replayed and each not in earlier
     }
-    records = [*_reset_records(notes, plan.tables)]
-    records += [record_of(*note) for note in obsolete_notes(failures, obsolete)]
-    has_repairs = is_standby and plan.tables is Tables.KEPT
+    records = [*_build_lineage_reset_records(metadata, plan.tables)]
+    records += [
+        encode_backup_record(*record)
+        for record in build_obsolete_dead_letter_records(failures, obsolete)
+    ]
+    has_repairs = is_standby and plan.tables is TableResetMode.KEPT
     replayed = [
         (each.source, each.offset)
         for each in affected
         if each.was_replayed and (has_repairs or not each.is_shadow)
     ]
-    refusals = [*plan.refusals, *await copy_obstacles(runtime)]
-    return replace(plan, notes=records, obsolete_letters=len(obsolete), refusals=refusals), replayed
+    blockers = [*plan.refusals, *await find_standby_copy_blockers(runtime)]
+    return replace(plan, notes=records, obsolete_letters=len(obsolete), refusals=blockers), replayed
 
 
-def _reset_records(notes: Notes, tables: Tables) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield the records that make a version forget where its state came from."""
-    outdated = [*first_offset_keys(notes)]
-    if tables is Tables.EMPTIED:
-        outdated += correction_keys(notes)
-        if role_in(notes).stage in SILENT:
-            outdated += standby_keys(notes)
-            yield record_of(*standby_reset_note(notes))
+def _build_lineage_reset_records(
+    metadata: MetadataRecords, tables: TableResetMode
+) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield the records that delete a version's metadata about the origin of its state."""
+    outdated = [*iter_first_offset_keys(metadata)]
+    if tables is TableResetMode.EMPTIED:
+        outdated += iter_correction_keys(metadata)
+        if find_role(metadata).stage in SHADOW_STAGES:
+            outdated += iter_standby_metadata_keys(metadata)
+            yield encode_backup_record(*build_standby_reset_record(metadata))
     for key in outdated:
-        yield record_of(key, notes[key]).key, None
+        yield encode_backup_record(key, metadata[key]).key, None
 
 
-def _read_again(failures: Iterable[Failure], plan: ResetPlan, found: PresentState) -> list[Failure]:
+def _find_reprocessed_failures(
+    failures: Iterable[DeadLetterLocation], plan: ResetPlan, state: StoppedAppState
+) -> list[DeadLetterLocation]:
     """Return the dead letters whose original records are processed again after a reset.
 
     A record of a repartition topic is written again if its input record is read again. Its dead
-    letter does not name that record, so any input that moves back counts.
+    letter does not name that record, so rewinding any input counts.
     """
-    starts = {p: after for p, _, after in plan.moves if p not in found.made_again}
+    starts = {p: after for p, _, after in plan.moves if p not in state.made_again}
     is_rewound = any(before is None or after < before for _, before, after in plan.moves)
     return [
         each
         for each in failures
         if each.offset >= starts.get(each.source, each.offset + 1)
-        or (is_rewound and _is_internal(each, found))
+        or (is_rewound and _is_from_internal_topic(each, state))
     ]
 
 
-def _is_internal(failure: Failure, found: PresentState) -> bool:
+def _is_from_internal_topic(failure: DeadLetterLocation, state: StoppedAppState) -> bool:
     topic = failure.source.topic
-    is_read = any(each.topic == topic for each in found.bounds)
-    is_repartition = topic in found.between or topic.endswith(REPARTITION_SUFFIX)
-    return is_repartition or (not is_read and is_within(topic, f"{failure.version}-"))
+    is_read = any(each.topic == topic for each in state.bounds)
+    is_repartition = topic in state.between or topic.endswith(REPARTITION_SUFFIX)
+    return is_repartition or (not is_read and may_be_internal_topic(topic, f"{failure.version}-"))

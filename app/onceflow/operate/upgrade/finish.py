@@ -1,10 +1,10 @@
-"""Ends an upgrade: removes the topics, the consumer group and the sink bookkeeping of old versions.
+"""Finishes an upgrade: deletes old versions' topics, consumer groups and sink bookkeeping.
 
 The first step is the decision. One transaction marks the versions as retired, in their own offset
 backup topics and in the active version's, and moves there what later versions need to know. From
 then on their workers do not start, and no cutover can activate them. All further steps only
-delete. A version's offset backup topic lists its other topics and goes last, so a command that was
-killed at any point can be run again.
+delete. A version's offset backup topic lists its other topics and is deleted last, so a command
+that was killed at any point can be run again.
 """
 
 from __future__ import annotations
@@ -16,43 +16,64 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.upgrade.cutover import SILENT, Role, Stage
-from onceflow.engine.clients.context import dead_letter_topic, moments_topic, positions_topic
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
+from onceflow.engine.clients.context import (
+    dead_letter_topic_name,
+    offset_backup_topic_name,
+    replay_checkpoint_topic,
+)
 from onceflow.engine.clients.kafka_clients import transactional_ids
-from onceflow.engine.clients.offset_backup import Directory, known_topics, record_of
+from onceflow.engine.clients.offset_backup import (
+    WorkerDirectory,
+    encode_backup_record,
+    find_known_topics,
+)
 from onceflow.engine.clients.topic_creation import (
     PAIRS_SUFFIX,
     REPARTITION_SUFFIX,
     ROWS_SUFFIX,
-    outbox_topic,
+    outbox_topic_name,
 )
 from onceflow.engine.clients.upgrade_lineage import (
-    ObsoleteLetters,
-    bequest_in,
-    failure_notes,
-    former_note,
-    former_versions_in,
-    retired_in,
-    retired_note,
+    ObsoleteDeadLetters,
+    build_dead_letter_records,
+    build_former_version_record,
+    build_retired_version_record,
+    find_former_versions,
+    find_retired_versions,
+    select_inheritable_records,
 )
-from onceflow.engine.clients.upgrade_metadata import Note, Notes, manifest_in
-from onceflow.engine.clients.upgrade_role import begun_in, reports_in, role_note
-from onceflow.engine.clients.upgrade_role_writer import take_roles
-from onceflow.engine.runtime.topology_description import topology_of
-from onceflow.engine.runtime.upgrade_retirement import base_name
+from onceflow.engine.clients.upgrade_metadata import MetadataRecord, MetadataRecords, find_manifest
+from onceflow.engine.clients.upgrade_role import (
+    build_role_record,
+    find_version_info,
+    find_worker_reports,
+)
+from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer
+from onceflow.engine.runtime.topology_description import describe_topology
+from onceflow.engine.runtime.upgrade_retirement import strip_version_suffix
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import LEADER_SUFFIX, POSITIONS_SUFFIX, Partition
 from onceflow.kafka.admin import delete_group
-from onceflow.kafka.offsets import Stability
-from onceflow.kafka.producer import Outgoing, fence
+from onceflow.kafka.command_writer import OutgoingRecord
+from onceflow.kafka.offsets import OffsetStability
+from onceflow.kafka.producer import fence_transactional_id
 from onceflow.limits import FENCE_S_MAX, OFFSETS_S_MAX
-from onceflow.operate.dlq.dead_letters import Routing, letter_box_of, notes_topic
-from onceflow.operate.progress import counted
-from onceflow.operate.reset.planning import PresentState, owners_to_fence
-from onceflow.operate.upgrade.dead_letters import failures_of
-from onceflow.operate.upgrade.sink_bookkeeping import check_sinks, delete_bookkeeping, sinks_of
-from onceflow.operate.upgrade.versions import read_notes
-from onceflow.operate.upgrade_lineage import Family, family_of
+from onceflow.operate.dlq.dead_letters import (
+    RedriveRouting,
+    open_dlq_of_version,
+    receipt_topic_name,
+)
+from onceflow.operate.progress import pluralize
+from onceflow.operate.reset.planning import StoppedAppState, find_owners_to_fence
+from onceflow.operate.upgrade.dead_letters import read_agent_failures
+from onceflow.operate.upgrade.sink_bookkeeping import (
+    delete_bookkeeping,
+    find_unfinished_sink_work,
+    get_app_sinks,
+)
+from onceflow.operate.upgrade.versions import fetch_version_metadata
+from onceflow.operate.upgrade_lineage import AppVersionFamily, read_version_family
 from onceflow.sinks.outbox import OutboxSink
 
 if TYPE_CHECKING:
@@ -62,12 +83,13 @@ _CHANGELOG_SUFFIX: Final = "-changelog"
 
 
 @dataclass(frozen=True, slots=True)
-class FinishOptions:
+class UpgradeFinishOptions:
     """The options of ``upgrade finish``.
 
     Attributes:
         abandon: remove the standbys that were never active, instead of the inactive versions.
-        accept: give up dead letters that were not replayed, and sinks that cannot be checked.
+        accept: proceed despite dead letters that were not replayed, and sinks that cannot be
+            checked.
         only: the id of the one version to remove; "" for all.
     """
 
@@ -77,8 +99,8 @@ class FinishOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class Removal:
-    """What is deleted of one version.
+class VersionRemoval:
+    """The resources of one version that are deleted.
 
     Attributes:
         version: its application id, which is also the name of its consumer group.
@@ -96,77 +118,92 @@ class Removal:
 
 
 @dataclass(frozen=True, slots=True)
-class FinishPlan:
+class UpgradeFinishPlan:
     """The steps of ``upgrade finish``.
 
     Attributes:
         removals: empty if the upgrade is already finished.
         sinks: the names of the sinks whose bookkeeping is deleted.
-        refusals: reasons against it, each with advice.
-        remains: what the command does not remove.
+        refusals: the reasons that block the command, each with advice.
+        remains: descriptions of the resources that the command does not remove.
     """
 
     active: str
-    options: FinishOptions
-    removals: tuple[Removal, ...]
+    options: UpgradeFinishOptions
+    removals: tuple[VersionRemoval, ...]
     sinks: tuple[str, ...]
     refusals: tuple[str, ...]
     remains: tuple[str, ...]
 
 
-async def plan_finish(runtime: Runtime, options: FinishOptions) -> FinishPlan:
-    """Return what finishing an upgrade would delete; ``runtime`` is that of any of its versions.
+async def plan_upgrade_finish(runtime: Runtime, options: UpgradeFinishOptions) -> UpgradeFinishPlan:
+    """Plan the deletions that finish an upgrade. ``runtime`` may belong to any version.
 
     Raises:
         ConfigError: the options select no version that could be removed.
     """
-    return await _plan(runtime, await family_of(runtime, options.only), options)
+    return await _build_finish_plan(
+        runtime, await read_version_family(runtime, options.only), options
+    )
 
 
-async def _plan(runtime: Runtime, family: Family, options: FinishOptions) -> FinishPlan:
-    existing = {each.topic for each in await runtime.clients.admin.partitions()}
-    versions = _chosen(runtime, family, options, existing)
-    in_use = _topics_in_use(runtime, family, versions)
-    removals: list[Removal] = []
-    refusals = await _active_obstacles(runtime, family) if versions else []
+async def _build_finish_plan(
+    runtime: Runtime, family: AppVersionFamily, options: UpgradeFinishOptions
+) -> UpgradeFinishPlan:
+    existing = {each.topic for each in await runtime.clients.admin.list_partitions()}
+    versions = _select_versions_to_remove(runtime, family, options, existing)
+    in_use = _list_topics_in_use(runtime, family, versions)
+    removals: list[VersionRemoval] = []
+    blockers = await _find_active_version_blockers(runtime, family) if versions else []
     for version in versions:
-        topics = (_internal_topics(runtime, version, family.notes[version]) & existing) - in_use
-        is_resumed = version in retired_in(family.bequest)
-        letters = 0 if is_resumed else await _not_replayed(runtime, family, version)
-        kept = _named_after(version, existing) - topics - in_use
-        removal = Removal(version, (*sorted(topics),), (*sorted(kept),), letters, is_resumed)
+        topics = (
+            _list_internal_topics(runtime, version, family.notes[version]) & existing
+        ) - in_use
+        is_resumed = version in find_retired_versions(family.inherited_metadata)
+        unreplayed = (
+            0 if is_resumed else await _count_unreplayed_dead_letters(runtime, family, version)
+        )
+        kept_topics = _find_topics_with_id_prefix(version, existing) - topics - in_use
+        removal = VersionRemoval(
+            version, (*sorted(topics),), (*sorted(kept_topics),), unreplayed, is_resumed
+        )
         removals.append(removal)
-        refusals += [f"{version}: {each}" for each in await _obstacles(runtime, removal, options)]
-    remains = [line for each in removals for line in _remains(each, family.active)]
-    sinks = (*sorted(sinks_of(runtime)),)
-    return FinishPlan(family.active, options, (*removals,), sinks, (*refusals,), (*remains,))
+        blockers += [
+            f"{version}: {each}" for each in await _find_removal_blockers(runtime, removal, options)
+        ]
+    remains = [line for each in removals for line in _describe_leftovers(each, family.active)]
+    sinks = (*sorted(get_app_sinks(runtime)),)
+    return UpgradeFinishPlan(family.active, options, (*removals,), sinks, (*blockers,), (*remains,))
 
 
-def _chosen(
-    runtime: Runtime, family: Family, options: FinishOptions, existing: Collection[str]
+def _select_versions_to_remove(
+    runtime: Runtime,
+    family: AppVersionFamily,
+    options: UpgradeFinishOptions,
+    existing: Collection[str],
 ) -> list[str]:
     """Return the versions to remove, and those whose removal was interrupted."""
-    active, retired = family.active, retired_in(family.bequest)
-    if family.role(active).stage in SILENT or not family.notes[active]:
+    active, retired = family.active, find_retired_versions(family.inherited_metadata)
+    if family.get_role(active).stage in SHADOW_STAGES or not family.notes[active]:
         raise ConfigError(
             f"No active version of {runtime.app.conf.id} was found on this Kafka cluster. Nothing "
             "was changed. Run the command with the code of the active version. See "
             "app/docs/blue-green.md."
         )
-    known = {*family.former, *family.standbys(), family.role(active).other} - {active, ""}
-    known |= {name for name in family.notes if family.role(name).other in known} - {active}
-    # Versions whose topics were deleted by hand have no notes, and so no role.
+    known = {*family.former, *family.list_standbys(), family.get_role(active).other} - {active, ""}
+    known |= {name for name in family.notes if family.get_role(name).other in known} - {active}
+    # Versions whose topics were deleted manually have no metadata records, and so no role.
     idle = [
         name
         for name in sorted(known - retired.keys())
-        if family.role(name).stage in SILENT or not family.notes[name]
+        if family.get_role(name).stage in SHADOW_STAGES or not family.notes[name]
     ]
     standbys = [name for name in idle if not family.was_active(name)]
     chosen = standbys if options.abandon else [name for name in idle if name not in standbys]
     chosen += [
         name
         for name in sorted(retired.keys() & family.notes.keys())
-        if _internal_topics(runtime, name, family.notes[name]).intersection(existing)
+        if _list_internal_topics(runtime, name, family.notes[name]).intersection(existing)
     ]
     chosen = [name for name in chosen if options.only in {"", name}]
     # A command that is repeated succeeds, but a standby is never passed over silently.
@@ -174,13 +211,13 @@ def _chosen(
     if chosen or (options.only in retired if options.only else is_repeated):
         return chosen
     raise ConfigError(
-        f"{_why_none(active, options, idle, standbys)} Nothing was changed. See "
+        f"{_explain_nothing_to_remove(active, options, idle, standbys)} Nothing was changed. See "
         "app/docs/blue-green.md."
     )
 
 
-def _why_none(
-    active: str, options: FinishOptions, idle: Sequence[str], standbys: Sequence[str]
+def _explain_nothing_to_remove(
+    active: str, options: UpgradeFinishOptions, idle: Sequence[str], standbys: Sequence[str]
 ) -> str:
     if options.only and options.only not in idle:
         return f"{options.only} is not a standby or an inactive version of {active}."
@@ -194,22 +231,39 @@ def _why_none(
     )
 
 
-def _internal_topics(runtime: Runtime, version: str, notes: Notes) -> set[str]:
-    """Return the topics that onceflow has named for a version, whether they exist or not."""
-    queue, manifest, begun = dead_letter_topic(version), manifest_in(notes), begun_in(notes)
-    found = {positions_topic(version), moments_topic(version), queue, notes_topic(queue)}
+def _list_internal_topics(runtime: Runtime, version: str, metadata: MetadataRecords) -> set[str]:
+    """Return the names of a version's internal topics, whether or not they exist."""
+    queue, manifest, version_info = (
+        dead_letter_topic_name(version),
+        find_manifest(metadata),
+        find_version_info(metadata),
+    )
+    found = {
+        offset_backup_topic_name(version),
+        replay_checkpoint_topic(version),
+        queue,
+        receipt_topic_name(queue),
+    }
     found.add(version + LEADER_SUFFIX)
-    workers = Directory.of(notes).workers.values()
+    workers = WorkerDirectory.from_metadata(metadata).workers.values()
     changelogs = {topic for worker in workers for topic in worker.tables or ()}
     if manifest is not None:
         changelogs |= {table.changelog for table in manifest.tables.values()}
         found |= {*manifest.repartition_topics, *manifest.outbox_topics}
     else:
         # Release c43723ae lists its repartition topics among those that it writes and reads.
-        between = {topic for report in reports_in(notes).values() for topic in report.between}
-        found |= {each for each in between if each not in begun.sends or _is_ours(version, each)}
-        sinks = [name for name, sink in sinks_of(runtime).items() if isinstance(sink, OutboxSink)]
-        found |= {outbox_topic(version, name) for name in sinks}
+        between = {
+            topic for report in find_worker_reports(metadata).values() for topic in report.between
+        }
+        found |= {
+            each
+            for each in between
+            if each not in version_info.sends or _is_generated_topic(version, each)
+        }
+        sinks = [
+            name for name, sink in get_app_sinks(runtime).items() if isinstance(sink, OutboxSink)
+        ]
+        found |= {outbox_topic_name(version, name) for name in sinks}
     # A table with changelog_topic= has a topic that its user declared.
     return found | {
         each
@@ -218,25 +272,30 @@ def _internal_topics(runtime: Runtime, version: str, notes: Notes) -> set[str]:
     }
 
 
-def _is_ours(version: str, topic: str) -> bool:
+def _is_generated_topic(version: str, topic: str) -> bool:
     is_result = topic.startswith(f"{version}-") and topic.endswith((PAIRS_SUFFIX, ROWS_SUFFIX))
     return is_result or topic.endswith(REPARTITION_SUFFIX)
 
 
-def _topics_in_use(runtime: Runtime, family: Family, removed: Collection[str]) -> set[str]:
-    """Return the topics of all versions that stay."""
+def _list_topics_in_use(
+    runtime: Runtime, family: AppVersionFamily, removed: Collection[str]
+) -> set[str]:
+    """Return the topics that are used by the versions that are not being removed."""
     found = set[str]()
     if runtime.app.conf.id == family.active:
-        found |= {each.name for each in topology_of(runtime).topics}
-    for version, notes in family.notes.items():
-        if version not in removed and notes:
-            found |= known_topics(notes).keys() | begun_in(notes).sends
-            found |= _internal_topics(runtime, version, notes)
+        found |= {each.name for each in describe_topology(runtime).topics}
+    for version, metadata in family.notes.items():
+        if version not in removed and metadata:
+            found |= find_known_topics(metadata).keys() | find_version_info(metadata).sends
+            found |= _list_internal_topics(runtime, version, metadata)
     return found
 
 
-def _named_after(version: str, topics: Collection[str]) -> set[str]:
-    """Return the topics whose names begin with an application id, and not with a longer one."""
+def _find_topics_with_id_prefix(version: str, topics: Collection[str]) -> set[str]:
+    """Return the topics whose names begin with a version's application id.
+
+    Topics of another application whose id begins with the same text are excluded.
+    """
     ids = [
         each.removesuffix(POSITIONS_SUFFIX) for each in topics if each.endswith(POSITIONS_SUFFIX)
     ]
@@ -246,26 +305,35 @@ def _named_after(version: str, topics: Collection[str]) -> set[str]:
     }
 
 
-async def _not_replayed(runtime: Runtime, family: Family, version: str) -> int:
-    """Return how many of a version's dead letters have had no effect in any version."""
-    box, routing = await letter_box_of(runtime, family, version), Routing(family, version)
+async def _count_unreplayed_dead_letters(
+    runtime: Runtime, family: AppVersionFamily, version: str
+) -> int:
+    """Return the number of a version's dead letters that no version has processed."""
+    dlq, routing = (
+        await open_dlq_of_version(runtime, family, version),
+        RedriveRouting(family, version),
+    )
 
     def count() -> int:
-        replays = box.notes()
+        receipts = dlq.read_receipts()
         return sum(
-            not (each.place in replays or box.is_obsolete(each) or routing.is_repair(each))
-            for each in box.letters(None, lambda _read, _left: None)
+            not (
+                each.place in receipts
+                or dlq.is_reprocessed_by_reset(each)
+                or routing.failed_in_shadow_mode(each)
+            )
+            for each in dlq.read_dead_letters(None, lambda _read, _left: None)
         )
 
     return await asyncio.to_thread(count)
 
 
-async def _active_obstacles(runtime: Runtime, family: Family) -> list[str]:
+async def _find_active_version_blockers(runtime: Runtime, family: AppVersionFamily) -> list[str]:
     clients, active = runtime.clients, family.active
     if family.is_cutting_over:
         return [f"a cutover from {active} is in progress: run the command again when it has ended"]
-    is_old = manifest_in(family.notes[active]) is None and bool(family.role(active).other)
-    if is_old and (await clients.makers.describe_group(clients.admin, active)).members:
+    is_old = find_manifest(family.notes[active]) is None and bool(family.get_role(active).other)
+    if is_old and (await clients.factories.describe_group(clients.admin, active)).members:
         reason = (
             f"the workers of {active} run an onceflow release that stops when the other version's "
             "topics are deleted: first restart them with this release"
@@ -274,27 +342,29 @@ async def _active_obstacles(runtime: Runtime, family: Family) -> list[str]:
     return []
 
 
-async def _obstacles(runtime: Runtime, removal: Removal, options: FinishOptions) -> list[str]:
-    clients, version, found = runtime.clients, removal.version, list[str]()
-    if members := (await clients.makers.describe_group(clients.admin, version)).members:
+async def _find_removal_blockers(
+    runtime: Runtime, removal: VersionRemoval, options: UpgradeFinishOptions
+) -> list[str]:
+    clients, version, blockers = runtime.clients, removal.version, list[str]()
+    if members := (await clients.factories.describe_group(clients.admin, version)).members:
         who = ", ".join(f"{each.client_id}@{each.host}" for each in members)
-        found.append(
+        blockers.append(
             f"its workers are running ({who}): stop them. A killed worker leaves the consumer "
             "group after its session timeout (10 s by default)"
         )
     elif not removal.is_resumed:
-        sinks = await check_sinks(runtime, version)
-        found += sinks.unfinished + ([] if options.accept else sinks.unchecked)
+        sinks = await find_unfinished_sink_work(runtime, version)
+        blockers += sinks.unfinished + ([] if options.accept else sinks.unchecked)
     if removal.dead_letters and not options.accept:
-        found.append(
-            f"its dead-letter queue has {counted(removal.dead_letters, 'record')} not yet "
+        blockers.append(
+            f"its dead-letter queue has {pluralize(removal.dead_letters, 'record')} not yet "
             f"replayed: use 'onceflow dlq replay MODULE:APP --of {version}', or add --accept to "
             "delete them"
         )
-    return found
+    return blockers
 
 
-def _remains(removal: Removal, active: str) -> Iterator[str]:
+def _describe_leftovers(removal: VersionRemoval, active: str) -> Iterator[str]:
     version = removal.version
     yield (
         f"the data directories of the workers of {version} on their machines, its ACLs, and its "
@@ -302,15 +372,15 @@ def _remains(removal: Removal, active: str) -> Iterator[str]:
     )
     if removal.kept_topics:
         yield f"topics that onceflow may not have created: {', '.join(removal.kept_topics)}"
-    if base_name(version) != base_name(active):
+    if strip_version_suffix(version) != strip_version_suffix(active):
         yield (
             f"the deployment of {version}: its name differs from that of {active}, so a worker "
             "that is started by mistake would process all input again"
         )
 
 
-def refuse_finish(plan: FinishPlan) -> None:
-    """Raise DataAtRisk if there is a reason against a plan."""
+def check_finish_allowed(plan: UpgradeFinishPlan) -> None:
+    """Raise `DataAtRisk` if anything blocks the plan."""
     if plan.refusals:
         raise DataAtRisk(
             f"The upgrade cannot be finished yet: {'; '.join(plan.refusals)}. Nothing was changed. "
@@ -318,95 +388,131 @@ def refuse_finish(plan: FinishPlan) -> None:
         )
 
 
-async def finish(runtime: Runtime, plan: FinishPlan, say: Callable[[str], None]) -> None:
-    """Remove the versions of a plan.
+async def execute_upgrade_finish(
+    runtime: Runtime, plan: UpgradeFinishPlan, report: Callable[[str], None]
+) -> None:
+    """Retire the versions in a plan, and delete their resources.
 
     Raises:
-        DataAtRisk: the plan has refusals, or the versions have changed since it was made.
+        DataAtRisk: the plan is blocked, or the versions have changed since it was made.
         OutcomeUnknown, Unreachable: run the command again.
     """
-    refuse_finish(plan)
+    check_finish_allowed(plan)
     if not plan.removals:
         return
     admin = runtime.clients.admin
-    for removal in await _retire(runtime, plan, say):
-        version, last = removal.version, positions_topic(removal.version)
-        say(f"Deleting the consumer group and {counted(len(removal.topics), 'topic')} of {version}")
+    for removal in await _retire_versions(runtime, plan, report):
+        version, last = removal.version, offset_backup_topic_name(removal.version)
+        report(
+            f"Deleting the consumer group and {pluralize(len(removal.topics), 'topic')} of "
+            f"{version}"
+        )
         await delete_group(admin, version)
-        await delete_bookkeeping(runtime, version, say)
+        await delete_bookkeeping(runtime, version, report)
         await admin.delete_topics(each for each in removal.topics if each != last)
         await admin.delete_topics(each for each in removal.topics if each == last)
 
 
-async def _retire(
-    runtime: Runtime, plan: FinishPlan, say: Callable[[str], None]
-) -> Sequence[Removal]:
-    """Check the plan again while no cutover can run, and record the decision."""
+async def _retire_versions(
+    runtime: Runtime, plan: UpgradeFinishPlan, report: Callable[[str], None]
+) -> Sequence[VersionRemoval]:
+    """Recheck the plan while cutovers are locked out, and mark its versions as retired."""
     config, versions = runtime.clients.config, [each.version for each in plan.removals]
-    seen = await family_of(runtime, *versions)
-    partner, manifest = seen.role(plan.active).other, manifest_in(seen.notes[plan.active])
-    taking = partial(take_roles, config, plan.active, partner or versions[0], manifest)
+    seen = await read_version_family(runtime, *versions)
+    other_version, manifest = (
+        seen.get_role(plan.active).other,
+        find_manifest(seen.notes[plan.active]),
+    )
+    taking = partial(
+        acquire_role_writer, config, plan.active, other_version or versions[0], manifest
+    )
     with await asyncio.to_thread(taking) as writer:
         for version in versions:
-            await _fence_workers(runtime, version, seen.notes[version], say)
-        family = await family_of(runtime, *versions, read=partial(read_notes, runtime))
-        current = await _plan(runtime, family, plan.options)
-        refuse_finish(current)
+            await _fence_workers(runtime, version, seen.notes[version], report)
+        family = await read_version_family(
+            runtime, *versions, read=partial(fetch_version_metadata, runtime)
+        )
+        current = await _build_finish_plan(runtime, family, plan.options)
+        check_finish_allowed(current)
         if current.active != plan.active or {e.version for e in current.removals} - {*versions}:
             raise DataAtRisk(
                 "The roles of the versions have changed since this command started. Nothing was "
                 "changed. Check 'onceflow upgrade status', and run the command again."
             )
         if retiring := [each.version for each in current.removals if not each.is_resumed]:
-            say(f"Retiring {', '.join(retiring)}; a rollback is then no longer possible")
-            await asyncio.to_thread(writer.write, await _decision(runtime, family, retiring))
+            report(f"Retiring {', '.join(retiring)}; a rollback is then no longer possible")
+            await asyncio.to_thread(
+                writer.write, await _build_retirement_records(runtime, family, retiring)
+            )
     return current.removals
 
 
 async def _fence_workers(
-    runtime: Runtime, version: str, notes: Notes, say: Callable[[str], None]
+    runtime: Runtime, version: str, metadata: MetadataRecords, report: Callable[[str], None]
 ) -> None:
-    """End the transactions of workers that were killed, or are suspended."""
+    """Fence a version's killed or suspended workers, which aborts their transactions."""
     clients = runtime.clients
-    if (await clients.makers.describe_group(clients.admin, version)).members:
-        return  # The plan is refused.
-    partitions = [each for each in await clients.admin.partitions() if each in notes]
-    with closing(clients.makers.offsets(clients.config)) as offsets:
-        committed = await offsets.committed(version, partitions, Stability.LATEST, OFFSETS_S_MAX)
-    for incarnation in owners_to_fence(PresentState(committed, {})):
-        say(f"Fencing worker instance {incarnation}, which did not release its partitions")
+    if (await clients.factories.describe_group(clients.admin, version)).members:
+        return  # The plan will be rejected.
+    partitions = [each for each in await clients.admin.list_partitions() if each in metadata]
+    with closing(clients.factories.offsets(clients.config)) as offsets:
+        committed = await offsets.fetch_committed(
+            version, partitions, OffsetStability.LATEST, OFFSETS_S_MAX
+        )
+    for incarnation in find_owners_to_fence(StoppedAppState(committed, {})):
+        report(f"Fencing worker instance {incarnation}, which did not release its partitions")
         for each in transactional_ids(version, incarnation):
-            await asyncio.to_thread(fence, clients.config, each, FENCE_S_MAX)
+            await asyncio.to_thread(fence_transactional_id, clients.config, each, FENCE_S_MAX)
 
 
-async def _decision(runtime: Runtime, family: Family, versions: Sequence[str]) -> list[Outgoing]:
+async def _build_retirement_records(
+    runtime: Runtime, family: AppVersionFamily, versions: Sequence[str]
+) -> list[OutgoingRecord]:
     """Return the records of the transaction that retires versions."""
-    active, role = family.active, family.role(family.active)
-    recorded = former_versions_in(family.notes[active]).keys() | {active}
-    kept: list[Note] = [former_note(*e) for e in family.former.items() if e[0] not in recorded]
+    active, role = family.active, family.get_role(family.active)
+    recorded = find_former_versions(family.notes[active]).keys() | {active}
+    active_records: list[MetadataRecord] = [
+        build_former_version_record(*e) for e in family.former.items() if e[0] not in recorded
+    ]
     if role.other in versions:
-        kept.append(role_note(Role(Stage.SPEAKS, "", role.number + 1)))
-    notes: dict[str, list[Note]] = {active: kept}
+        active_records.append(
+            build_role_record(UpgradeRole(UpgradeStage.ACTIVE, "", role.number + 1))
+        )
+    metadata: dict[str, list[MetadataRecord]] = {active: active_records}
     for version in versions:
-        kept += [*bequest_in(family.notes[version]).items(), retired_note(version, active)]
+        active_records += [
+            *select_inheritable_records(family.notes[version]).items(),
+            build_retired_version_record(version, active),
+        ]
         if version in family.former:
-            kept += await _left_out_notes(runtime, family, version)
+            active_records += await _build_skip_list_records(runtime, family, version)
         if family.notes[version]:
-            notes[version] = [retired_note(version, active)]
+            metadata[version] = [build_retired_version_record(version, active)]
     return [
-        Outgoing(positions_topic(version), 0, *record_of(*note))
-        for version, each in notes.items()
-        for note in each
+        OutgoingRecord(offset_backup_topic_name(version), 0, *encode_backup_record(*record))
+        for version, each in metadata.items()
+        for record in each
     ]
 
 
-async def _left_out_notes(runtime: Runtime, family: Family, version: str) -> list[Note]:
-    """Return the notes with the records that a later version must leave out if it rebuilds."""
-    obsolete = ObsoleteLetters(family.bequest)
-    failures = await failures_of(runtime, family, version)
+async def _build_skip_list_records(
+    runtime: Runtime, family: AppVersionFamily, version: str
+) -> list[MetadataRecord]:
+    """Return metadata records that list the input records on which a version failed.
+
+    A later version that rebuilds a table from the input must skip those records.
+    """
+    obsolete = ObsoleteDeadLetters(family.inherited_metadata)
+    failures = await read_agent_failures(runtime, family, version)
     failures = [each for each in failures if not each.is_shadow and each not in obsolete]
     lows: Mapping[Partition, int] = {}
     with suppress(ConfigError):  # Without the ACL, all of them are kept.
         admin = runtime.clients.admin
-        lows = await admin.earliest({each.source for each in failures} & await admin.partitions())
-    return [*failure_notes(version, [e for e in failures if e.offset >= lows.get(e.source, 0)])]
+        lows = await admin.fetch_start_offsets(
+            {each.source for each in failures} & await admin.list_partitions()
+        )
+    return [
+        *build_dead_letter_records(
+            version, [e for e in failures if e.offset >= lows.get(e.source, 0)]
+        )
+    ]

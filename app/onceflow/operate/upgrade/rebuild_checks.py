@@ -19,60 +19,67 @@ from heapq import nsmallest
 from itertools import chain
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from onceflow.decisions.commit.marker import parse
-from onceflow.decisions.upgrade.cutover import Closed, Stage
+from onceflow.decisions.commit.marker import parse_marker
+from onceflow.decisions.upgrade.cutover import UpgradeStage, WindowClosingProgress
 from onceflow.decisions.upgrade.manifest import StandbyPlan, TablePlan
-from onceflow.engine.clients.state_provenance import Correction, corrections_in
-from onceflow.engine.clients.upgrade_role import closed_in
-from onceflow.engine.tables.row_layouts import shape_of
+from onceflow.engine.clients.state_provenance import StateCorrection, find_corrections
+from onceflow.engine.clients.upgrade_role import merge_closed_windows
+from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.environment import env
 from onceflow.ids import Partition
-from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader, LogSilent, poll_on
-from onceflow.kafka.offsets import Pending
-from onceflow.kafka.records import Run
-from onceflow.operate.upgrade.backlog import Backlog, BacklogReader, Work
+from onceflow.kafka.changelog_reader import (
+    LOG_START,
+    ChangelogReader,
+    LogReadStalled,
+    poll_until_end,
+)
+from onceflow.kafka.offsets import OffsetsPending
+from onceflow.kafka.records import RecordRun
+from onceflow.operate.upgrade.backlog import BacklogKind, BacklogRange, CutoverBacklogReader
 from onceflow.operate.upgrade.comparison import (
-    Comparison,
-    Difference,
-    Outcome,
-    has_timers,
-    interval_of,
-    lookback_ms,
-    shape_for,
+    RebuildComparisonResult,
+    RebuiltTableComparator,
+    VersionEntryDifference,
+    get_join_interval,
+    get_window_lookback_ms,
+    is_user_timer_table,
+    select_row_decoder,
 )
-from onceflow.operate.upgrade.input_coverage import InputCoverage, has_windows
+from onceflow.operate.upgrade.input_coverage import RebuildInputChecker, has_windows
 from onceflow.operate.upgrade.unrecorded_corrections import (
-    Downtime,
-    corrections_during,
-    downtimes_of,
+    AppDowntime,
+    find_corrections_during,
+    find_downtimes,
 )
-from onceflow.operate.upgrade.versions import Version, Versions
+from onceflow.operate.upgrade.versions import VersionPairReader, VersionSnapshot
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import Runtime
 
 _CATCH_UP_S: Final = 10.0
-"""How long one comparison waits for the two versions to pass each other's offsets."""
+"""Timeout per comparison for each version to catch up with the other's offsets."""
 
 _POLL_S: Final = 0.1
 
 _EXAMPLES_MAX: Final = 3
 
-_CARRY: Final = (
+_CARRY_ADVICE: Final = (
     "the table over: reset the new version, and start it with upgrade_from= and without this table "
     "in rebuild=."
 )
 
-_UNDECIDED: Final = "Whether this blocks the cutover is decided once both versions can be compared."
+_UNDECIDED_SUFFIX: Final = (
+    "Whether this blocks the cutover is decided once both versions can be compared."
+)
 
 
-class TableReport(NamedTuple):
+class RebuiltTableReport(NamedTuple):
     """The result of checking one computed table.
 
     Attributes:
         compared: the number of entries that were compared with the predecessor.
         differing: how many of them differ.
-        examples: a few of those, one line each.
+        examples: a few of the differences, one line each.
         blockers: why a cutover would give wrong results, and what to do.
         warnings: risks that do not block a cutover, or not yet.
     """
@@ -86,12 +93,12 @@ class TableReport(NamedTuple):
 
 
 @dataclass(eq=False)
-class _Table:
-    """A computed table, and what is known about it.
+class _RebuiltTable:
+    """A table that the standby computes from the input, and the results of checking it.
 
     Attributes:
         comparison: None if it has no predecessor whose rows can be compared.
-        outcome: of the last comparison; None if the standby was too far behind.
+        outcome: the result of the last comparison; None if the standby was too far behind.
         missing: describes the input that it needs, but that the standby has not read.
         corrections: the store keys that were corrected in its predecessor only.
         unrecorded: the corrections of its predecessor that earlier releases made.
@@ -99,55 +106,55 @@ class _Table:
 
     name: str
     plan: TablePlan
-    comparison: Comparison | None
-    outcome: Outcome | None = None
+    comparison: RebuiltTableComparator | None
+    outcome: RebuildComparisonResult | None = None
     examples: list[str] = field(default_factory=list[str])
     missing: str = ""
     corrections: list[bytes] = field(default_factory=list[bytes])
-    unrecorded: list[Correction] = field(default_factory=list[Correction])
+    unrecorded: list[StateCorrection] = field(default_factory=list[StateCorrection])
 
-    def apply(self, run: Run, downtimes: Sequence[Downtime]) -> None:
-        """Apply records if they are from its changelog or that of its predecessor."""
+    def apply_run(self, run: RecordRun, downtimes: Sequence[AppDowntime]) -> None:
+        """Apply changelog records, if they belong to this table in either version."""
         if self.comparison is not None and run.topic in self.comparison.changelogs:
-            self.comparison.apply(run)
+            self.comparison.apply_run(run)
             is_plain = self.plan.definition.traits["kind"] == "table"
             if is_plain and run.topic == self.plan.source_changelog:
-                self.unrecorded += corrections_during(downtimes, run)
+                self.unrecorded += find_corrections_during(downtimes, run)
 
     @property
     def is_comparable(self) -> bool:
         return self.comparison is not None and self.comparison.is_readable
 
     @property
-    def may_close(self) -> bool:
-        """Whether the standby may have yet to close entries that the active version has closed."""
+    def may_close_more_entries(self) -> bool:
+        """Whether the standby may still close entries that the active version has closed."""
         definition = self.plan.definition
         # An outer join emits its unmatched records through timers, which are not compared.
         is_outer_join = bool(definition.owner) and definition.traits["kind"] == "timers"
         return is_outer_join or (self.outcome is not None and bool(self.outcome.has_due))
 
     @property
-    def differences(self) -> list[Difference]:
+    def differences(self) -> list[VersionEntryDifference]:
         return [] if self.outcome is None else self.outcome.differences
 
 
-class RebuildChecks:
-    """Compares computed tables with their predecessors, and finds what blocks a cutover.
+class RebuiltTableChecker:
+    """Compares rebuilt tables with their predecessors, and reports cutover blockers.
 
-    It holds the keys of both versions' tables in memory, so that each `refresh` reads only what
-    the changelogs have gained. Close it after use.
+    It holds the keys of both versions' tables in memory, so that each `refresh` reads only new
+    changelog records. Close it after use.
     """
 
-    def __init__(self, runtime: Runtime, active: Version, standby: Version) -> None:
+    def __init__(self, runtime: Runtime, active: VersionSnapshot, standby: VersionSnapshot) -> None:
         self._runtime = runtime
-        self._active: Version = active
-        self._standby: Version = standby
-        self._versions: Versions | None = None
+        self._active: VersionSnapshot = active
+        self._standby: VersionSnapshot = standby
+        self._versions: VersionPairReader | None = None
         self._plan: StandbyPlan | None = None
-        self._tables: list[_Table] = []
+        self._tables: list[_RebuiltTable] = []
         self._readers: dict[str, ChangelogReader] = {}
-        self._downtimes: list[Downtime] = []
-        self._coverage = InputCoverage(runtime.clients)
+        self._downtimes: list[AppDowntime] = []
+        self._coverage = RebuildInputChecker(runtime.clients)
 
     def close(self) -> None:
         """Close the clients."""
@@ -158,13 +165,13 @@ class RebuildChecks:
             self._versions = None
 
     async def refresh(
-        self, active: Version, standby: Version, *, is_paused: bool
-    ) -> list[TableReport]:
+        self, active: VersionSnapshot, standby: VersionSnapshot, *, is_paused: bool
+    ) -> list[RebuiltTableReport]:
         """Return a report for every computed table; none if the standby has published no plan.
 
         Args:
-            active: as it is now.
-            standby: as it is now.
+            active: the current state of the active version.
+            standby: the current state of the standby.
             is_paused: whether both have stopped at the cutover offsets. Tables are then compared
                 exactly, but only if the result can block the cutover.
         """
@@ -172,21 +179,23 @@ class RebuildChecks:
         if plan is None:
             return []
         if plan != self._plan:
-            await self._begin(plan)
+            await self._start_table_comparisons(plan)
         if not is_paused:
-            await self._compare_running()
+            await self._compare_while_running()
         inputs = {topic for table in self._tables for topic in table.plan.inputs}
         await self._coverage.refresh(self._active, self._standby, inputs, is_paused=is_paused)
         for table in self._tables:
             await self._find_risks(table, is_paused=is_paused)
-        tables = [*filter(self._needs_equality, self._compared)] if is_paused else []
-        if tables or (is_paused and any(each.corrections for each in self._compared)):
-            await asyncio.gather(*map(self._read, self._readers))
-            await self._compare(tables, is_paused=True)
-        return [self._report(table, is_paused=is_paused) for table in self._tables]
+        tables = (
+            [*filter(self._must_equal_predecessor, self._comparable_tables)] if is_paused else []
+        )
+        if tables or (is_paused and any(each.corrections for each in self._comparable_tables)):
+            await asyncio.gather(*map(self._read_changelogs, self._readers))
+            await self._compare_tables(tables, is_paused=True)
+        return [self._build_report(table, is_paused=is_paused) for table in self._tables]
 
     @property
-    def _compared(self) -> list[_Table]:
+    def _comparable_tables(self) -> list[_RebuiltTable]:
         return [table for table in self._tables if table.is_comparable]
 
     @property
@@ -195,14 +204,14 @@ class RebuildChecks:
         was_deactivated = self._plan is not None and self._plan.period > 0
         return was_deactivated or self._active.descends_from(self._standby.name)
 
-    async def _begin(self, plan: StandbyPlan) -> None:
+    async def _start_table_comparisons(self, plan: StandbyPlan) -> None:
         self.close()
         clients, computed = self._runtime.clients, sorted(plan.computed.items())
         names = [(table.source_changelog, table.definition.changelog) for _, table in computed]
-        topics = await clients.admin.topics(filter(None, chain.from_iterable(names)))
+        topics = await clients.admin.describe_topics(filter(None, chain.from_iterable(names)))
         counts = {name: topic.partition_count for name, topic in topics.items()}
         self._tables = [
-            _Table(name, table, self._comparison_of(name, table, counts))
+            _RebuiltTable(name, table, self._create_comparison(name, table, counts))
             for name, table in computed
         ]
         pairs = [table.comparison.changelogs for table in self._tables if table.comparison]
@@ -212,149 +221,178 @@ class RebuildChecks:
             self._readers[version.name] = await asyncio.to_thread(clients.open_reader, positions)
         self._plan = plan
         if pairs and not self._is_resuming:
-            self._downtimes = await asyncio.to_thread(downtimes_of, clients, self._active.name)
+            self._downtimes = await asyncio.to_thread(find_downtimes, clients, self._active.name)
 
-    def _comparison_of(
+    def _create_comparison(
         self, name: str, table: TablePlan, counts: Mapping[str, int]
-    ) -> Comparison | None:
+    ) -> RebuiltTableComparator | None:
         changelogs = table.source_changelog, table.definition.changelog
         if not counts.keys() >= {*changelogs}:
             return None
         manifest = self._active.manifest
         source = None if manifest is None else manifest.tables.get(table.source)
         kinds = {each.traits.get("kind") for each in (table.definition, source) if each}
-        sources = self._runtime.state_registry.sources()
-        declared = [shape_of(each) for each in sources if each.name in {name, table.source}]
-        shape = shape_for(table, declared) if len(kinds) == 1 else None
-        if shape is None:
+        sources = self._runtime.state_registry.list_state_sources()
+        declared = [
+            create_row_decoder(each) for each in sources if each.name in {name, table.source}
+        ]
+        decoder = select_row_decoder(table, declared) if len(kinds) == 1 else None
+        if decoder is None:
             return None
         is_copartitioned = counts[changelogs[0]] == counts[changelogs[1]]
-        return Comparison(
-            shape, changelogs, is_copartitioned=is_copartitioned, has_timers=has_timers(table)
+        return RebuiltTableComparator(
+            decoder,
+            changelogs,
+            is_copartitioned=is_copartitioned,
+            has_timers=is_user_timer_table(table),
         )
 
     # -- comparing --
 
-    async def _compare_running(self) -> None:
-        """Compare the rows that stay unchanged while the versions pass each other's offsets."""
+    async def _compare_while_running(self) -> None:
+        """Compare the rebuilt tables with their predecessors, without pausing the output.
+
+        Each version first catches up with the other. Rows that change during that time are not
+        compared.
+        """
         for table in self._tables:
             table.outcome, table.examples = None, []
-        if not self._compared or self._standby.role.stage is Stage.RESTS:
+        if not self._comparable_tables or self._standby.role.stage is UpgradeStage.INACTIVE:
             return
         active, standby = self._active.name, self._standby.name
         try:
-            await asyncio.gather(self._read(active), self._read(standby))
-            await self._read(active)
+            await asyncio.gather(self._read_changelogs(active), self._read_changelogs(standby))
+            await self._read_changelogs(active)
             until_s = env.monotonic() + _CATCH_UP_S
-            self._watch(active)
-            if not await self._catch_up(standby, until_s):
+            self._ignore_further_writes(active)
+            if not await self._wait_for_catch_up(standby, until_s):
                 return
-            self._watch(standby)
+            self._ignore_further_writes(standby)
             # The standby may be ahead of what was read of the active version, and may have
             # committed a short-lived entry that never reached the other changelog.
-            if await self._catch_up(active, until_s) and await self._catch_up(standby, until_s):
-                await self._compare(self._compared, is_paused=False)
-        except (LogSilent, Pending):
+            if await self._wait_for_catch_up(active, until_s) and await self._wait_for_catch_up(
+                standby, until_s
+            ):
+                await self._compare_tables(self._comparable_tables, is_paused=False)
+        except (LogReadStalled, OffsetsPending):
             return  # The open transaction of a killed worker holds records back.
 
-    def _watch(self, version: str) -> None:
+    def _ignore_further_writes(self, version: str) -> None:
         for table in self._tables:
             if table.comparison is not None:
-                table.comparison.watch(is_active=version == self._active.name)
+                table.comparison.ignore_further_writes(is_active=version == self._active.name)
 
-    async def _catch_up(self, version: str, until_s: float) -> bool:
+    async def _wait_for_catch_up(self, version: str, until_s: float) -> bool:
         """Wait until a version has processed its present backlog, and read its changelogs."""
         if self._versions is None:
-            self._versions = Versions(self._runtime, self._active.name, self._standby.name)
-        versions, backlog = self._versions, BacklogReader(self._versions)
+            self._versions = VersionPairReader(self._runtime, self._active.name, self._standby.name)
+        versions, backlog = self._versions, CutoverBacklogReader(self._versions)
         is_active = version == self._active.name
         hops = len((self._active if is_active else self._standby).internal_topics)
-        for work in [Work.PROCESS] * (not is_active) + [Work.DRAIN] * hops:
-            self._active = await versions.look(versions.active, patience_s=0)
-            self._standby = await versions.look(versions.standby, patience_s=0)
-            ranges = await backlog.ranges(self._active, self._standby)
+        for work in [BacklogKind.PROCESS] * (not is_active) + [BacklogKind.DRAIN] * hops:
+            self._active = await versions.read_version(versions.active, timeout_s=0)
+            self._standby = await versions.read_version(versions.standby, timeout_s=0)
+            ranges = await backlog.find_unprocessed_ranges(self._active, self._standby)
             ranges = [at for at in ranges if at.work is work and at.subject in {"", version}]
-            if work is Work.DRAIN and not await backlog.with_records(ranges):
+            if work is BacklogKind.DRAIN and not await backlog.drop_empty_ranges(ranges):
                 break
-            while ranges := await backlog.with_records(ranges):
+            while ranges := await backlog.drop_empty_ranges(ranges):
                 if env.monotonic() > until_s:
                     return False
                 await asyncio.sleep(_POLL_S)
-                ranges = _advanced(ranges, await versions.look(version, patience_s=0))
-        await self._read(version)
+                ranges = _advance_ranges(ranges, await versions.read_version(version, timeout_s=0))
+        await self._read_changelogs(version)
         return True
 
-    async def _read(self, version: str) -> None:
+    async def _read_changelogs(self, version: str) -> None:
         """Apply a version's changelogs up to their present ends."""
         reader = self._readers[version]
-        reader.high_watermarks |= await self._runtime.clients.admin.end_offsets(
+        reader.high_watermarks |= await self._runtime.clients.admin.fetch_end_offsets(
             reader.high_watermarks
         )
 
         def apply_runs() -> None:
-            for run in chain.from_iterable(poll_on(reader)):
+            for run in chain.from_iterable(poll_until_end(reader)):
                 for table in self._tables:
-                    table.apply(run, self._downtimes)
+                    table.apply_run(run, self._downtimes)
 
         await asyncio.to_thread(apply_runs)
 
-    async def _compare(self, tables: Collection[_Table], *, is_paused: bool) -> None:
+    async def _compare_tables(self, tables: Collection[_RebuiltTable], *, is_paused: bool) -> None:
         for table in tables:
             if table.comparison is not None:
                 # The active version reports its stream time only now and then until a cutover.
-                least_ms = None if is_paused else _newest_clock_ms(self._active, table.plan.inputs)
-                closed_ms = partial(_closed_ms, table.plan, *self._closed(table), least_ms)
+                least_ms = (
+                    None
+                    if is_paused
+                    else _find_newest_watermark_ms(self._active, table.plan.inputs)
+                )
+                closed_ms = partial(
+                    _compute_due_times_ms,
+                    table.plan,
+                    *self._get_reported_watermarks(table),
+                    least_ms,
+                )
                 compare = partial(table.comparison.compare, closed_ms, is_paused=is_paused)
                 table.outcome = await asyncio.to_thread(compare)
-                table.examples = self._examples(table, table.differences)
+                table.examples = self._format_examples(table, table.differences)
 
-    def _closed(self, table: _Table) -> tuple[Closed | None, Closed | None]:
-        """Return what the active version and the standby report about a table's stream time."""
+    def _get_reported_watermarks(
+        self, table: _RebuiltTable
+    ) -> tuple[WindowClosingProgress | None, WindowClosingProgress | None]:
+        """Return the watermarks that the active version and the standby reported for a table."""
         return (
-            closed_in(self._active.reports.values(), {}).get(table.plan.source),
-            closed_in(self._standby.reports.values(), {}).get(table.name),
+            merge_closed_windows(self._active.reports.values(), {}).get(table.plan.source),
+            merge_closed_windows(self._standby.reports.values(), {}).get(table.name),
         )
 
-    # -- judging --
+    # -- risk assessment --
 
-    async def _find_risks(self, table: _Table, *, is_paused: bool) -> None:
+    async def _find_risks(self, table: _RebuiltTable, *, is_paused: bool) -> None:
         plan, since = table.plan, 0 if self._plan is None else self._plan.period
-        repeated = {at.key: at.at_ms for at in corrections_in(self._standby.notes, table.name)}
-        made = [*corrections_in(self._active.notes, plan.source), *table.unrecorded]
+        repeated = {at.key: at.at_ms for at in find_corrections(self._standby.notes, table.name)}
+        corrections = [*find_corrections(self._active.notes, plan.source), *table.unrecorded]
         table.corrections = sorted(
             {
                 at.key
-                for at in made
+                for at in corrections
                 if at.role_number >= since and at.at_ms > repeated.get(at.key, 0)
             }
         )
-        is_part = bool(plan.definition.owner) and interval_of(plan) is None
+        is_part = bool(plan.definition.owner) and get_join_interval(plan) is None
         if not self._is_resuming and not is_part:
             comparison = table.comparison if table.is_comparable else None
-            table.missing = await self._coverage.missing(
-                plan, self._closed(table)[1], comparison, is_paused=is_paused
+            table.missing = await self._coverage.describe_missing_input(
+                plan, self._get_reported_watermarks(table)[1], comparison, is_paused=is_paused
             )
 
-    def _needs_equality(self, table: _Table) -> bool:
-        """Return whether any entry that differs can block the cutover."""
-        has_cause = bool(table.missing) or self._depends_on_order(table) or has_timers(table.plan)
+    def _must_equal_predecessor(self, table: _RebuiltTable) -> bool:
+        """Return whether a table must equal its predecessor for the cutover to proceed."""
+        has_cause = (
+            bool(table.missing)
+            or self._depends_on_input_order(table)
+            or is_user_timer_table(table.plan)
+        )
         return has_cause and not self._is_resuming
 
-    def _depends_on_order(self, table: _Table) -> bool:
-        """Return whether several topics feed a table that has the form of its predecessor."""
-        plan, closed = table.plan, self._closed(table)
+    def _depends_on_input_order(self, table: _RebuiltTable) -> bool:
+        """Return whether the order of the input topics could explain a table's differences.
+
+        This is so if the table has several inputs and the same definition as in the active version.
+        """
+        plan, closed = table.plan, self._get_reported_watermarks(table)
         # An earlier release publishes no definitions, but its reports show the window step.
         steps_ms = {each.windows.step_ms for each in closed if each is not None}
         is_same_form = not plan.difference and len(steps_ms) <= 1
-        is_declared = not plan.definition.owner and interval_of(plan) is None
+        is_declared = not plan.definition.owner and get_join_interval(plan) is None
         return len(plan.inputs) > 1 and is_same_form and is_declared
 
-    def _report(self, table: _Table, *, is_paused: bool) -> TableReport:
+    def _build_report(self, table: _RebuiltTable, *, is_paused: bool) -> RebuiltTableReport:
         outcome, differences = table.outcome, table.differences
         compared = 0 if outcome is None else outcome.compared
-        report = TableReport(table.name, compared, len(differences), [], [], [])
+        report = RebuiltTableReport(table.name, compared, len(differences), [], [], [])
         report.examples.extend(table.examples)
-        if unreadable := self._coverage.unreadable(table.plan):
+        if unreadable := self._coverage.describe_deleted_input(table.plan):
             report.blockers.append(
                 f"{self._standby.name} cannot bring table {table.name} up to date: {unreadable}. "
                 "To run this code, deploy it as a new version that carries the table over with "
@@ -367,13 +405,13 @@ class RebuildChecks:
             )
             return report
         # Callbacks of entries that the standby has yet to close may still change any table.
-        is_closing = any(each.may_close for each in self._tables)
+        is_closing = any(each.may_close_more_entries for each in self._tables)
         is_final = is_paused or not is_closing
-        for text, is_certain in self._findings(table, is_paused=is_paused):
+        for text, is_certain in self._describe_risks(table, is_paused=is_paused):
             if is_certain and (is_final or not table.is_comparable):
                 report.blockers.append(text)
             else:
-                report.warnings.append(f"{text} {_UNDECIDED}")
+                report.warnings.append(f"{text} {_UNDECIDED_SUFFIX}")
         if table.is_comparable and outcome is None and not is_paused:
             report.warnings.append(
                 f"Table {table.name} was not compared with its predecessor, because "
@@ -381,15 +419,26 @@ class RebuildChecks:
             )
         return report
 
-    def _examples(self, table: _Table, differences: Collection[Difference]) -> list[str]:
+    def _format_examples(
+        self, table: _RebuiltTable, differences: Collection[VersionEntryDifference]
+    ) -> list[str]:
         comparison, versions = table.comparison, (self._active.name, self._standby.name)
         first = nsmallest(_EXAMPLES_MAX, differences, key=lambda each: each.key.inner)
-        return [] if comparison is None else [comparison.describe(at, versions) for at in first]
+        return (
+            []
+            if comparison is None
+            else [comparison.describe_difference(at, versions) for at in first]
+        )
 
-    def _findings(self, table: _Table, *, is_paused: bool) -> Iterator[tuple[str, bool]]:
-        """Yield the causes of wrong results, each with whether it is known to affect the table."""
+    def _describe_risks(
+        self, table: _RebuiltTable, *, is_paused: bool
+    ) -> Iterator[tuple[str, bool]]:
+        """Yield the reasons why a rebuilt table could give wrong results after a cutover.
+
+        Each reason comes with a flag, which is True if the table is known to be affected.
+        """
         active, outcome, differences = self._active.name, table.outcome, table.differences
-        remedy = _remedy(table.plan)
+        remedy = _describe_remedy(table.plan)
         evidence = ""
         if differences:
             evidence = (
@@ -402,12 +451,12 @@ class RebuildChecks:
             cause = f"The input no longer covers the rebuilt table {table.name}: {table.missing}."
             later = " Or cut over when the affected windows have closed." * has_windows(table.plan)
             yield f"{cause}{evidence} {remedy}{later}", bool(differences) or is_hopeless
-        yield from self._lost_corrections(table, is_paused=is_paused)
+        yield from self._describe_lost_corrections(table, is_paused=is_paused)
         if self._is_resuming or not differences:
             return
-        if has_timers(table.plan) and (text := self._unmatched_timers(table)):
+        if is_user_timer_table(table.plan) and (text := self._describe_unmatched_timers(table)):
             yield f"{text} {remedy}", True
-        elif self._depends_on_order(table) and not table.missing:
+        elif self._depends_on_input_order(table) and not table.missing:
             cause = (
                 f"The rebuilt table {table.name} is computed from several topics "
                 f"({', '.join(table.plan.inputs)}), whose records {self._standby.name} may have "
@@ -415,31 +464,33 @@ class RebuildChecks:
             )
             yield f"{cause}{evidence} {remedy}", True
 
-    def _lost_corrections(self, table: _Table, *, is_paused: bool) -> Iterator[tuple[str, bool]]:
+    def _describe_lost_corrections(
+        self, table: _RebuiltTable, *, is_paused: bool
+    ) -> Iterator[tuple[str, bool]]:
         keys, is_certain = table.corrections, True
         comparison, outcome = table.comparison, table.outcome
         if keys and comparison is not None and table.is_comparable:
             if is_paused or outcome is not None:
-                keys = [key for key in keys if comparison.differs_at(key)]
+                keys = [key for key in keys if comparison.is_entry_different(key)]
             stable = (each.key.inner for each in table.differences)
             is_certain = is_paused or not {*keys}.isdisjoint(stable)
         if keys:
-            shown = ", ".join(key.decode(errors="replace") for key in keys[:_EXAMPLES_MAX])
+            examples = ", ".join(key.decode(errors="replace") for key in keys[:_EXAMPLES_MAX])
             text = (
                 "Manual corrections ('onceflow state set' or 'state delete') of table "
                 f"{table.plan.source} would be lost, because {self._standby.name} computes the "
-                f"table from the input. Corrected entries: {len(keys):,}, such as {shown}. Repeat "
-                f"the corrections in {self._standby.name}."
+                f"table from the input. Corrected entries: {len(keys):,}, such as {examples}. "
+                f"Repeat the corrections in {self._standby.name}."
             )
             can_carry = not (self._is_resuming or table.plan.difference)
-            yield f"{text} Alternatively, carry {_CARRY}" if can_carry else text, is_certain
+            yield f"{text} Alternatively, carry {_CARRY_ADVICE}" if can_carry else text, is_certain
 
-    def _unmatched_timers(self, table: _Table) -> str:
+    def _describe_unmatched_timers(self, table: _RebuiltTable) -> str:
         """Describe the timers that are pending in one version only; "" if there are none."""
         lost = [each for each in table.differences if each.standby is None]
         repeated = [each for each in table.differences if each.active is None]
         parts = [
-            f"{len(timers):,} would fire {where}, such as {self._examples(table, timers)[0]}"
+            f"{len(timers):,} would fire {where}, such as {self._format_examples(table, timers)[0]}"
             for timers, where in ((lost, "in neither version"), (repeated, "in both versions"))
             if timers
         ]
@@ -447,33 +498,35 @@ class RebuildChecks:
         return f"{text}: {'; '.join(parts)}." if parts else ""
 
 
-def _remedy(table: TablePlan) -> str:
+def _describe_remedy(table: TablePlan) -> str:
     if table.difference:
         return f"To carry it over with upgrade_from=, undo this change: {table.difference}."
-    return f"Carry {_CARRY}"
+    return f"Carry {_CARRY_ADVICE}"
 
 
-def _advanced(ranges: list[Backlog], version: Version) -> list[Backlog]:
+def _advance_ranges(ranges: list[BacklogRange], version: VersionSnapshot) -> list[BacklogRange]:
     offsets = version.offsets
     return [each._replace(start=offsets.get(each.partition, 0)) for each in ranges]
 
 
-def _newest_clock_ms(version: Version, topics: Collection[str]) -> int | None:
-    markers = [parse(at.metadata) for p, at in version.committed.items() if p.topic in topics]
+def _find_newest_watermark_ms(version: VersionSnapshot, topics: Collection[str]) -> int | None:
+    markers = [
+        parse_marker(at.metadata) for p, at in version.committed.items() if p.topic in topics
+    ]
     return max((each.clock.clock_ms for each in markers if each and each.clock), default=None)
 
 
-def _closed_ms(
+def _compute_due_times_ms(
     table: TablePlan,
-    active: Closed | None,
-    standby: Closed | None,
+    active: WindowClosingProgress | None,
+    standby: WindowClosingProgress | None,
     least_ms: int | None,
     number: int,
 ) -> tuple[int | None, int | None]:
-    """Return up to when the entries of a partition are due in both versions.
+    """Return the times up to which a partition's entries are due in the two versions.
 
-    The standby closes what the active version has closed, so only the latter's stream time counts.
-    It is taken to be at least ``least_ms``.
+    The standby closes the entries that the active version has closed, so only the active version's
+    stream time counts. It is assumed to be at least ``least_ms``.
     """
     active, standby = active or standby, standby or active
     if active is None or standby is None:
@@ -481,10 +534,10 @@ def _closed_ms(
     reported_ms = active.clocks_ms.get(number)
     if active.partitions != standby.partitions:
         reported_ms = min(active.clocks_ms.values(), default=None)
-    clock_ms = max((each for each in (reported_ms, least_ms) if each is not None), default=None)
-    if clock_ms is None:
+    watermark_ms = max((each for each in (reported_ms, least_ms) if each is not None), default=None)
+    if watermark_ms is None:
         return None, None
-    if has_timers(table):  # The time at which a timer is due includes its grace period.
-        return clock_ms, clock_ms - active.windows.lag_ms + standby.windows.lag_ms
-    closed_ms = clock_ms - active.windows.lag_ms - lookback_ms(table)
+    if is_user_timer_table(table):  # The time at which a timer is due includes its grace period.
+        return watermark_ms, watermark_ms - active.windows.lag_ms + standby.windows.lag_ms
+    closed_ms = watermark_ms - active.windows.lag_ms - get_window_lookback_ms(table)
     return closed_ms, closed_ms

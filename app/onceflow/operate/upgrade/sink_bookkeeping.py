@@ -1,6 +1,6 @@
-"""Checks and deletes what sinks store for a version that `upgrade finish` removes.
+"""Checks and deletes the sink bookkeeping of a version that `upgrade finish` removes.
 
-That version's code is not at hand, so the sinks of the running code connect in its scope.
+That version's code is not available, so the sinks of the running code connect in its scope.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from onceflow.engine.clients.topic_creation import outbox_topic
-from onceflow.engine.delivery.participants import sinks_by_name
+from onceflow.engine.clients.topic_creation import outbox_topic_name
+from onceflow.engine.delivery.participants import collect_sinks
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.admin import TopicDescription
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 Sink: TypeAlias = Participant | OutboxSink
 
 
-class SinkFindings(NamedTuple):
+class UnfinishedSinkWork(NamedTuple):
     """The unfinished work of a version in its sinks, each as a reason with advice.
 
     Attributes:
@@ -38,37 +38,43 @@ class SinkFindings(NamedTuple):
     unchecked: list[str]
 
 
-def sinks_of(runtime: Runtime) -> dict[str, Sink]:
-    """Return the two-phase-commit and outbox sinks of the code at hand, by name."""
-    participants, _ = sinks_by_name(runtime.app, lambda agent: agent.participants)
-    outboxes, _ = sinks_by_name(runtime.app, lambda agent: agent.outbox_sinks)
+def get_app_sinks(runtime: Runtime) -> dict[str, Sink]:
+    """Return the two-phase-commit and outbox sinks of the imported application, by name."""
+    participants, _ = collect_sinks(runtime.app, lambda agent: agent.participants)
+    outboxes, _ = collect_sinks(runtime.app, lambda agent: agent.outbox_sinks)
     return {**participants, **outboxes}
 
 
-async def check_sinks(runtime: Runtime, version: str) -> SinkFindings:
-    """Find out whether a version has finished its work in the sinks."""
-    admin, sinks, found = runtime.clients.admin, sinks_of(runtime), SinkFindings([], [])
-    scope = Scope.of(await admin.cluster_id(), version)
-    outboxes = await admin.topics(outbox_topic(version, name) for name in sinks)
+async def find_unfinished_sink_work(runtime: Runtime, version: str) -> UnfinishedSinkWork:
+    """Check a version's sinks for in-doubt transactions and undelivered outbox rows."""
+    admin, sinks, findings = (
+        runtime.clients.admin,
+        get_app_sinks(runtime),
+        UnfinishedSinkWork([], []),
+    )
+    scope = Scope.of(await admin.fetch_cluster_id(), version)
+    outboxes = await admin.describe_topics(outbox_topic_name(version, name) for name in sinks)
     for name, sink in sinks.items():
-        topic = outbox_topic(version, name)
+        topic = outbox_topic_name(version, name)
         try:
             if isinstance(sink, Participant):
-                problem = await asyncio.to_thread(_in_doubt, sink, scope)
+                problem = await asyncio.to_thread(_describe_in_doubt_transactions, sink, scope)
             elif topic in outboxes:
-                problem = await _undelivered(runtime, sink, scope, topic, outboxes[topic])
+                problem = await _describe_undelivered_rows(
+                    runtime, sink, scope, topic, outboxes[topic]
+                )
             else:
                 continue
         except (ConfigError, Unreachable) as error:
-            found.unchecked.append(
+            findings.unchecked.append(
                 f"its sink {name} cannot be checked ({error}): fix the cause, or add --accept"
             )
         else:
-            found.unfinished.extend(filter(None, [problem]))
-    return found
+            findings.unfinished.extend(filter(None, [problem]))
+    return findings
 
 
-def _in_doubt(sink: Participant, scope: Scope) -> str:
+def _describe_in_doubt_transactions(sink: Participant, scope: Scope) -> str:
     with closing(sink):
         sink.open(scope)
         count = len(sink.branches())
@@ -80,11 +86,11 @@ def _in_doubt(sink: Participant, scope: Scope) -> str:
     )
 
 
-async def _undelivered(
+async def _describe_undelivered_rows(
     runtime: Runtime, sink: OutboxSink, scope: Scope, name: str, topic: TopicDescription
 ) -> str:
     clients, numbers = runtime.clients, frozenset(range(topic.partition_count))
-    lows = await clients.admin.earliest(Partition(name, number) for number in numbers)
+    lows = await clients.admin.fetch_start_offsets(Partition(name, number) for number in numbers)
 
     def has_rows() -> bool:
         with closing(sink):
@@ -95,7 +101,7 @@ async def _undelivered(
             at = progress.get(partition.number)
             if at is not None and is_same_topic(at.topic_id, topic.topic_id):
                 starts[partition] = max(low, at.offset)
-        return bool(rejected) or _has_records(runtime, starts)
+        return bool(rejected) or _has_unread_records(runtime, starts)
 
     if not await asyncio.to_thread(has_rows):
         return ""
@@ -105,29 +111,29 @@ async def _undelivered(
     )
 
 
-def _has_records(runtime: Runtime, starts: Mapping[Partition, int]) -> bool:
+def _has_unread_records(runtime: Runtime, starts: Mapping[Partition, int]) -> bool:
     clients = runtime.clients
-    found = clients.makers.next_timestamps(clients.config, starts, ADMIN_S_MAX)
+    found = clients.factories.next_timestamps(clients.config, starts, ADMIN_S_MAX)
     return found.keys() != starts.keys() or any(each is not None for each in found.values())
 
 
-async def delete_bookkeeping(runtime: Runtime, version: str, say: Callable[[str], None]) -> None:
-    """Delete the marker rows and outbox progress of a version. What remains does no harm."""
-    scope = Scope.of(await runtime.clients.admin.cluster_id(), version)
-    for name, sink in sinks_of(runtime).items():
+async def delete_bookkeeping(runtime: Runtime, version: str, report: Callable[[str], None]) -> None:
+    """Delete a version's marker rows and outbox progress. Any leftovers are harmless."""
+    scope = Scope.of(await runtime.clients.admin.fetch_cluster_id(), version)
+    for name, sink in get_app_sinks(runtime).items():
         try:
-            is_deleted = await asyncio.to_thread(_delete, sink, scope)
+            is_deleted = await asyncio.to_thread(_delete_sink_bookkeeping, sink, scope)
             cause = "" if is_deleted else "the sink does not implement delete_bookkeeping()."
         except (ConfigError, Unreachable) as error:
             cause = str(error)
         if cause:
-            say(
+            report(
                 f"The bookkeeping of {version} in sink {name} remains, under the scope "
                 f"{scope.scope}, and can be deleted by hand: {cause}"
             )
 
 
-def _delete(sink: Sink, scope: Scope) -> bool:
+def _delete_sink_bookkeeping(sink: Sink, scope: Scope) -> bool:
     with closing(sink):
         sink.open(scope)
         return sink.delete_bookkeeping()

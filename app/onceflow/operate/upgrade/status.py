@@ -1,4 +1,4 @@
-"""Compares the versions of an upgrade: how far the standby is, and what a cutover would risk."""
+"""Reports an upgrade's status: the standby's progress, and the risks of a cutover."""
 
 from __future__ import annotations
 
@@ -6,33 +6,33 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
-from onceflow.decisions.upgrade.cutover import Closed, counted_twice_ms
-from onceflow.decisions.upgrade.manifest import StandbyPlan, Treatment
-from onceflow.engine.clients.context import dead_letter_topic
-from onceflow.engine.clients.offset_backup import paused_in
-from onceflow.engine.clients.upgrade_role import closed_in, names_of
+from onceflow.decisions.upgrade.cutover import WindowClosingProgress, window_overlap_ms
+from onceflow.decisions.upgrade.manifest import StandbyPlan, TableTreatment
+from onceflow.engine.clients.context import dead_letter_topic_name
+from onceflow.engine.clients.offset_backup import find_paused_agents
+from onceflow.engine.clients.upgrade_role import map_renamed_names, merge_closed_windows
 from onceflow.engine.event_time.close_delay import has_sessions
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 from onceflow.operate.upgrade.backlog import (
-    BacklogReader,
-    InputOffsets,
-    Work,
+    BacklogKind,
+    CutoverBacklogReader,
+    VersionPairOffsets,
     describe_backlog,
-    input_offsets,
-    missing_workers,
-    shared_topics,
+    describe_missing_workers,
+    find_shared_topics,
+    pair_input_offsets,
 )
-from onceflow.operate.upgrade.dead_letters import shadow_failures
-from onceflow.operate.upgrade.rebuild_checks import RebuildChecks, TableReport
-from onceflow.operate.upgrade.versions import Version, Versions
+from onceflow.operate.upgrade.dead_letters import count_shadow_failures
+from onceflow.operate.upgrade.rebuild_checks import RebuiltTableChecker, RebuiltTableReport
+from onceflow.operate.upgrade.versions import VersionPairReader, VersionSnapshot
 
 if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import Runtime
 
 
 class Progress(NamedTuple):
-    """The progress of an upgrade. Tables have their names in the standby.
+    """The progress of an upgrade. Tables are identified by their names in the standby.
 
     Attributes:
         inputs: the offsets in the partitions that both read.
@@ -41,9 +41,9 @@ class Progress(NamedTuple):
         cut_sessions: the computed tables whose sessions close earlier than the active version's.
     """
 
-    active: Version
-    standby: Version
-    inputs: list[InputOffsets]
+    active: VersionSnapshot
+    standby: VersionSnapshot
+    inputs: list[VersionPairOffsets]
     only_active: list[str]
     only_standby: list[str]
     overlap_ms: dict[str, int]
@@ -53,35 +53,41 @@ class Progress(NamedTuple):
     def is_rollback(self) -> bool:
         return self.active.descends_from(self.standby.name)
 
-    def unshared_topics(self, version: Version) -> list[str]:
-        """Return the input topics that only this one of the two versions reads."""
-        shared = shared_topics(self.active, self.standby)
+    def find_unshared_topics(self, version: VersionSnapshot) -> list[str]:
+        """Return the input topics that ``version`` reads and the other version does not."""
+        shared = find_shared_topics(self.active, self.standby)
         return sorted(version.topics - version.internal_topics - shared)
 
 
-def progress(runtime: Runtime, active: Version, standby: Version) -> Progress:
-    """Compare the versions; ``runtime`` belongs to either one."""
-    names = names_of(active.begun, standby.name, standby.begun)
+def compute_upgrade_progress(
+    runtime: Runtime, active: VersionSnapshot, standby: VersionSnapshot
+) -> Progress:
+    """Compute an upgrade's progress from both snapshots. ``runtime`` may be of either version."""
+    names = map_renamed_names(active.begun, standby.name, standby.begun)
     carried = (standby.plan or StandbyPlan()).carried
 
-    def windowed(version: Version, renamed: Mapping[str, str]) -> dict[str, Closed]:
-        tables = closed_in(version.reports.values(), renamed)
+    def get_windowed_tables(
+        version: VersionSnapshot, renamed: Mapping[str, str]
+    ) -> dict[str, WindowClosingProgress]:
+        tables = merge_closed_windows(version.reports.values(), renamed)
         return {name: closed for name, closed in sorted(tables.items()) if name not in carried}
 
-    emitted, computed = windowed(active, names), windowed(standby, {})
+    emitted, computed = get_windowed_tables(active, names), get_windowed_tables(standby, {})
     both = [name for name in emitted if name in computed]
     overlap_ms = {
-        name: counted_twice_ms(emitted[name], computed[name].windows)
+        name: window_overlap_ms(emitted[name], computed[name].windows)
         for name in both
         if computed[name].partitions
     }
-    sessions = {str(each.name) for each in runtime.state_registry.sources() if has_sessions(each)}
+    sessions = {
+        str(each.name) for each in runtime.state_registry.list_state_sources() if has_sessions(each)
+    }
     if runtime.app.conf.id == active.name:
         sessions = {names.get(name, name) for name in sessions}
     return Progress(
         active,
         standby,
-        input_offsets(active, standby),
+        pair_input_offsets(active, standby),
         [name for name in emitted if name not in computed],
         [name for name in computed if name not in emitted],
         {name: each for name, each in overlap_ms.items() if each},
@@ -93,35 +99,37 @@ def progress(runtime: Runtime, active: Version, standby: Version) -> Progress:
     )
 
 
-def describe_overlap(found: Progress) -> str:
-    """Explain why a cutover waits for the windows in ``overlap_ms``."""
+def describe_window_overlap(progress: Progress) -> str:
+    """Explain that a cutover is waiting because the two versions' windows would overlap."""
     return (
-        f"windows of {', '.join(found.overlap_ms)} would overlap a period that "
-        f"{found.active.name} has already emitted, until the window boundaries of both versions "
+        f"windows of {', '.join(progress.overlap_ms)} would overlap a period that "
+        f"{progress.active.name} has already emitted, until the window boundaries of both versions "
         "coincide (--now accepts the overlap)"
     )
 
 
-class Risks(NamedTuple):
-    """How results could be wrong after a cutover.
+class CutoverRisks(NamedTuple):
+    """The ways in which results could be wrong after a cutover.
 
     Attributes:
-        blockers: the risks for which it is refused without ``--accept``.
+        blockers: the risks that block the cutover without ``--accept``.
         warnings: the other risks.
         tables: the reports on the computed tables.
     """
 
     blockers: list[str]
     warnings: list[str]
-    tables: list[TableReport]
+    tables: list[RebuiltTableReport]
 
 
-def definition_risks(found: Progress) -> Iterator[str]:
-    """Yield the blockers that follow from the definitions and notes of the two versions."""
-    active, standby = found.active.name, found.standby.name
-    if not found.is_rollback:  # The old version has always lacked the new version's tables.
-        yield from _possible_renames(found)
-    if unfed := (found.standby.plan or StandbyPlan()).unfed:
+def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
+    """Yield the obstacles to a cutover that can be found without reading any table. They follow
+    from the definitions and metadata records of both versions.
+    """
+    active, standby = progress.active.name, progress.standby.name
+    if not progress.is_rollback:  # The old version has always lacked the new version's tables.
+        yield from _describe_possible_renames(progress)
+    if unfed := (progress.standby.plan or StandbyPlan()).unfed:
         yield (
             f"Code of {standby} can reach {', '.join(sorted(unfed))} only through an object or "
             "another package, so shadow mode treats it as external input and discards records that "
@@ -129,18 +137,18 @@ def definition_risks(found: Progress) -> Iterator[str]:
             "sends there, use the topic directly in the sending agent, and run 'onceflow reset' "
             f"for {standby}."
         )
-    if found.cut_sessions:
+    if progress.cut_sessions:
         yield (
-            f"The session windows of {', '.join(found.cut_sessions)} close earlier in {standby} "
+            f"The session windows of {', '.join(progress.cut_sessions)} close earlier in {standby} "
             f"than in {active}. Sessions that are still open in {active} and already closed in "
             f"{standby} would be lost. Use the same gap and grace in both versions."
         )
     names, manifest = (
-        names_of(found.active.begun, standby, found.standby.begun),
-        found.standby.manifest,
+        map_renamed_names(progress.active.begun, standby, progress.standby.begun),
+        progress.standby.manifest,
     )
-    paused = {names.get(each, each) for each in paused_in(found.active.notes)}
-    paused -= paused_in(found.standby.notes)
+    paused = {names.get(each, each) for each in find_paused_agents(progress.active.notes)}
+    paused -= find_paused_agents(progress.standby.notes)
     if paused := sorted(paused if manifest is None else paused.intersection(manifest.agents)):
         yield (
             f"These agents are paused in {active}, and would run in {standby}: "
@@ -148,17 +156,18 @@ def definition_risks(found: Progress) -> Iterator[str]:
         )
 
 
-def _possible_renames(found: Progress) -> Iterator[str]:
-    active, standby = found.active, found.standby
+def _describe_possible_renames(progress: Progress) -> Iterator[str]:
+    active, standby = progress.active, progress.standby
     advice = "If you renamed them, restart the workers of the new version with --renamed NEW=OLD"
     manifest, former, plan = standby.manifest, active.manifest, standby.plan
     carries_state = manifest is not None and manifest.carries_state
     advice += ", after 'onceflow reset'." if carries_state else "."
-    if found.only_active and found.only_standby:
+    if progress.only_active and progress.only_standby:
         yield (
-            f"Only {active.name} has the windowed tables or timers {', '.join(found.only_active)}, "
-            f"and only {standby.name} has {', '.join(found.only_standby)}. If they were only "
-            f"renamed, some results would be lost or duplicated. {advice}"
+            f"Only {active.name} has the windowed tables or timers "
+            f"{', '.join(progress.only_active)}, and only {standby.name} has "
+            f"{', '.join(progress.only_standby)}. If they were only renamed, some results would be "
+            f"lost or duplicated. {advice}"
         )
     elif carries_state and former is not None and plan is not None:
         dropped = {name: table for name, table in former.tables.items() if name in plan.dropped}
@@ -167,7 +176,7 @@ def _possible_renames(found: Progress) -> Iterator[str]:
             for name, new in sorted(plan.tables.items())
             if not new.source and not new.definition.owner
             for old_name, old in sorted(dropped.items())
-            if not old.owner and not new.definition.difference(old)
+            if not old.owner and not new.definition.describe_difference(old)
         ]
         if twins:
             yield (
@@ -177,12 +186,12 @@ def _possible_renames(found: Progress) -> Iterator[str]:
             )
 
 
-class RiskChecks:
-    """Runs all checks of a cutover. Repeated checks read only what has changed. Close it."""
+class CutoverRiskChecker:
+    """Runs all pre-cutover checks, reading only new data on repeated calls. Close it after use."""
 
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._rebuilds: RebuildChecks | None = None
+        self._rebuilds: RebuiltTableChecker | None = None
         self._no_failures_until: Mapping[Partition, int] | None = None
 
     def close(self) -> None:
@@ -190,13 +199,16 @@ class RiskChecks:
         if self._rebuilds is not None:
             self._rebuilds.close()
 
-    async def run(self, found: Progress, *, is_paused: bool = False) -> Risks:
-        """Return the risks; ``is_paused`` states that both versions are at the cutover offsets."""
-        active, standby = found.active, found.standby
-        risks = Risks([*definition_risks(found)], [], [])
-        if count := await self._failures(standby.name):
+    async def find_risks(self, progress: Progress, *, is_paused: bool = False) -> CutoverRisks:
+        """Return the ways in which a cutover could give wrong results.
+
+        ``is_paused`` means that both versions have stopped at the cutover offsets.
+        """
+        active, standby = progress.active, progress.standby
+        risks = CutoverRisks([*find_static_cutover_blockers(progress)], [], [])
+        if count := await self._count_shadow_failures(standby.name):
             # Failures from before the old version's own cutover look the same as new ones.
-            may_be_old = found.is_rollback and bool(standby.begun.after or not standby.manifest)
+            may_be_old = progress.is_rollback and bool(standby.begun.after or not standby.manifest)
             (risks.warnings if may_be_old else risks.blockers).append(
                 f"{standby.name} has dead-lettered (given up on) {count:,} "
                 f"{'record' if count == 1 else 'records'} that its state lacks. Inspect the "
@@ -206,33 +218,36 @@ class RiskChecks:
         plan = standby.plan
         if plan is not None and plan.computed:
             if self._rebuilds is None:
-                self._rebuilds = RebuildChecks(self._runtime, active, standby)
+                self._rebuilds = RebuiltTableChecker(self._runtime, active, standby)
             risks.tables.extend(await self._rebuilds.refresh(active, standby, is_paused=is_paused))
         for table in risks.tables:
             risks.blockers.extend(table.blockers)
             risks.warnings.extend(table.warnings)
         return risks
 
-    async def _failures(self, standby: str) -> int:
-        """Count shadow failures; skip that if there were none, and the queue has not grown."""
+    async def _count_shadow_failures(self, standby: str) -> int:
+        """Count the records that failed in the standby's shadow mode.
+
+        A count of zero is cached until the standby's dead-letter topic grows.
+        """
         admin = self._runtime.clients.admin
-        topics = await admin.topics([dead_letter_topic(standby)])
+        topics = await admin.describe_topics([dead_letter_topic_name(standby)])
         partitions = [
             Partition(t.name, n) for t in topics.values() for n in range(t.partition_count)
         ]
-        ends = await admin.end_offsets(partitions) if partitions else {}
+        ends = await admin.fetch_end_offsets(partitions) if partitions else {}
         if not any(ends.values()) or ends == self._no_failures_until:
             return 0
-        count = await shadow_failures(self._runtime, standby)
+        count = await count_shadow_failures(self._runtime, standby)
         self._no_failures_until = None if count else ends
         return count
 
 
-def refuse(active: str, blockers: Iterable[str]) -> None:
-    """Refuse a cutover if there are blockers.
+def check_no_blockers(active: str, blockers: Iterable[str]) -> None:
+    """Reject a cutover if there are blockers.
 
     Raises:
-        DataAtRisk: with all of them; exit 4.
+        DataAtRisk: lists all blockers; exit code 4.
     """
     if text := "\n".join(blockers):
         raise DataAtRisk(
@@ -241,17 +256,17 @@ def refuse(active: str, blockers: Iterable[str]) -> None:
         )
 
 
-def accept(blockers: Iterable[str], say: Callable[[str], None]) -> None:
+def report_accepted_blockers(blockers: Iterable[str], report: Callable[[str], None]) -> None:
     """Report the blockers that ``--accept`` overrides."""
     for each in blockers:
-        say(f"Accepted: {each}")
+        report(f"Accepted: {each}")
 
 
-class TableStatus(NamedTuple):
-    """The treatment of one table in a cutover.
+class TableUpgradeStatus(NamedTuple):
+    """How an upgrade fills one table of the standby, and how far that has progressed.
 
     Attributes:
-        treatment: a `Treatment`, or "dropped".
+        treatment: a `TableTreatment`, or "dropped".
         source: its name in the active version; "" if it has none.
         copy_lag: for a carried table, the changelog offsets that the standby has yet to record.
         is_read_in_shadow_mode: whether it is carried, and running agents use its current contents.
@@ -263,48 +278,54 @@ class TableStatus(NamedTuple):
     source: str = ""
     copy_lag: int | None = None
     is_read_in_shadow_mode: bool = False
-    report: TableReport | None = None
+    report: RebuiltTableReport | None = None
 
 
-class Status(NamedTuple):
+class UpgradeStatus(NamedTuple):
     """The state of an upgrade.
 
     Attributes:
-        waiting_for: what a cutover would wait for; ``--accept`` does not override it.
+        waiting_for: the conditions that a cutover would wait for, even with ``--accept``.
     """
 
     progress: Progress
-    tables: list[TableStatus]
-    risks: Risks
+    tables: list[TableUpgradeStatus]
+    risks: CutoverRisks
     waiting_for: list[str]
 
 
-async def status_of(versions: Versions) -> Status:
+async def read_upgrade_status(versions: VersionPairReader) -> UpgradeStatus:
     """Read the state of an upgrade, and run the checks of a cutover. Changes nothing."""
-    active, standby = await versions.both()
-    await versions.require_active(active, standby)
-    with closing(RiskChecks(versions.runtime)) as checks:
-        risks = await checks.run(progress(versions.runtime, active, standby))
-    found, reader = progress(versions.runtime, *await versions.both()), BacklogReader(versions)
-    active, standby = found.active, found.standby
-    backlog = await reader.with_records(await reader.ranges(active, standby))
+    active, standby = await versions.read_both()
+    await versions.check_can_take_over(active, standby)
+    with closing(CutoverRiskChecker(versions.runtime)) as checks:
+        risks = await checks.find_risks(compute_upgrade_progress(versions.runtime, active, standby))
+    progress, reader = (
+        compute_upgrade_progress(versions.runtime, *await versions.read_both()),
+        CutoverBacklogReader(versions),
+    )
+    active, standby = progress.active, progress.standby
+    backlog = await reader.drop_empty_ranges(await reader.find_unprocessed_ranges(active, standby))
     plan, reports = standby.plan or StandbyPlan(), {each.name: each for each in risks.tables}
-    copying = {Work.COPY, Work.BEGIN_COPY, Work.UNASSIGNED_COPY}
+    copying = {BacklogKind.COPY, BacklogKind.BEGIN_COPY, BacklogKind.UNASSIGNED_COPY}
     copies = [each for each in backlog if each.work in copying]
     tables = [
-        TableStatus(
+        TableUpgradeStatus(
             name,
             table.treatment.value,
             table.source,
             sum(at.end - at.start for at in copies if at.subject == name)
-            if table.treatment is Treatment.CARRIED
+            if table.treatment is TableTreatment.CARRIED
             else None,
             name in plan.shared_reads,
             reports.get(name),
         )
         for name, table in sorted(plan.tables.items())
     ]
-    tables += [TableStatus(name, "dropped", name) for name in plan.dropped]
-    waiting_for = [*missing_workers(active, standby), *describe_backlog(active, standby, backlog)]
-    waiting_for += [describe_overlap(found)] if found.overlap_ms else []
-    return Status(found, tables, risks, waiting_for)
+    tables += [TableUpgradeStatus(name, "dropped", name) for name in plan.dropped]
+    waiting_for = [
+        *describe_missing_workers(active, standby),
+        *describe_backlog(active, standby, backlog),
+    ]
+    waiting_for += [describe_window_overlap(progress)] if progress.overlap_ms else []
+    return UpgradeStatus(progress, tables, risks, waiting_for)

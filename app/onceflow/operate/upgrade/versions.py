@@ -1,6 +1,7 @@
-"""Reads the two versions of an upgrade from Kafka: their roles, notes, offsets and workers.
+"""Reads the roles, metadata records, offsets and workers of both versions of an upgrade from Kafka.
 
-A cutover repeats these reads while the output is paused, so `Versions` keeps its clients open.
+A cutover repeats these reads while the output is paused, so `VersionPairReader` keeps its clients
+open.
 """
 
 from __future__ import annotations
@@ -11,31 +12,41 @@ from contextlib import closing
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from onceflow.decisions.commit.marker import Handover, KeptPosition, parse
-from onceflow.decisions.upgrade.cutover import SILENT, Role, Stage
+from onceflow.decisions.commit.marker import OffsetBackupRecord, ReleaseState, parse_marker
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
 from onceflow.decisions.upgrade.manifest import Manifest, StandbyPlan
-from onceflow.engine.clients.context import positions_topic
-from onceflow.engine.clients.offset_backup import fold_positions, known_topics
-from onceflow.engine.clients.upgrade_metadata import Notes, manifest_in, plan_in
-from onceflow.engine.clients.upgrade_role import Begun, Report, begun_in, reports_in, role_in
+from onceflow.engine.clients.context import offset_backup_topic_name
+from onceflow.engine.clients.offset_backup import apply_backup_records, find_known_topics
+from onceflow.engine.clients.upgrade_metadata import (
+    MetadataRecords,
+    find_manifest,
+    find_standby_plan,
+)
+from onceflow.engine.clients.upgrade_role import (
+    AppVersionInfo,
+    WorkerUpgradeReport,
+    find_role,
+    find_version_info,
+    find_worker_reports,
+)
 from onceflow.engine.runtime.upgrade_retirement import check_not_retired
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
-from onceflow.kafka.offsets import Committed, Pending, Stability
-from onceflow.limits import OFFSETS_S_MAX, RESTORE_POLL_RECORDS, RESTORE_POLL_S, SWITCH_S_MAX
+from onceflow.kafka.offsets import OffsetAndMetadata, OffsetsPending, OffsetStability
+from onceflow.limits import CUTOVER_S_MAX, OFFSETS_S_MAX, RESTORE_POLL_RECORDS, RESTORE_POLL_S
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.kafka_clients import Clients
+    from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.runtime.runtime import Runtime
 
 _START_POLL_S: Final = 0.5
-"""How often a command checks whether the workers of a new version have started."""
+"""Interval between checks of whether the workers of a new version have started."""
 
 
-class Version(NamedTuple):
-    """One version of the application at one moment.
+class VersionSnapshot(NamedTuple):
+    """The state of one version of the application at one point in time.
 
     Attributes:
         name: its application id.
@@ -48,21 +59,21 @@ class Version(NamedTuple):
     """
 
     name: str
-    role: Role
-    begun: Begun
-    reports: Mapping[str, Report]
-    committed: Mapping[Partition, Committed]
-    notes: Notes = MappingProxyType({})
+    role: UpgradeRole
+    begun: AppVersionInfo
+    reports: Mapping[str, WorkerUpgradeReport]
+    committed: Mapping[Partition, OffsetAndMetadata]
+    notes: MetadataRecords = MappingProxyType({})
     assigned: frozenset[Partition] = frozenset()
     members: int = 0
 
     @property
     def manifest(self) -> Manifest | None:
-        return manifest_in(self.notes)
+        return find_manifest(self.notes)
 
     @property
     def plan(self) -> StandbyPlan | None:
-        return plan_in(self.notes)
+        return find_standby_plan(self.notes)
 
     @property
     def offsets(self) -> dict[Partition, int]:
@@ -70,30 +81,32 @@ class Version(NamedTuple):
 
     @property
     def topics(self) -> set[str]:
-        """The topics that it reads. Its group may also keep offsets of former inputs."""
+        """The topics that this version reads. Its group may also have offsets of former inputs."""
         return {partition.topic for partition in self.assigned or self.committed}
 
     @property
     def internal_topics(self) -> set[str]:
-        """The topics that it both writes and reads, and that the other version does not read."""
+        """The topics that this version writes and reads, and the other version does not read."""
         if not self.reports and (manifest := self.manifest) is not None:
             return {*manifest.repartition_topics}  # Workers report only once they have a role.
         return {topic for report in self.reports.values() for topic in report.between}
 
     @property
     def owners(self) -> dict[Partition, str]:
-        """The incarnation that has claimed each partition, and has not released it."""
+        """The incarnation that currently holds each partition, according to its commit marker."""
         topics = self.topics
-        markers = {p: parse(at.metadata) for p, at in self.committed.items() if p.topic in topics}
+        markers = {
+            p: parse_marker(at.metadata) for p, at in self.committed.items() if p.topic in topics
+        }
         return {
             partition: marker.incarnation
             for partition, marker in markers.items()
-            if marker is not None and marker.released is Handover.HELD
+            if marker is not None and marker.released is ReleaseState.HELD
         }
 
     @property
     def unfinished(self) -> list[str]:
-        """The owners of partitions that have not yet done what the current role requires."""
+        """The workers that own partitions and have not completed the current upgrade step."""
         finished = {
             name
             for name, report in self.reports.items()
@@ -107,16 +120,19 @@ class Version(NamedTuple):
         return self.begun.after == name or (manifest is not None and name in manifest.ancestors)
 
 
-class _VersionReader:
-    """Reads one version again and again. Its consumer stays assigned to the offset backup topic."""
+class _VersionStateReader:
+    """Reads the state of one application version from Kafka, as often as needed.
 
-    def __init__(self, clients: Clients, name: str) -> None:
+    Between reads, its consumer stays assigned to the version's offset backup topic.
+    """
+
+    def __init__(self, clients: KafkaClients, name: str) -> None:
         self._clients = clients
         self._name = name
-        self._partition = Partition(positions_topic(name), 0)
+        self._partition = Partition(offset_backup_topic_name(name), 0)
         self._reader: ChangelogReader | None = None
-        self._notes: dict[Partition, KeptPosition] = {}
-        self._offsets = clients.makers.offsets(clients.config)
+        self._metadata: dict[Partition, OffsetBackupRecord] = {}
+        self._offsets = clients.factories.offsets(clients.config)
         self._offsets.connect(name)
         self._assigned = frozenset[Partition]()
         self._committed: frozenset[Partition] | None = None
@@ -126,11 +142,11 @@ class _VersionReader:
         if self._reader is not None:
             self._reader.close()
 
-    async def notes(self) -> Notes:
-        """Return the current notes; raise `Pending` if an open transaction holds them back."""
-        ends = await self._clients.admin.end_offsets([self._partition])
+    async def read_metadata(self) -> MetadataRecords:
+        """Return the metadata records; raise `OffsetsPending` if a transaction blocks them."""
+        ends = await self._clients.admin.fetch_end_offsets([self._partition])
         await asyncio.to_thread(self._read_until, ends[self._partition])
-        return dict(self._notes)
+        return dict(self._metadata)
 
     def _read_until(self, end: int) -> None:
         if self._reader is None:
@@ -138,39 +154,60 @@ class _VersionReader:
         progress_s = env.monotonic()
         while (position := self._reader.position(self._partition)) < end:
             for run in self._reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
-                fold_positions(self._notes, run)
+                apply_backup_records(self._metadata, run)
             if self._reader.position(self._partition) > position:
                 progress_s = env.monotonic()
             elif env.monotonic() - progress_s > OFFSETS_S_MAX:
-                raise Pending(self._name, frozenset({self._partition}), OFFSETS_S_MAX)
+                raise OffsetsPending(self._name, frozenset({self._partition}), OFFSETS_S_MAX)
 
-    async def version(self, stability: Stability) -> Version:
-        """Return the version. Its reports are never newer than its offsets."""
+    async def read_snapshot(self, stability: OffsetStability) -> VersionSnapshot:
+        """Return the current state of the version.
+
+        The workers' reports are read before the offsets, so the reports are never the newer of the
+        two.
+        """
         admin = self._clients.admin
-        group = await self._clients.makers.describe_group(admin, self._name)
-        self._assigned |= _inputs([each for one in group.members for each in one.partitions])
-        notes = await self.notes()
+        group = await self._clients.factories.describe_group(admin, self._name)
+        self._assigned |= _without_leader_topic(
+            [each for one in group.members for each in one.partitions]
+        )
+        metadata = await self.read_metadata()
         # Only the first request covers the whole cluster. Later offsets need an assignment.
-        known = _inputs(await admin.partitions()) if self._committed is None else self._committed
-        asked = known | self._assigned
-        found = await self._offsets.committed(self._name, asked, stability, OFFSETS_S_MAX)
+        known = (
+            _without_leader_topic(await admin.list_partitions())
+            if self._committed is None
+            else self._committed
+        )
+        requested = known | self._assigned
+        found = await self._offsets.fetch_committed(self._name, requested, stability, OFFSETS_S_MAX)
         committed = {partition: at for partition, at in found.items() if at.offset is not None}
         self._committed = frozenset(committed)
-        role, begun, reports = role_in(notes), begun_in(notes), reports_in(notes)
-        return Version(
-            self._name, role, begun, reports, committed, notes, self._assigned, len(group.members)
+        role, version_info, reports = (
+            find_role(metadata),
+            find_version_info(metadata),
+            find_worker_reports(metadata),
+        )
+        return VersionSnapshot(
+            self._name,
+            role,
+            version_info,
+            reports,
+            committed,
+            metadata,
+            self._assigned,
+            len(group.members),
         )
 
 
-def _inputs(partitions: Collection[Partition]) -> frozenset[Partition]:
+def _without_leader_topic(partitions: Collection[Partition]) -> frozenset[Partition]:
     return frozenset(each for each in partitions if not each.topic.endswith(LEADER_SUFFIX))
 
 
-class Versions:
-    """The two versions of an upgrade. Close it after use.
+class VersionPairReader:
+    """Reads the two versions of an upgrade. Close it after use.
 
     Attributes:
-        runtime: of either version; not started.
+        runtime: the runtime of either version, which is not started.
         active, standby: the application ids, by the roles that they had when the command started.
         readers: provides readers that reuse one consumer.
     """
@@ -180,42 +217,48 @@ class Versions:
         self.active = active
         self.standby = standby
         clients = runtime.clients
-        self._sources = {name: _VersionReader(clients, name) for name in (active, standby)}
-        self.readers = clients.makers.readers(clients.config, clients.admin.client)
+        self._version_readers = {
+            name: _VersionStateReader(clients, name) for name in (active, standby)
+        }
+        self.readers = clients.factories.readers(clients.config, clients.admin.client)
         self.readers.connect()
 
     def close(self) -> None:
         """Close the clients."""
         self.readers.close()
-        for source in self._sources.values():
+        for source in self._version_readers.values():
             source.close()
 
-    async def look(
-        self, name: str, stability: Stability = Stability.LATEST, patience_s: float = SWITCH_S_MAX
-    ) -> Version:
+    async def read_version(
+        self,
+        name: str,
+        stability: OffsetStability = OffsetStability.LATEST,
+        timeout_s: float = CUTOVER_S_MAX,
+    ) -> VersionSnapshot:
         """Return the current state of one version.
 
         Raises:
-            Pending: the open transaction of a killed worker has not ended within ``patience_s``.
+            OffsetsPending: the open transaction of a killed worker has not ended within
+                ``timeout_s``.
         """
-        until_s = env.monotonic() + patience_s
+        until_s = env.monotonic() + timeout_s
         while True:
             try:
-                return await self._sources[name].version(stability)
-            except Pending:
+                return await self._version_readers[name].read_snapshot(stability)
+            except OffsetsPending:
                 if env.monotonic() >= until_s:
                     raise
 
-    async def both(self) -> tuple[Version, Version]:
+    async def read_both(self) -> tuple[VersionSnapshot, VersionSnapshot]:
         """Return the active version and the standby.
 
         The standby is read first, so that it never seems to be ahead of a moving active version.
         """
-        standby = await self.look(self.standby)
-        return await self.look(self.active), standby
+        standby = await self.read_version(self.standby)
+        return await self.read_version(self.active), standby
 
-    async def require_active(self, active: Version, standby: Version) -> None:
-        """Make sure that activating ``standby`` in place of ``active`` leaves one active version.
+    async def check_can_take_over(self, active: VersionSnapshot, standby: VersionSnapshot) -> None:
+        """Check that a cutover to ``standby`` would leave exactly one active version.
 
         Raises:
             ConfigError: a third version is involved, or the upgrade was finished.
@@ -223,14 +266,14 @@ class Versions:
         for version in (active, standby):
             check_not_retired(standby.name, version.notes)
         stage, other = active.role.stage, active.role.other
-        if stage in SILENT:
-            current = await self._active_behind(active)
+        if stage in SHADOW_STAGES:
+            current = await self._find_active_version(active)
             cause = f"{active.name} is not the active version; {current} is"
             advice = f"Only a version next to {current} can be made active, one step at a time."
-        elif stage is Stage.FINISHES and other != standby.name:
+        elif stage is UpgradeStage.DRAINING and other != standby.name:
             cause = f"a cutover from {active.name} to {other} is in progress"
             advice = "Run the command again when that cutover has ended."
-        elif standby.role.stage not in SILENT or standby.role.other != active.name:
+        elif standby.role.stage not in SHADOW_STAGES or standby.role.other != active.name:
             cause = f"{standby.name} is no longer the standby of {active.name}"
             advice = "Run 'onceflow upgrade status' to see the current roles."
         elif not other and active.descends_from(standby.name):
@@ -243,33 +286,36 @@ class Versions:
             f"{advice} See app/docs/blue-green.md."
         )
 
-    async def _active_behind(self, version: Version) -> str:
+    async def _find_active_version(self, version: VersionSnapshot) -> str:
         """Follow the roles from an inactive version to the active one."""
         name, role, seen = version.name, version.role, set[str]()
-        while role.stage in SILENT and name not in seen:
+        while role.stage in SHADOW_STAGES and name not in seen:
             seen.add(name)
-            name, role = role.other, role_in(await read_notes(self.runtime, role.other))
+            name, role = (
+                role.other,
+                find_role(await fetch_version_metadata(self.runtime, role.other)),
+            )
         return name
 
 
-async def read_notes(runtime: Runtime, name: str) -> Notes:
-    """Return the notes of an application; none if its offset backup topic does not exist."""
-    if not await runtime.clients.admin.topics([positions_topic(name)]):
+async def fetch_version_metadata(runtime: Runtime, name: str) -> MetadataRecords:
+    """Return an application's metadata records; empty if its offset backup topic does not exist."""
+    if not await runtime.clients.admin.describe_topics([offset_backup_topic_name(name)]):
         return {}
-    until_s = env.monotonic() + SWITCH_S_MAX
-    with closing(_VersionReader(runtime.clients, name)) as reader:
+    until_s = env.monotonic() + CUTOVER_S_MAX
+    with closing(_VersionStateReader(runtime.clients, name)) as reader:
         while True:
             try:
-                return await reader.notes()
-            except Pending:
+                return await reader.read_metadata()
+            except OffsetsPending:
                 if env.monotonic() >= until_s:
                     raise
 
 
-async def versions_of(
-    runtime: Runtime, wait_s: float = 0.0, say: Callable[[str], None] | None = None
-) -> Versions:
-    """Return the versions of the upgrade that an application is part of.
+async def open_version_pair(
+    runtime: Runtime, wait_s: float = 0.0, report: Callable[[str], None] | None = None
+) -> VersionPairReader:
+    """Return a reader for both versions of the upgrade that an application is part of.
 
     If its settings name a predecessor, wait up to ``wait_s`` for the first claim of its workers.
 
@@ -277,21 +323,21 @@ async def versions_of(
         ConfigError: there is no other version.
     """
     own, predecessor = str(runtime.app.conf.id), runtime.context.settings.predecessor
-    notes, until_s = await read_notes(runtime, own), env.monotonic() + wait_s
+    metadata, until_s = await fetch_version_metadata(runtime, own), env.monotonic() + wait_s
     if (
         predecessor
         and wait_s
-        and _is_new(notes)
-        and (old := await read_notes(runtime, predecessor))
+        and _has_never_run(metadata)
+        and (old := await fetch_version_metadata(runtime, predecessor))
     ):
         check_not_retired(own, old)
-        if say is not None:
-            say(f"Waiting: no worker of {own} has claimed its partitions yet.")
-        while not _has_started(notes) and env.monotonic() < until_s:
+        if report is not None:
+            report(f"Waiting: no worker of {own} has claimed its partitions yet.")
+        while not _has_started(metadata) and env.monotonic() < until_s:
             await asyncio.sleep(_START_POLL_S)
-            notes = await read_notes(runtime, own)
-    check_not_retired(own, notes)
-    role = role_in(notes)
+            metadata = await fetch_version_metadata(runtime, own)
+    check_not_retired(own, metadata)
+    role = find_role(metadata)
     if not role.other:
         raise ConfigError(
             f"{own} is not part of a blue/green upgrade: it does not replace another application, "
@@ -299,23 +345,30 @@ async def versions_of(
             "of the new version with upgrade_from= or --upgrade-from ID, and run this command for "
             "that version. See app/docs/blue-green.md."
         )
-    if not await runtime.clients.admin.topics([positions_topic(role.other)]):
+    if not await runtime.clients.admin.describe_topics([offset_backup_topic_name(role.other)]):
         raise ConfigError(
             f"{role.other}, the other version in the upgrade of {own}, no longer exists: its topic "
-            f"{positions_topic(role.other)} was deleted. Nothing was changed. If {own} is the "
-            "active version, run 'onceflow upgrade finish'. See app/docs/blue-green.md."
+            f"{offset_backup_topic_name(role.other)} was deleted. Nothing was changed. If {own} is "
+            "the active version, run 'onceflow upgrade finish'. See app/docs/blue-green.md."
         )
-    if role.stage in SILENT:
-        return Versions(runtime, role.other, own)
-    return Versions(runtime, own, role.other)
+    if role.stage in SHADOW_STAGES:
+        return VersionPairReader(runtime, role.other, own)
+    return VersionPairReader(runtime, own, role.other)
 
 
-def _has_started(notes: Notes) -> bool:
-    """Return whether a version has claimed partitions and, as a standby, published its plan."""
-    is_planning = role_in(notes).stage in SILENT and manifest_in(notes) and not plan_in(notes)
-    return not _is_new(notes) and not is_planning
+def _has_started(metadata: MetadataRecords) -> bool:
+    """Return whether the workers of a version have started and claimed partitions.
+
+    A standby must also have published its plan for filling its tables.
+    """
+    is_planning = (
+        find_role(metadata).stage in SHADOW_STAGES
+        and find_manifest(metadata)
+        and not find_standby_plan(metadata)
+    )
+    return not _has_never_run(metadata) and not is_planning
 
 
-def _is_new(notes: Notes) -> bool:
+def _has_never_run(metadata: MetadataRecords) -> bool:
     """Return whether no worker of an application has ever claimed a partition."""
-    return not role_in(notes).other and not known_topics(notes)
+    return not find_role(metadata).other and not find_known_topics(metadata)

@@ -26,9 +26,9 @@ from confluent_kafka import (
 
 from onceflow.ids import Partition
 from onceflow.simulation.kafka.broker import BROKER_ID, Broker
-from onceflow.simulation.kafka.client import HOST, PORT, Client
+from onceflow.simulation.kafka.client import HOST, PORT, SimulatedClientCore
 from onceflow.simulation.kafka.incremental_group import HEARTBEAT_INTERVAL_S, SESSION_TIMEOUT_S
-from onceflow.simulation.kafka.network import BrokerError, Request, at_once
+from onceflow.simulation.kafka.network import BrokerError, Request, create_immediate_reply_handler
 from onceflow.simulation.kafka.offsets import METADATA_BYTES_MAX
 from onceflow.simulation.kafka.transactions import TRANSACTION_TIMEOUT_MS_MAX
 
@@ -42,7 +42,7 @@ _OPERATIONS: Final[list[Any]] = [
     *(admin.AclOperation[name] for name in ("READ", "WRITE", "CREATE", "DELETE", "ALTER")),
     *(admin.AclOperation[name] for name in ("DESCRIBE", "DESCRIBE_CONFIGS", "ALTER_CONFIGS")),
 ]
-"""What every client may do, as the broker has no ACLs."""
+"""The operations that every client may perform, as the broker has no ACLs."""
 
 _API_VERSIONS: Final = (("Produce", 0, 13), ("EndTxn", 26, 5), ("DescribeLogDirs", 35, 5))
 """Name, key and highest version of some requests, as Kafka 4.3 reports them."""
@@ -63,12 +63,12 @@ _BROKER_CONFIG: Final = {
 class AdminClient:
     """An admin client. Each call is one request, and returns a future for each of its items."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: SimulatedClientCore) -> None:
         self.list_topics = client.list_topics
         self._client = client
         self._broker = client.broker
         if "feature" in client.settings.get("debug", ""):
-            handle = at_once(lambda: _API_VERSIONS)
+            handle = create_immediate_reply_handler(lambda: _API_VERSIONS)
             client.data.send(Request("ApiVersions", handle, self._log_versions, lambda _: None))
 
     def __enter__(self) -> Self:
@@ -97,7 +97,7 @@ class AdminClient:
     def create_partitions(self, new_partitions: Iterable[Any], **options: Any) -> Futures[str]:
         """Add partitions to topics."""
         counts = {each.topic: each.new_total_count for each in new_partitions}
-        grow = self._broker.grow_topic
+        grow = self._broker.add_partitions
         return self._request("CreatePartitions", counts, lambda n: grow(n, counts[n]), options)
 
     def delete_topics(self, topics: Iterable[str], **options: Any) -> Futures[str]:
@@ -108,7 +108,7 @@ class AdminClient:
         """Describe topics."""
 
         def describe(name: str) -> admin.TopicDescription:
-            topic = self._broker.topic(name)
+            topic = self._broker.get_topic(name)
             numbers = range(len(topic.logs))
             partitions = [TopicPartitionInfo(n, _NODE, [_NODE], [_NODE]) for n in numbers]
             is_internal = name.startswith("__")
@@ -124,17 +124,17 @@ class AdminClient:
 
         def describe(resource: Any) -> dict[str, admin.ConfigEntry]:
             is_broker = resource.restype == admin.ResourceType.BROKER
-            config = _BROKER_CONFIG if is_broker else self._broker.topic(resource.name).config
+            config = _BROKER_CONFIG if is_broker else self._broker.get_topic(resource.name).config
             return {name: admin.ConfigEntry(name, value) for name, value in config.items()}
 
         return self._request("DescribeConfigs", resources, describe, options)
 
     def incremental_alter_configs(self, resources: Iterable[Any], **options: Any) -> Futures[Any]:
-        """Set some settings of topics."""
+        """Update individual config entries of topics."""
 
         def alter(resource: Any) -> None:
             changes = {each.name: each.value for each in resource.incremental_configs}
-            self._broker.topic(resource.name).config.update(changes)
+            self._broker.get_topic(resource.name).config.update(changes)
 
         return self._request("IncrementalAlterConfigs", resources, alter, options)
 
@@ -163,17 +163,17 @@ class AdminClient:
     def delete_records(
         self, topic_partition_offsets: Iterable[TopicPartition], **options: Any
     ) -> Futures[TopicPartition]:
-        """Delete the records below offsets."""
+        """Delete the records below the given offsets."""
 
         def delete(row: TopicPartition) -> admin.DeletedRecords:
-            log = self._broker.log(Partition(row.topic, row.partition))
+            log = self._broker.get_log(Partition(row.topic, row.partition))
             offset = log.high_watermark if row.offset == OFFSET_END else row.offset
             if "delete" not in log.topic.config["cleanup.policy"]:
                 raise BrokerError(KafkaError.POLICY_VIOLATION)
             if not 0 <= offset <= log.high_watermark:
                 raise BrokerError(KafkaError.OFFSET_OUT_OF_RANGE)
-            if log.delete_before(offset):
-                self._client.scheduler.count("kafka.records_deleted")
+            if log.delete_records_before(offset):
+                self._client.scheduler.count_path("kafka.records_deleted")
             return admin.DeletedRecords(log.start_offset)
 
         return self._request("DeleteRecords", topic_partition_offsets, delete, options)
@@ -181,7 +181,9 @@ class AdminClient:
     def describe_consumer_groups(self, group_ids: Iterable[str], **options: Any) -> Futures[str]:
         """Describe groups and their members."""
         broker = self._broker
-        return self._request("DescribeGroups", group_ids, lambda g: _group(broker, g), options)
+        return self._request(
+            "DescribeGroups", group_ids, lambda g: _describe_group(broker, g), options
+        )
 
     def delete_consumer_groups(self, group_ids: Iterable[str], **options: Any) -> Futures[str]:
         """Delete groups that have no members."""
@@ -220,14 +222,18 @@ class AdminClient:
 
         for future in futures.values():
             future.set_running_or_notify_cancel()
-        handle = at_once(lambda: [_result_of(handle_item, item) for item in futures])
+        handle = create_immediate_reply_handler(
+            lambda: [_call_and_capture_error(handle_item, item) for item in futures]
+        )
         request = client.data.send(Request(name, handle, complete, fail, is_retriable=False))
-        timeout_s = options.get("request_timeout", client.seconds("socket.timeout.ms", 60_000))
+        timeout_s = options.get(
+            "request_timeout", client.get_setting_seconds("socket.timeout.ms", 60_000)
+        )
         timer = client.process.call_later(timeout_s, fail, KafkaError._TIMED_OUT)
         return dict(futures)
 
 
-def _result_of(handle_item: Callable[[K], object], item: K) -> object:
+def _call_and_capture_error(handle_item: Callable[[K], object], item: K) -> object:
     try:
         return handle_item(item)
     except BrokerError as error:
@@ -245,16 +251,16 @@ def _validate_new_topic(broker: Broker, new: Any) -> None:
         raise BrokerError(KafkaError.INVALID_REPLICATION_FACTOR)
 
 
-def _group(broker: Broker, group_id: str) -> admin.ConsumerGroupDescription:
+def _describe_group(broker: Broker, group_id: str) -> admin.ConsumerGroupDescription:
     group = broker.groups.get(group_id)
     members: list[admin.MemberDescription] = []
     if group is None:
-        has_offsets = bool(broker.offsets[group_id].decided())
+        has_offsets = bool(broker.offsets[group_id].get_decided_offsets())
         state = ConsumerGroupState.EMPTY if has_offsets else ConsumerGroupState.DEAD
     else:
         state = group.state
         for member in group.members.values():
-            rows = [TopicPartition(*each) for each in group.partitions_of(member)]
+            rows = [TopicPartition(*each) for each in group.get_assignment(member)]
             client_id, instance_id, *_ = member.subscription
             assignment = admin.MemberAssignment(rows)
             members.append(

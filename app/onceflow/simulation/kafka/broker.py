@@ -10,19 +10,25 @@ from typing import Any, Final, NamedTuple, TypeVar
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, ConsumerGroupState, KafkaError, Uuid
 
 from onceflow.ids import Partition
-from onceflow.kafka.blocking_requests import OFFSETS
-from onceflow.simulation.kafka.group import Group, GroupMetadata
-from onceflow.simulation.kafka.log import Batch, Log, ProducerEpoch, StoredRecord, Topic
+from onceflow.kafka.blocking_requests import CONSUMER_OFFSETS_TOPIC
+from onceflow.simulation.kafka.group import ConsumerGroup, GroupMetadata
+from onceflow.simulation.kafka.log import (
+    PartitionLog,
+    ProducerBatch,
+    ProducerEpoch,
+    StoredRecord,
+    Topic,
+)
 from onceflow.simulation.kafka.network import BrokerError, Network
 from onceflow.simulation.kafka.offsets import GroupOffsets, Offsets
 from onceflow.simulation.kafka.transactions import TransactionCoordinator
 
-G = TypeVar("G", bound=Group[Any])
+G = TypeVar("G", bound=ConsumerGroup[Any])
 
 BROKER_ID: Final = 1
 
 
-class Appended(NamedTuple):
+class ProduceResponse(NamedTuple):
     """The response to Produce: the first offset, and the broker's timestamp if it set one."""
 
     offset: int
@@ -30,19 +36,19 @@ class Appended(NamedTuple):
 
 
 class Broker:
-    """The state of the only broker. Its methods raise ``BrokerError`` as Kafka would respond."""
+    """The state of the single broker. Methods raise ``BrokerError`` with Kafka's error codes."""
 
     def __init__(self, network: Network) -> None:
         self.network = network
         self.topics: dict[str, Topic] = {}
-        self.groups: dict[str, Group[Any]] = {}
+        self.groups: dict[str, ConsumerGroup[Any]] = {}
         self.offsets: defaultdict[str, GroupOffsets] = defaultdict(
             lambda: GroupOffsets(network.scheduler)
         )
         self.transactions = TransactionCoordinator(network.scheduler)
         self._scheduler = network.scheduler
         self._topic_numbers = count(1)
-        for name in (OFFSETS, "__transaction_state"):
+        for name in (CONSUMER_OFFSETS_TOPIC, "__transaction_state"):
             self.create_topic(name, 1, {"cleanup.policy": "compact"})
 
     @property
@@ -50,15 +56,15 @@ class Broker:
         """The broker's wall clock."""
         return int(self._scheduler.wall_s * 1000)
 
-    def topic(self, name: str) -> Topic:
+    def get_topic(self, name: str) -> Topic:
         """Return a topic."""
         if name not in self.topics:
             raise BrokerError(KafkaError.UNKNOWN_TOPIC_OR_PART)
         return self.topics[name]
 
-    def log(self, partition: Partition) -> Log:
+    def get_log(self, partition: Partition) -> PartitionLog:
         """Return the log of a partition."""
-        logs = self.topic(partition.topic).logs
+        logs = self.get_topic(partition.topic).logs
         if not 0 <= partition.number < len(logs):
             raise BrokerError(KafkaError.UNKNOWN_TOPIC_OR_PART)
         return logs[partition.number]
@@ -72,64 +78,66 @@ class Broker:
         if name in self.topics:
             raise BrokerError(KafkaError.TOPIC_ALREADY_EXISTS)
         self.topics[name] = Topic(name, Uuid(1, next(self._topic_numbers)), config)
-        self.grow_topic(name, partition_count)
+        self.add_partitions(name, partition_count)
 
-    def grow_topic(self, name: str, partition_count: int) -> None:
+    def add_partitions(self, name: str, partition_count: int) -> None:
         """Add partitions to a topic (CreatePartitions)."""
-        topic = self.topic(name)
+        topic = self.get_topic(name)
         if partition_count <= len(topic.logs):
             raise BrokerError(KafkaError.INVALID_PARTITIONS)
         topic.grow(partition_count)
-        self._rebalance_readers(name)
+        self._rebalance_subscribed_groups(name)
 
     def delete_topic(self, name: str) -> None:
         """Delete a topic, and the offsets that are committed for it."""
-        topic = self.topic(name)
+        topic = self.get_topic(name)
         del self.topics[name]
         for offsets in self.offsets.values():
-            offsets.forget_topic(name)
+            offsets.delete_topic_offsets(name)
         for log in topic.logs:
-            log.notify()
-        self._rebalance_readers(name)
+            log.notify_watchers()
+        self._rebalance_subscribed_groups(name)
 
-    def produce(self, partition: Partition, batch: Batch, transactional_id: str | None) -> Appended:
+    def produce(
+        self, partition: Partition, batch: ProducerBatch, transactional_id: str | None
+    ) -> ProduceResponse:
         """Append a batch, unless it is a duplicate (Produce)."""
-        log = self.log(partition)
+        log = self.get_log(partition)
         transaction = None
         if transactional_id is not None:
-            transaction = self.transactions.verify(transactional_id, batch.producer, log)
+            transaction = self.transactions.verify_write(transactional_id, batch.producer, log)
         now_ms = self.now_ms
         log.topic.validate(batch, now_ms)
         append_time_ms = now_ms if log.topic.has_append_time else None
-        first_offset = log.check_sequence(batch)
+        first_offset = log.deduplicate_batch(batch)
         if first_offset is not None:
-            self._scheduler.count("kafka.duplicate_batch")
-            return Appended(first_offset, append_time_ms)
+            self._scheduler.count_path("kafka.duplicate_batch")
+            return ProduceResponse(first_offset, append_time_ms)
         records = batch.records
         if append_time_ms is not None:
             records = [record._replace(timestamp_ms=now_ms) for record in records]
         stored = log.append(records, None if transaction is None else batch.producer.producer_id)
         if transaction is not None:
             transaction.writes.append((log, stored))
-        return Appended(stored[0].offset, append_time_ms)
+        return ProduceResponse(stored[0].offset, append_time_ms)
 
     def list_offset(
         self, partition: Partition, timestamp_ms: int, *, is_read_committed: bool
     ) -> tuple[int, int]:
         """Return the offset and timestamp for a time or a logical offset (ListOffsets)."""
-        log = self.log(partition)
+        log = self.get_log(partition)
         end = log.last_stable_offset if is_read_committed else log.high_watermark
         if timestamp_ms == OFFSET_BEGINNING:
             return log.start_offset, -1
         if timestamp_ms == OFFSET_END:
             return end, -1
-        record: StoredRecord | None = log.first_at(timestamp_ms)
+        record: StoredRecord | None = log.find_by_timestamp(timestamp_ms)
         if record is None or record.offset >= end:
             return -1, -1
         return record.offset, record.timestamp_ms
 
-    def group(self, group_id: str, protocol: type[G]) -> G:
-        """Return a group. It is created, or changes its protocol, if it has no members."""
+    def get_or_create_group(self, group_id: str, protocol: type[G]) -> G:
+        """Return a group, creating it if needed; an empty group may switch its protocol."""
         group = self.groups.get(group_id)
         if isinstance(group, protocol):
             return group
@@ -143,10 +151,10 @@ class Broker:
         group = self.groups.get(group_id)
         if group is not None and group.members:
             raise BrokerError(KafkaError.NON_EMPTY_GROUP)
-        if group is None and not self.offsets[group_id].decided():
+        if group is None and not self.offsets[group_id].get_decided_offsets():
             raise BrokerError(KafkaError.GROUP_ID_NOT_FOUND)
         self.groups.pop(group_id, None)
-        self.offsets[group_id].forget_all()
+        self.offsets[group_id].delete_all_offsets()
 
     def commit_offsets(self, metadata: GroupMetadata, offsets: Offsets) -> None:
         """Commit offsets outside a transaction (OffsetCommit)."""
@@ -165,13 +173,13 @@ class Broker:
         metadata: GroupMetadata,
         offsets: Offsets,
     ) -> None:
-        """Add offsets to a transaction (TxnOffsetCommit). A non-member's are always accepted."""
+        """Add offsets to a transaction (TxnOffsetCommit); only members are validated."""
         stored = self.offsets[metadata.group_id]
-        self.transactions.verify(transactional_id, producer, stored)
+        self.transactions.verify_write(transactional_id, producer, stored)
         if not metadata.is_anonymous:
             self._validate_member(metadata, offsets)
         self._require_partitions(offsets)
-        stored.add_pending(producer.producer_id, offsets)
+        stored.add_pending_offsets(producer.producer_id, offsets)
 
     def _validate_member(self, metadata: GroupMetadata, offsets: Offsets) -> None:
         if metadata.group_id not in self.groups:
@@ -179,14 +187,14 @@ class Broker:
         try:
             self.groups[metadata.group_id].validate_commit(metadata, offsets)
         except BrokerError:
-            self._scheduler.count("kafka.stale_generation")
+            self._scheduler.count_path("kafka.stale_generation")
             raise
 
     def _require_partitions(self, partitions: Iterable[Partition]) -> None:
         for partition in partitions:
-            self.log(partition)
+            self.get_log(partition)
 
-    def _rebalance_readers(self, topic: str) -> None:
+    def _rebalance_subscribed_groups(self, topic: str) -> None:
         for group in self.groups.values():
             if any(topic in member.subscription.topics for member in group.members.values()):
                 group.rebalance()

@@ -14,13 +14,16 @@ from typing import NamedTuple
 from confluent_kafka import ConsumerGroupState, KafkaError
 
 from onceflow.ids import Partition
-from onceflow.simulation.kafka.group import Group, GroupMetadata, Member, Subscription
-from onceflow.simulation.kafka.network import BrokerError, Network, Reply
+from onceflow.simulation.kafka.group import ConsumerGroup, GroupMetadata, Member, Subscription
+from onceflow.simulation.kafka.network import BrokerError, Network, ReplyHandle
 from onceflow.simulation.scheduler import Timer
 
 
-class Joined(NamedTuple):
-    """The response to JoinGroup. Without a generation, the client must join again with this id."""
+class JoinGroupResponse(NamedTuple):
+    """The response to a JoinGroup request.
+
+    If ``generation`` is None, the client must join again with the returned member id.
+    """
 
     member_id: str
     generation: int | None
@@ -29,8 +32,8 @@ class Joined(NamedTuple):
 @dataclass(eq=False)
 class _ClassicMember(Member):
     partitions: list[Partition] = field(default_factory=list[Partition])
-    join_reply: Reply[Joined] | None = None
-    sync_reply: Reply[list[Partition]] | None = None
+    join_reply: ReplyHandle[JoinGroupResponse] | None = None
+    sync_reply: ReplyHandle[list[Partition]] | None = None
 
     @property
     def is_waiting(self) -> bool:
@@ -43,7 +46,7 @@ class _ClassicMember(Member):
         self.join_reply = self.sync_reply = None
 
 
-class ClassicGroup(Group[_ClassicMember]):
+class ClassicGroup(ConsumerGroup[_ClassicMember]):
     """A group under the classic protocol."""
 
     def __init__(
@@ -61,35 +64,37 @@ class ClassicGroup(Group[_ClassicMember]):
         """The state that DescribeGroups reports."""
         return self._state
 
-    def partitions_of(self, member: _ClassicMember) -> Collection[Partition]:
+    def get_assignment(self, member: _ClassicMember) -> Collection[Partition]:
         """Return the partitions that are assigned to a member."""
         return member.partitions if self._state is ConsumerGroupState.STABLE else ()
 
-    def join(self, member_id: str, subscription: Subscription, reply: Reply[Joined]) -> None:
+    def join(
+        self, member_id: str, subscription: Subscription, reply: ReplyHandle[JoinGroupResponse]
+    ) -> None:
         """Handle JoinGroup. The response waits until all members have joined."""
         if not member_id:
             member_id = f"{subscription.instance_id or 'member'}-{next(self._member_numbers)}"
             if subscription.instance_id is None:
                 self._offered_ids.add(member_id)
-                reply.send(Joined(member_id, None))
+                reply.send(JoinGroupResponse(member_id, None))
                 return
-            member, is_unchanged = self._join_static(member_id, subscription)
+            member, is_unchanged = self._add_static_member(member_id, subscription)
         elif member_id in self._offered_ids:
             self._offered_ids.remove(member_id)
             member, is_unchanged = _ClassicMember(member_id, subscription), False
-            self._add(member)
+            self._add_member(member)
         else:
-            member = self._member(member_id, subscription.instance_id)
+            member = self._require_member(member_id, subscription.instance_id)
             is_completing = self._state is ConsumerGroupState.COMPLETING_REBALANCING
             is_unchanged = is_completing and member.subscription == subscription
             member.subscription = subscription
         if is_unchanged:
-            reply.send(Joined(member_id, self.generation))
+            reply.send(JoinGroupResponse(member_id, self.generation))
         else:
             member.join_reply = reply
             self.rebalance()
 
-    def sync(self, metadata: GroupMetadata, reply: Reply[list[Partition]]) -> None:
+    def sync(self, metadata: GroupMetadata, reply: ReplyHandle[list[Partition]]) -> None:
         """Handle SyncGroup. The response waits for the group leader's request."""
         member = self._renew_session(metadata)
         if self._state is ConsumerGroupState.STABLE:
@@ -112,14 +117,14 @@ class ClassicGroup(Group[_ClassicMember]):
 
     def leave(self, member_id: str) -> None:
         """Handle LeaveGroup."""
-        member = self._member(member_id, None)
+        member = self._require_member(member_id, None)
         member.fail_requests(KafkaError.UNKNOWN_MEMBER_ID)
-        self._remove(member)
+        self._remove_member(member)
 
     def validate_commit(self, metadata: GroupMetadata, partitions: Collection[Partition]) -> None:
-        """Reject an offset commit of another generation, whichever partitions it has."""
+        """Reject an offset commit from another generation, regardless of its partitions."""
         del partitions
-        self._current_member(metadata)
+        self._get_validated_member(metadata)
 
     def rebalance(self) -> None:
         """Make all members join again, and start the next generation once they have."""
@@ -139,8 +144,11 @@ class ClassicGroup(Group[_ClassicMember]):
         self._rebalance_timer = self._scheduler.call_later(timeout_s, self._time_out_rebalance)
 
     def _time_out_rebalance(self) -> None:
-        """Go on without the members that have not joined. Static ones stay in the group."""
-        self._scheduler.count("kafka.rebalance_timed_out")
+        """Continue a rebalance without the members that did not join in time.
+
+        Dynamic members are removed from the group. Static members stay.
+        """
+        self._scheduler.count_path("kafka.rebalance_timed_out")
         for member in list(self.members.values()):
             if member.join_reply is None and member.subscription.instance_id is None:
                 del self.members[member.member_id]
@@ -159,34 +167,35 @@ class ClassicGroup(Group[_ClassicMember]):
         )
         for member in self.members.values():
             if member.join_reply is not None:
-                member.join_reply.send(Joined(member.member_id, self.generation))
+                member.join_reply.send(JoinGroupResponse(member.member_id, self.generation))
                 member.join_reply, member.heartbeat_s = None, self._scheduler.now
 
-    def _join_static(
+    def _add_static_member(
         self, member_id: str, subscription: Subscription
     ) -> tuple[_ClassicMember, bool]:
-        """Add a static member; return it, and whether the group needs no rebalance.
+        """Add a static member; return it, and whether a rebalance can be skipped.
 
-        A stable group hands the former member's partitions over, whatever the new subscription is.
+        In a stable group, it inherits the replaced member's partitions regardless of its
+        subscription.
         """
         member = _ClassicMember(member_id, subscription)
-        former = self._static_member(subscription.instance_id)
+        former = self._find_static_member(subscription.instance_id)
         if former is not None:
-            self._scheduler.count("kafka.static_member_replaced")
+            self._scheduler.count_path("kafka.static_member_replaced")
             former.fail_requests(KafkaError.FENCED_INSTANCE_ID)
             del self.members[former.member_id]
             member.partitions = former.partitions
-        self._add(member)
+        self._add_member(member)
         return member, former is not None and self._state is ConsumerGroupState.STABLE
 
-    def _current_member(self, metadata: GroupMetadata) -> _ClassicMember:
-        member = self._member(metadata.member_id, metadata.instance_id)
+    def _get_validated_member(self, metadata: GroupMetadata) -> _ClassicMember:
+        member = self._require_member(metadata.member_id, metadata.instance_id)
         if metadata.generation != self.generation:
             raise BrokerError(KafkaError.ILLEGAL_GENERATION)
         return member
 
     def _renew_session(self, metadata: GroupMetadata) -> _ClassicMember:
-        member = self._current_member(metadata)
+        member = self._get_validated_member(metadata)
         member.heartbeat_s = self._scheduler.now
         if self._state is ConsumerGroupState.PREPARING_REBALANCING:
             raise BrokerError(KafkaError.REBALANCE_IN_PROGRESS)

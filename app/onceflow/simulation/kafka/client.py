@@ -1,4 +1,4 @@
-"""What all simulated clients share: connections, the event queue, and blocking calls.
+"""The common core of the simulated clients: connections, event queue and blocking calls.
 
 As in librdkafka, background work never calls the application. It puts events into a queue, and the
 thread that polls the client serves them.
@@ -23,8 +23,13 @@ from confluent_kafka.admin import (
 )
 
 from onceflow.simulation.kafka.broker import BROKER_ID, Broker
-from onceflow.simulation.kafka.network import Connection, Reply, Request, at_once
-from onceflow.simulation.scheduler import Event
+from onceflow.simulation.kafka.network import (
+    Connection,
+    ReplyHandle,
+    Request,
+    create_immediate_reply_handler,
+)
+from onceflow.simulation.scheduler import SimulatedEvent
 
 T = TypeVar("T")
 
@@ -33,15 +38,15 @@ PORT: Final = 9092
 BROKER_NAME: Final = f"{HOST}:{PORT}/{BROKER_ID}"
 
 
-class Outcome(Generic[T]):
-    """The result of a request for which a thread waits."""
+class PendingResponse(Generic[T]):
+    """The result of a request that a thread is waiting for."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: SimulatedClientCore) -> None:
         self.values: list[T] = []
         self.error: int | None = None
         self._client = client
 
-    def is_known(self) -> bool:
+    def is_done(self) -> bool:
         """Return whether the request has succeeded or failed."""
         return bool(self.values) or self.error is not None
 
@@ -56,7 +61,7 @@ class Outcome(Generic[T]):
         self._client.wake()
 
 
-class Client:
+class SimulatedClientCore:
     """The part of a client that corresponds to librdkafka's ``rd_kafka_t``.
 
     Attributes:
@@ -76,24 +81,24 @@ class Client:
         self.coordinator = Connection(broker.network, self.process, "Coordinator", self._on_failure)
         self.events: deque[Callable[[], object]] = deque()
         self.is_closed = False
-        self._waiters: list[tuple[Callable[[], object], Event]] = []
+        self._waiters: list[tuple[Callable[[], object], SimulatedEvent]] = []
 
-    def seconds(self, setting: str, default_ms: float) -> float:
-        """Return a setting that is given in milliseconds."""
+    def get_setting_seconds(self, setting: str, default_ms: float) -> float:
+        """Return a millisecond setting, converted to seconds."""
         return float(self.settings.get(setting, default_ms)) / 1000
 
     def close(self) -> None:
-        """End all background work."""
+        """Stop all background work."""
         self.is_closed = True
         self.data.close()
         self.coordinator.close()
 
-    def post(self, callback: Callable[..., object], *arguments: object) -> None:
+    def queue_callback(self, callback: Callable[..., object], *arguments: object) -> None:
         """Queue a callback for the thread that polls."""
         self.events.append(partial(callback, *arguments))
         self.wake()
 
-    def serve(self) -> int:
+    def serve_callbacks(self) -> int:
         """Call the queued callbacks; return how many there were."""
         served = 0
         while self.events:
@@ -106,11 +111,11 @@ class Client:
     def poll(self, timeout_s: float | None) -> int:
         """Wait for callbacks, and call them; return how many there were."""
         if timeout_s != 0:
-            self.wait(self.events.__len__, self.deadline(timeout_s))
-        return self.serve()
+            self.wait(self.events.__len__, self.compute_deadline(timeout_s))
+        return self.serve_callbacks()
 
-    def deadline(self, timeout_s: float | None) -> float:
-        """Return when a timeout ends. None and negative timeouts never do."""
+    def compute_deadline(self, timeout_s: float | None) -> float:
+        """Return the deadline of a timeout; infinite if the timeout is None or negative."""
         return inf if timeout_s is None or timeout_s < 0 else self.scheduler.now + timeout_s
 
     def wait(self, condition: Callable[[], object], deadline_s: float) -> bool:
@@ -119,7 +124,7 @@ class Client:
             left_s = deadline_s - self.scheduler.now
             if left_s <= 0:
                 return False
-            waiter = condition, self.scheduler.event()
+            waiter = condition, self.scheduler.create_event()
             self._waiters.append(waiter)
             was_woken = waiter[1].wait(None if left_s == inf else left_s)
             self._waiters.remove(waiter)
@@ -137,13 +142,13 @@ class Client:
         self,
         connection: Connection,
         name: str,
-        handle: Callable[[Reply[T]], None],
+        handle: Callable[[ReplyHandle[T]], None],
         timeout_s: float | None,
     ) -> T:
         """Send a request and block until its response arrives."""
-        outcome = Outcome[T](self)
+        outcome = PendingResponse[T](self)
         request = connection.send(Request(name, handle, outcome.succeed, outcome.fail))
-        if not self.wait(outcome.is_known, self.deadline(timeout_s)):
+        if not self.wait(outcome.is_done, self.compute_deadline(timeout_s)):
             connection.cancel(request)
             is_without_broker = name == "Metadata" and not connection.is_up
             outcome.error = KafkaError._TRANSPORT if is_without_broker else KafkaError._TIMED_OUT
@@ -153,46 +158,51 @@ class Client:
 
     def list_topics(self, topic: str | None = None, timeout: float = -1) -> ClusterMetadata:
         """Return the cluster's metadata, with one topic or all."""
-        return self.call(self.data, "Metadata", at_once(_metadata, self.broker, topic), timeout)
+        return self.call(
+            self.data,
+            "Metadata",
+            create_immediate_reply_handler(_build_cluster_metadata, self.broker, topic),
+            timeout,
+        )
 
     def log(self, level: int, facility: str, text: str) -> None:
         """Queue a log line, in the form that confluent_kafka passes to a logger."""
         logger = self.settings.get("logger")
         if logger is not None:
-            self.post(logger.log, level, "%s [%s] %s", facility, self.name, text)
+            self.queue_callback(logger.log, level, "%s [%s] %s", facility, self.name, text)
 
     def emit_statistics(self, describe: Callable[[], dict[str, Any]]) -> None:
-        """Queue a statistics document at every interval, if the settings ask for that."""
-        interval_s = self.seconds("statistics.interval.ms", 0)
+        """Queue a statistics document periodically, if the settings enable statistics."""
+        interval_s = self.get_setting_seconds("statistics.interval.ms", 0)
 
         def emit() -> None:
             if self.is_closed:
                 return
             document = {"name": self.name, "ts": int(self.process.monotonic() * 1_000_000)}
             text = msgspec.json.encode(document | describe()).decode()
-            self.post(self.settings["stats_cb"], text)
+            self.queue_callback(self.settings["stats_cb"], text)
             self.process.call_later(interval_s, emit)
 
         if interval_s > 0 and "stats_cb" in self.settings:
             self.process.call_later(interval_s, emit)
 
     def _on_failure(self, connection: Connection) -> None:
-        """Report a failed connection. The disconnect of a coordinator appears only in the log."""
+        """Report a failed connection. A coordinator disconnect is only logged."""
         if connection.failed_attempts == 0:
             self.log(logging.INFO, "FAIL", f"{connection.name}: Disconnected: reset by peer")
         elif connection.failed_attempts == 1:
             text = f"{connection.name}: Connect to {HOST}:{PORT} failed: Connection refused"
             self.log(logging.ERROR, "FAIL", text)
-            self._report(KafkaError._TRANSPORT, text)
+            self._report_error(KafkaError._TRANSPORT, text)
         if connection.failed_attempts or connection is self.data:
-            self._report(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down")
+            self._report_error(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down")
 
-    def _report(self, code: int, text: str) -> None:
+    def _report_error(self, code: int, text: str) -> None:
         if "error_cb" in self.settings:
-            self.post(self.settings["error_cb"], KafkaError(code, text))
+            self.queue_callback(self.settings["error_cb"], KafkaError(code, text))
 
 
-def _metadata(broker: Broker, topic: str | None) -> ClusterMetadata:
+def _build_cluster_metadata(broker: Broker, topic: str | None) -> ClusterMetadata:
     node: Any = BrokerMetadata()
     node.id, node.host, node.port = BROKER_ID, HOST, PORT
     cluster: Any = ClusterMetadata()

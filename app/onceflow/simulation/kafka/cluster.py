@@ -1,4 +1,4 @@
-"""The simulated cluster as scenarios see it: it makes clients, and gives direct access to logs."""
+"""The simulated cluster as scenarios see it: it creates clients and gives direct access to logs."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ import confluent_kafka
 import confluent_kafka.admin
 
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import Committed
+from onceflow.kafka.offsets import OffsetAndMetadata
 from onceflow.kafka.partitioner import partition_for
 from onceflow.kafka.records import Headers
 from onceflow.simulation.kafka.admin import AdminClient
 from onceflow.simulation.kafka.broker import Broker
-from onceflow.simulation.kafka.client import Client
+from onceflow.simulation.kafka.client import SimulatedClientCore
 from onceflow.simulation.kafka.consumer import Consumer
 from onceflow.simulation.kafka.log import Record, StoredRecord
 from onceflow.simulation.kafka.network import Network
-from onceflow.simulation.kafka.producer import Producer, ProducerHandle
+from onceflow.simulation.kafka.producer import AutoClosingProducerProxy, Producer
 from onceflow.simulation.kafka.transactions import CommittedTransaction
 from onceflow.simulation.scheduler import Scheduler
 
@@ -28,26 +28,26 @@ class Cluster:
     """A Kafka cluster with one broker. Its methods take no virtual time and never block.
 
     Attributes:
-        on_commit: called for each committed transaction, when ``records`` and ``committed`` show
-            all of it. Clients see it a little later.
+        on_commit: called for each committed transaction, once it is fully visible in ``records``
+            and ``committed``. Clients see it slightly later.
     """
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.network = Network(scheduler)
         self._scheduler = scheduler
         self._broker = Broker(self.network)
-        self._random = scheduler.random("kafka.cluster")
+        self._random = scheduler.get_random("kafka.cluster")
         self.clients_created = 0
         self.on_commit: list[Callable[[CommittedTransaction], None]] = (
             self._broker.transactions.on_commit
         )
 
     def client(self, kind: type, settings: Mapping[str, Any]) -> Any:
-        """Return a simulated client of the running process, for a class of confluent_kafka."""
+        """Create the simulated equivalent of a confluent_kafka client, in the current process."""
         self.clients_created += 1
-        client = Client(self._broker, settings, self.clients_created)
+        client = SimulatedClientCore(self._broker, settings, self.clients_created)
         if issubclass(kind, confluent_kafka.Producer):
-            return ProducerHandle(Producer(client), client)
+            return AutoClosingProducerProxy(Producer(client), client)
         if issubclass(kind, confluent_kafka.Consumer):
             return Consumer(client)
         if issubclass(kind, confluent_kafka.admin.AdminClient):
@@ -99,9 +99,9 @@ class Cluster:
         topics = self._broker.topics
         return {name: len(each.logs) for name, each in topics.items() if not name.startswith("__")}
 
-    def committed(self, group: str) -> dict[Partition, Committed]:
+    def committed(self, group: str) -> dict[Partition, OffsetAndMetadata]:
         """Return a group's committed offsets."""
-        return self._broker.offsets[group].decided()
+        return self._broker.offsets[group].get_decided_offsets()
 
     def has_members(self, group: str) -> bool:
         """Return whether a group has members, including those whose session has yet to expire."""
@@ -129,16 +129,16 @@ class Cluster:
 
     def delete_records(self, partition: Partition, offset: int) -> None:
         """Delete the records below an offset, as retention eventually would."""
-        if self._broker.log(partition).delete_before(offset):
-            self._scheduler.count("kafka.retention")
+        if self._broker.get_log(partition).delete_records_before(offset):
+            self._scheduler.count_path("kafka.retention")
 
     def clean_logs(self) -> None:
-        """Apply retention and compaction now, as each topic's settings ask for."""
+        """Apply retention and compaction now, according to each topic's config."""
         now_ms = self._broker.now_ms
         for topic in self._broker.topics.values():
             policy = topic.config["cleanup.policy"]
             for log in topic.logs:
                 if "delete" in policy and log.apply_retention(now_ms):
-                    self._scheduler.count("kafka.retention")
+                    self._scheduler.count_path("kafka.retention")
                 if "compact" in policy and log.compact(now_ms):
-                    self._scheduler.count("kafka.compaction")
+                    self._scheduler.count_path("kafka.compaction")

@@ -10,11 +10,11 @@ from typing import Any, Final
 from confluent_kafka import OFFSET_INVALID, KafkaError, Message, TopicPartition
 
 from onceflow.ids import Partition
-from onceflow.simulation.kafka.client import Client
+from onceflow.simulation.kafka.client import SimulatedClientCore
 from onceflow.simulation.kafka.fetcher import Fetcher
-from onceflow.simulation.kafka.member import Change, ClassicMember, IncrementalMember
-from onceflow.simulation.kafka.network import Request, at_once
-from onceflow.simulation.kafka.producer import offsets_of
+from onceflow.simulation.kafka.member import ClassicMember, IncrementalMember, RebalanceEvent
+from onceflow.simulation.kafka.network import Request, create_immediate_reply_handler
+from onceflow.simulation.kafka.producer import to_committed_offsets
 
 RebalanceCallback = Callable[[Any, list[TopicPartition]], object]
 
@@ -23,9 +23,9 @@ _CLOSE_S_MAX: Final = 5.0
 
 
 class AssignableConsumer:
-    """The calls of a consumer that concern its partitions and do not involve the group."""
+    """The consumer methods that work on assigned partitions, without the group."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: SimulatedClientCore) -> None:
         self.list_topics = client.list_topics
         self._client = client
         self._fetcher = Fetcher(client)
@@ -40,41 +40,43 @@ class AssignableConsumer:
     def unassign(self) -> None:
         """Remove all partitions from the assignment."""
         self._begin_assignment()
-        self._fetcher.remove(list(self._fetcher.cursors))
+        self._fetcher.remove_partitions(list(self._fetcher.cursors))
 
     def incremental_assign(self, partitions: Iterable[TopicPartition]) -> None:
         """Add partitions to the assignment."""
         self._begin_assignment()
-        self._fetcher.add({_partition(each): each.offset for each in partitions})
+        self._fetcher.add_partitions({_to_partition(each): each.offset for each in partitions})
 
     def incremental_unassign(self, partitions: Iterable[TopicPartition]) -> None:
         """Remove partitions from the assignment."""
         self._begin_assignment()
-        self._fetcher.remove(map(_partition, partitions))
+        self._fetcher.remove_partitions(map(_to_partition, partitions))
 
     def pause(self, partitions: Iterable[TopicPartition]) -> None:
-        """Stop delivering partitions."""
+        """Pause fetching from these partitions."""
         self._require_open()
-        self._fetcher.pause(map(_partition, partitions))
+        self._fetcher.pause(map(_to_partition, partitions))
 
     def resume(self, partitions: Iterable[TopicPartition]) -> None:
-        """Deliver paused partitions again."""
+        """Resume fetching from these partitions."""
         self._require_open()
-        self._fetcher.resume(map(_partition, partitions))
+        self._fetcher.resume(map(_to_partition, partitions))
 
     def seek(self, partition: TopicPartition) -> None:
-        """Deliver a partition from another offset."""
+        """Move the position of a partition to another offset."""
         self._require_open()
-        self._fetcher.seek(_partition(partition), partition.offset)
+        self._fetcher.seek(_to_partition(partition), partition.offset)
 
     def offsets_for_times(
         self, partitions: Iterable[TopicPartition], timeout: float | None = None
     ) -> list[TopicPartition]:
-        """Return the first offsets at or after the times that are given in place of offsets."""
+        """Return each partition's first offset at or after the timestamp in its ``offset``."""
         self._require_open()
-        times_ms = {_partition(each): each.offset for each in partitions}
+        times_ms = {_to_partition(each): each.offset for each in partitions}
         find = partial(self._client.broker.list_offset, is_read_committed=self._is_read_committed)
-        handle = at_once(lambda: [TopicPartition(*p, find(p, t)[0]) for p, t in times_ms.items()])
+        handle = create_immediate_reply_handler(
+            lambda: [TopicPartition(*p, find(p, t)[0]) for p, t in times_ms.items()]
+        )
         return self._client.call(self._client.data, "ListOffsets", handle, timeout)
 
     def _begin_assignment(self) -> None:
@@ -89,14 +91,14 @@ class AssignableConsumer:
 class Consumer(AssignableConsumer):
     """A consumer that never commits offsets by itself."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: SimulatedClientCore) -> None:
         super().__init__(client)
         self._is_incremental = client.settings.get("group.protocol") == "consumer"
         protocol = IncrementalMember if self._is_incremental else ClassicMember
-        self._member = protocol(client, self._queue_change, self._queue_error)
-        self._callbacks: dict[Change, RebalanceCallback | None] = {}
+        self._member = protocol(client, self._queue_rebalance, self._queue_error)
+        self._callbacks: dict[RebalanceEvent, RebalanceCallback | None] = {}
         self._errors: deque[Message] = deque()
-        client.emit_statistics(self._statistics)
+        client.emit_statistics(self._build_statistics)
 
     def subscribe(
         self,
@@ -108,9 +110,9 @@ class Consumer(AssignableConsumer):
         """Join the group with these topics."""
         self._require_open()
         self._callbacks = {
-            Change.ASSIGN: on_assign,
-            Change.REVOKE: on_revoke,
-            Change.LOSE: on_lost or on_revoke,
+            RebalanceEvent.ASSIGN: on_assign,
+            RebalanceEvent.REVOKE: on_revoke,
+            RebalanceEvent.LOSE: on_lost or on_revoke,
         }
         self._member.subscribe(topics)
 
@@ -120,26 +122,26 @@ class Consumer(AssignableConsumer):
         self._member.unsubscribe()
 
     def consume(self, num_messages: int = 1, timeout: float | None = None) -> list[Message]:
-        """Serve callbacks until so many messages are there or the timeout has passed."""
+        """Serve callbacks until ``num_messages`` messages arrive or the timeout expires."""
         self._require_open()
         client, fetcher = self._client, self._fetcher
-        deadline_s = client.deadline(timeout)
+        deadline_s = client.compute_deadline(timeout)
         messages: list[Message] = []
-        self._member.note_poll()
+        self._member.record_poll()
         while len(messages) < num_messages and client.wait(self._has_work, deadline_s):
             if messages and self._member.is_changing:
                 break  # Records must not be returned after their partition's revocation.
             if client.events:
-                client.serve()
+                client.serve_callbacks()
             elif self._errors:
                 messages.append(self._errors.popleft())
             else:
-                messages += fetcher.take(num_messages - len(messages))
+                messages += fetcher.take_messages(num_messages - len(messages))
         self._member.polled_s = client.scheduler.now
         return messages
 
     def poll(self, timeout: float | None = None) -> Message | None:
-        """Serve callbacks until a message is there or the timeout has passed."""
+        """Serve callbacks until a message arrives or the timeout expires."""
         return next(iter(self.consume(1, timeout)), None)
 
     def commit(
@@ -148,7 +150,9 @@ class Consumer(AssignableConsumer):
         """Commit offsets. The result of an asynchronous commit is not reported."""
         self._require_open()
         client = self._client
-        handle = at_once(client.broker.commit_offsets, self._member.metadata, offsets_of(offsets))
+        handle = create_immediate_reply_handler(
+            client.broker.commit_offsets, self._member.metadata, to_committed_offsets(offsets)
+        )
         if asynchronous:
 
             def done(_: object) -> None:
@@ -156,25 +160,25 @@ class Consumer(AssignableConsumer):
 
             client.coordinator.send(Request("OffsetCommit", handle, done, done))
             return None
-        timeout_s = client.seconds("session.timeout.ms", 45_000)
+        timeout_s = client.get_setting_seconds("session.timeout.ms", 45_000)
         client.call(client.coordinator, "OffsetCommit", handle, timeout_s)
         return offsets
 
     def committed(
         self, partitions: Iterable[TopicPartition], timeout: float | None = None
     ) -> list[TopicPartition]:
-        """Return committed offsets. A read_committed consumer waits while any is pending."""
+        """Return committed offsets; under read_committed, wait for pending ones first."""
         self._require_open()
-        client, asked = self._client, [*map(_partition, partitions)]
+        client, requested = self._client, [*map(_to_partition, partitions)]
         offsets = client.broker.offsets[self._member.metadata.group_id]
         handle = (
-            partial(offsets.read_stable, asked)
+            partial(offsets.read_offsets_when_stable, requested)
             if self._is_read_committed
-            else at_once(offsets.read_latest, asked)
+            else create_immediate_reply_handler(offsets.read_visible_offsets, requested)
         )
         found = client.call(client.coordinator, "OffsetFetch", handle, timeout)
         rows: list[TopicPartition] = []
-        for partition in asked:
+        for partition in requested:
             offset, metadata = found.get(partition, (None, ""))
             place = partition.topic, partition.number, OFFSET_INVALID if offset is None else offset
             rows.append(TopicPartition(*place, metadata) if metadata else TopicPartition(*place))
@@ -186,7 +190,7 @@ class Consumer(AssignableConsumer):
         return self._member.member_id or None
 
     def consumer_group_metadata(self) -> bytes:
-        """Return the membership, for ``send_offsets_to_transaction``."""
+        """Return the group metadata for ``send_offsets_to_transaction``."""
         self._require_open()
         return self._member.metadata.encode()
 
@@ -196,14 +200,14 @@ class Consumer(AssignableConsumer):
         if client.is_closed:
             return
         self._member.close()
-        client.serve()
+        client.serve_callbacks()
         connection = client.coordinator
         client.wait(
             lambda: (
                 connection.failed_attempts
-                or not connection.is_unanswered("OffsetCommit", "LeaveGroup")
+                or not connection.has_pending_request("OffsetCommit", "LeaveGroup")
             ),
-            client.deadline(_CLOSE_S_MAX),
+            client.compute_deadline(_CLOSE_S_MAX),
         )
         self.unassign()
         client.close()
@@ -217,11 +221,11 @@ class Consumer(AssignableConsumer):
         self._errors.append(Message(error=error))
         self._client.wake()
 
-    def _queue_change(self, change: Change, partitions: list[Partition]) -> None:
+    def _queue_rebalance(self, change: RebalanceEvent, partitions: list[Partition]) -> None:
         self._fetcher.suspend()
-        self._client.post(self._serve_change, change, partitions)
+        self._client.queue_callback(self._serve_rebalance, change, partitions)
 
-    def _serve_change(self, change: Change, partitions: list[Partition]) -> None:
+    def _serve_rebalance(self, change: RebalanceEvent, partitions: list[Partition]) -> None:
         """Call a rebalance callback, and change the assignment if the callback did not."""
         rows = [TopicPartition(*each) for each in partitions]
         callback = self._callbacks[change]
@@ -231,22 +235,22 @@ class Consumer(AssignableConsumer):
                 callback(self, rows)
         finally:
             if not self._was_assignment_called:
-                self._apply_change(change, rows)
+                self._apply_rebalance(change, rows)
             self._fetcher.unsuspend()
-            self._member.finish_change(change, partitions)
+            self._member.finish_rebalance_callback(change, partitions)
 
-    def _apply_change(self, change: Change, rows: list[TopicPartition]) -> None:
+    def _apply_rebalance(self, change: RebalanceEvent, rows: list[TopicPartition]) -> None:
         if not self._is_incremental:
-            self.assign(rows if change is Change.ASSIGN else [])
-        elif change is Change.ASSIGN:
+            self.assign(rows if change is RebalanceEvent.ASSIGN else [])
+        elif change is RebalanceEvent.ASSIGN:
             self.incremental_assign(rows)
         else:
-            self.incremental_unassign(r for r in rows if _partition(r) in self._fetcher.cursors)
+            self.incremental_unassign(r for r in rows if _to_partition(r) in self._fetcher.cursors)
 
-    def _statistics(self) -> dict[str, Any]:
+    def _build_statistics(self) -> dict[str, Any]:
         group = {"state": "up", "assignment_size": len(self._member.owned or ())}
-        return {"type": "consumer", "cgrp": group, **self._fetcher.statistics()}
+        return {"type": "consumer", "cgrp": group, **self._fetcher.build_statistics()}
 
 
-def _partition(row: TopicPartition) -> Partition:
+def _to_partition(row: TopicPartition) -> Partition:
     return Partition(row.topic, row.partition)

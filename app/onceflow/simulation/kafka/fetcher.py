@@ -24,47 +24,47 @@ from confluent_kafka import (
 
 from onceflow.ids import Partition
 from onceflow.simulation.kafka.broker import BROKER_ID
-from onceflow.simulation.kafka.client import BROKER_NAME, Client
-from onceflow.simulation.kafka.log import Log, StoredRecord
-from onceflow.simulation.kafka.network import BrokerError, Reply, Request
+from onceflow.simulation.kafka.client import BROKER_NAME, SimulatedClientCore
+from onceflow.simulation.kafka.log import PartitionLog, StoredRecord
+from onceflow.simulation.kafka.network import BrokerError, ReplyHandle, Request
 
 _SHORT_FETCH_PROBABILITY: Final = 0.1
-"""How often a fetch returns only a few records, as a real one does at the end of a segment."""
+"""The probability that a fetch returns only a few records, as at the end of a segment."""
 
 _SHORT_FETCH_BYTES: Final = 200
 
 _RESET_OFFSETS: Final = {"earliest": OFFSET_BEGINNING, "latest": OFFSET_END}
 
 
-class _Ends(NamedTuple):
+class _EndOffsets(NamedTuple):
     last_stable_offset: int
     high_watermark: int
 
 
-_UNKNOWN_ENDS: Final = _Ends(OFFSET_INVALID, OFFSET_INVALID)
+_UNKNOWN_ENDS: Final = _EndOffsets(OFFSET_INVALID, OFFSET_INVALID)
 
 
-class _Fetched(NamedTuple):
+class _PartitionFetchResult(NamedTuple):
     """One partition's part of a fetch response."""
 
     records: list[StoredRecord]
     timestamp_type: int
     next_offset: int
-    ends: _Ends
+    ends: _EndOffsets
 
 
-_Response = dict[Partition, _Fetched | int]
+_FetchResponse = dict[Partition, _PartitionFetchResult | int]
 
 
 @dataclass(slots=True, eq=False)
-class _Cursor:
+class _PartitionFetchState:
     """An assigned partition.
 
     Attributes:
-        next_offset: where to fetch; may be a logical offset.
-        position: where to fetch if the prefetched records are dropped.
+        next_offset: the next offset to fetch; may be a logical offset.
+        position: the offset to fetch from if the prefetched records are dropped.
         app_offset: the offset after the last delivered record; unset after a seek.
-        version: grows when prefetched records become obsolete.
+        version: incremented when prefetched records become obsolete.
         are_ends_current: whether ``ends`` was fetched since the position last changed.
     """
 
@@ -74,34 +74,39 @@ class _Cursor:
     app_offset: int = OFFSET_INVALID
     version: int = 0
     queued: int = 0
-    ends: _Ends = _UNKNOWN_ENDS
+    ends: _EndOffsets = _UNKNOWN_ENDS
     are_ends_current: bool = False
     eof_offset: int = OFFSET_INVALID
     is_halted: bool = False
 
 
-class _Chunk(NamedTuple):
+class _PrefetchedChunk(NamedTuple):
     """Prefetched messages of one partition, and the position after them."""
 
-    cursor: _Cursor
+    cursor: _PartitionFetchState
     version: int
     messages: list[Message]
     next_offset: int
 
     @property
     def is_current(self) -> bool:
-        """Whether the partition has not been seeked, paused or unassigned since the fetch."""
+        """Whether the prefetched messages may still be delivered.
+
+        They become obsolete when their partition is paused or unassigned, or after a seek.
+        """
         return self.version == self.cursor.version
 
 
-class _LongPoll:
-    """A fetch on the broker. It responds when there is anything that the client does not know.
+class _WaitingFetchRequest:
+    """A fetch request on the broker, which waits for new records or new end offsets.
 
     Attributes:
-        unchanged_until_s: when the fetch last waited, so that the client's view was up to date.
+        unchanged_until_s: the last time at which the client's view was known to be up to date.
     """
 
-    def __init__(self, client: Client, cursors: Iterable[_Cursor]) -> None:
+    def __init__(
+        self, client: SimulatedClientCore, cursors: Iterable[_PartitionFetchState]
+    ) -> None:
         self.unchanged_until_s: float | None = None
         self._client = client
         self._wanted = {
@@ -109,21 +114,21 @@ class _LongPoll:
             for each in cursors
         }
         self._is_read_committed = client.settings.get("isolation.level") != "read_uncommitted"
-        self._reply: Reply[_Response] | None = None
-        self._watched: list[Log] = []
+        self._reply: ReplyHandle[_FetchResponse] | None = None
+        self._watched: list[PartitionLog] = []
 
     @property
     def is_waiting(self) -> bool:
         return self._reply is not None and self._reply.is_awaited
 
-    def handle(self, reply: Reply[_Response]) -> None:
+    def handle(self, reply: ReplyHandle[_FetchResponse]) -> None:
         self.stop_watching()
-        response = self._read()
+        response = self._read_partitions()
         if response:
             reply.send(response)
         elif reply.is_awaited:
             self._reply = reply
-            self._watched = [*map(self._client.broker.log, self._wanted)]
+            self._watched = [*map(self._client.broker.get_log, self._wanted)]
             for log in self._watched:
                 log.watchers[self._on_change] = None
 
@@ -139,11 +144,11 @@ class _LongPoll:
         else:
             self.stop_watching()
 
-    def _read(self) -> _Response:
-        response: _Response = {}
+    def _read_partitions(self) -> _FetchResponse:
+        response: _FetchResponse = {}
         for partition, (offset, known) in self._wanted.items():
             try:
-                fetched = self._read_log(self._client.broker.log(partition), offset, known)
+                fetched = self._read_log(self._client.broker.get_log(partition), offset, known)
             except BrokerError as error:
                 response[partition] = error.code
             else:
@@ -151,11 +156,13 @@ class _LongPoll:
                     response[partition] = fetched
         return response
 
-    def _read_log(self, log: Log, offset: int, known: _Ends | None) -> _Fetched | None:
-        ends = _Ends(log.last_stable_offset, log.high_watermark)
+    def _read_log(
+        self, log: PartitionLog, offset: int, known: _EndOffsets | None
+    ) -> _PartitionFetchResult | None:
+        ends = _EndOffsets(log.last_stable_offset, log.high_watermark)
         end = ends.last_stable_offset if self._is_read_committed else ends.high_watermark
         if offset < 0:
-            offset = self._resolve(log, offset, end)
+            offset = self._resolve_logical_offset(log, offset, end)
         if not log.start_offset <= offset <= log.high_watermark:
             raise BrokerError(KafkaError.OFFSET_OUT_OF_RANGE)
         if offset >= end and ends == known:
@@ -165,47 +172,52 @@ class _LongPoll:
             size_bytes = _SHORT_FETCH_BYTES
         records, offset = log.read(offset, size_bytes, is_read_committed=self._is_read_committed)
         kind = TIMESTAMP_LOG_APPEND_TIME if log.topic.has_append_time else TIMESTAMP_CREATE_TIME
-        return _Fetched(records, kind, offset, ends)
+        return _PartitionFetchResult(records, kind, offset, ends)
 
-    def _resolve(self, log: Log, offset: int, end: int) -> int:
-        """Look up a logical offset. A real client needs a request of its own for that."""
+    def _resolve_logical_offset(self, log: PartitionLog, offset: int, end: int) -> int:
+        """Convert a logical offset, such as ``OFFSET_END``, to a real offset.
+
+        A real client needs a separate request for this.
+        """
         if offset == OFFSET_BEGINNING:
             return log.start_offset
         if offset == OFFSET_END:
             return end
         offsets = self._client.broker.offsets[self._client.settings["group.id"]]
-        committed = offsets.read_latest([log.partition]).get(log.partition)
+        committed = offsets.read_visible_offsets([log.partition]).get(log.partition)
         return OFFSET_INVALID if committed is None else committed.offset or 0
 
 
 class Fetcher:
-    """The assigned partitions of a consumer.
+    """Fetches and buffers the records of a consumer's assigned partitions.
 
     Attributes:
         chunks: the prefetched messages.
     """
 
-    def __init__(self, client: Client) -> None:
-        self.chunks: deque[_Chunk] = deque()
-        self.cursors: dict[Partition, _Cursor] = {}
+    def __init__(self, client: SimulatedClientCore) -> None:
+        self.chunks: deque[_PrefetchedChunk] = deque()
+        self.cursors: dict[Partition, _PartitionFetchState] = {}
         self._client = client
         self._has_eof = str(client.settings.get("enable.partition.eof")).lower() == "true"
         # As in librdkafka, a partition stays paused when it is assigned again.
         self._paused: set[Partition] = set()
         self._is_suspended = False
         self._is_refresh_due = False
-        self._poll: _LongPoll | None = None
-        self._request: Request[_Response] | None = None
-        self._answered_s: float | None = None
+        self._poll: _WaitingFetchRequest | None = None
+        self._request: Request[_FetchResponse] | None = None
+        self._last_response_s: float | None = None
 
-    def add(self, offsets: Mapping[Partition, int]) -> None:
+    def add_partitions(self, offsets: Mapping[Partition, int]) -> None:
         """Start fetching partitions."""
         if not offsets.keys().isdisjoint(self.cursors):
             raise KafkaException(KafkaError(KafkaError._CONFLICT, "Partition is already assigned"))
-        self.cursors |= {p: _Cursor(p, offset, offset) for p, offset in offsets.items()}
+        self.cursors |= {
+            p: _PartitionFetchState(p, offset, offset) for p, offset in offsets.items()
+        }
         self._refresh_soon()
 
-    def remove(self, partitions: Iterable[Partition]) -> None:
+    def remove_partitions(self, partitions: Iterable[Partition]) -> None:
         """Stop fetching partitions."""
         for partition in partitions:
             if partition not in self.cursors:
@@ -221,12 +233,12 @@ class Fetcher:
                 self._rewind(self.cursors[partition])
 
     def resume(self, partitions: Iterable[Partition]) -> None:
-        """Deliver paused partitions again."""
+        """Resume fetching from paused partitions."""
         self._paused.difference_update(partitions)
         self._refresh_soon()
 
     def seek(self, partition: Partition, offset: int) -> None:
-        """Deliver a partition from another offset."""
+        """Move the position of a partition to another offset."""
         cursor = self.cursors.get(partition)
         if cursor is None or cursor.is_halted:
             is_known = any(each.topic == partition.topic for each in self.cursors)
@@ -243,12 +255,12 @@ class Fetcher:
             self._rewind(cursor)
 
     def unsuspend(self) -> None:
-        """Deliver again after a rebalance callback."""
+        """Resume delivery after a rebalance callback."""
         self._is_suspended = False
         self._refresh_soon()
 
-    def take(self, count: int) -> list[Message]:
-        """Remove at most so many messages of the first chunk, and count them as delivered."""
+    def take_messages(self, count: int) -> list[Message]:
+        """Remove at most ``count`` messages of the first chunk, and count them as delivered."""
         chunk = self.chunks.popleft()
         if len(chunk.messages) > count:
             rest = chunk.messages[count:]
@@ -260,8 +272,8 @@ class Fetcher:
             chunk.cursor.position = chunk.cursor.app_offset = chunk.next_offset
         return chunk.messages
 
-    def statistics(self) -> dict[str, Any]:
-        """Return the blocks ``brokers`` and ``topics`` of a statistics document."""
+    def build_statistics(self) -> dict[str, Any]:
+        """Return the ``brokers`` and ``topics`` sections of a statistics document."""
         topics: dict[str, Any] = {}
         for (topic, number), cursor in self.cursors.items():
             block = topics.setdefault(topic, {"topic": topic, "partitions": {}})
@@ -276,22 +288,28 @@ class Fetcher:
                 "ls_offset": cursor.ends.last_stable_offset,
                 "hi_offset": cursor.ends.high_watermark,
             }
-        self._update_answered()
+        self._update_last_response()
         now = self._client.scheduler.now
-        idle_us = -1 if self._answered_s is None else int((now - self._answered_s) * 1_000_000)
+        idle_us = (
+            -1 if self._last_response_s is None else int((now - self._last_response_s) * 1_000_000)
+        )
         state = "UP" if self._client.data.is_up else "DOWN"
         broker = {"nodeid": BROKER_ID, "state": state, "rxidle": idle_us}
         return {"brokers": {BROKER_NAME: broker}, "topics": topics}
 
-    def _update_answered(self) -> None:
-        """Count a waiting fetch as the stream of empty responses that a real client gets."""
-        if self._poll is not None and self._poll.is_waiting:
-            self._answered_s = self._client.scheduler.now
-        elif self._poll is not None and self._poll.unchanged_until_s is not None:
-            self._answered_s = self._poll.unchanged_until_s
+    def _update_last_response(self) -> None:
+        """Update the time of the last fetch response, for the client's statistics.
 
-    def _rewind(self, cursor: _Cursor) -> None:
-        """Drop a partition's prefetched records and the fetch that is under way."""
+        A real client would receive empty responses while it waits. So a waiting fetch counts as
+        answered.
+        """
+        if self._poll is not None and self._poll.is_waiting:
+            self._last_response_s = self._client.scheduler.now
+        elif self._poll is not None and self._poll.unchanged_until_s is not None:
+            self._last_response_s = self._poll.unchanged_until_s
+
+    def _rewind(self, cursor: _PartitionFetchState) -> None:
+        """Drop a partition's prefetched records and the fetch in flight."""
         cursor.version += 1
         cursor.next_offset, cursor.queued, cursor.are_ends_current = cursor.position, 0, False
         if self.chunks:
@@ -300,7 +318,7 @@ class Fetcher:
 
     def _refresh_soon(self) -> None:
         if self._poll is not None:
-            self._update_answered()
+            self._update_last_response()
             self._poll.stop_watching()
             self._client.data.cancel(self._request)
             self._poll = self._request = None
@@ -315,16 +333,16 @@ class Fetcher:
     def _fetch(self) -> None:
         cursors = [c for p, c in self.cursors.items() if not c.is_halted and p not in self._paused]
         if cursors and not self._is_suspended:
-            self._poll = _LongPoll(self._client, cursors)
+            self._poll = _WaitingFetchRequest(self._client, cursors)
             request = Request("Fetch", self._poll.handle, self._on_response, self._on_error)
             self._request = self._client.data.send(request)
 
     def _on_error(self, code: int) -> None:
         self._on_response(dict.fromkeys(self.cursors, code))
 
-    def _on_response(self, response: _Response) -> None:
+    def _on_response(self, response: _FetchResponse) -> None:
         self._poll = self._request = None
-        self._answered_s = self._client.scheduler.now
+        self._last_response_s = self._client.scheduler.now
         for partition, fetched in response.items():
             if isinstance(fetched, int):
                 self._on_partition_error(self.cursors[partition], fetched)
@@ -333,8 +351,8 @@ class Fetcher:
         self._fetch()
         self._client.wake()
 
-    def _on_records(self, cursor: _Cursor, fetched: _Fetched) -> None:
-        messages = [_message(record, fetched.timestamp_type) for record in fetched.records]
+    def _on_records(self, cursor: _PartitionFetchState, fetched: _PartitionFetchResult) -> None:
+        messages = [_to_message(record, fetched.timestamp_type) for record in fetched.records]
         has_advanced = 0 <= cursor.next_offset < fetched.next_offset or bool(messages)
         cursor.next_offset = fetched.next_offset
         cursor.ends, cursor.are_ends_current = fetched.ends, True
@@ -348,10 +366,10 @@ class Fetcher:
             cursor.eof_offset = end
             self._enqueue_error(cursor, KafkaError(KafkaError._PARTITION_EOF))
 
-    def _on_partition_error(self, cursor: _Cursor, code: int) -> None:
+    def _on_partition_error(self, cursor: _PartitionFetchState, code: int) -> None:
         error = KafkaError(code)
         if code == KafkaError.OFFSET_OUT_OF_RANGE:
-            self._client.scheduler.count("kafka.offset_out_of_range")
+            self._client.scheduler.count_path("kafka.offset_out_of_range")
             reset = self._client.settings.get("auto.offset.reset", "latest")
             if reset in _RESET_OFFSETS:
                 cursor.next_offset, cursor.are_ends_current = _RESET_OFFSETS[reset], False
@@ -363,21 +381,23 @@ class Fetcher:
         cursor.is_halted = True
         self._enqueue_error(cursor, error)
 
-    def _enqueue_error(self, cursor: _Cursor, error: KafkaError) -> None:
+    def _enqueue_error(self, cursor: _PartitionFetchState, error: KafkaError) -> None:
         message = Message(*cursor.partition, cursor.next_offset, error=error)
         self._enqueue(cursor, [message], OFFSET_INVALID)
 
-    def _enqueue(self, cursor: _Cursor, messages: list[Message], next_offset: int) -> None:
+    def _enqueue(
+        self, cursor: _PartitionFetchState, messages: list[Message], next_offset: int
+    ) -> None:
         if messages or cursor.queued:
             cursor.queued += len(messages)
-            self.chunks.append(_Chunk(cursor, cursor.version, messages, next_offset))
+            self.chunks.append(_PrefetchedChunk(cursor, cursor.version, messages, next_offset))
         else:
-            # Only control records and aborted records were passed.
+            # The fetch skipped only control records and aborted records.
             self.chunks = deque(chunk for chunk in self.chunks if chunk.cursor is not cursor)
             cursor.position = cursor.app_offset = next_offset
 
 
-def _message(record: StoredRecord, timestamp_type: int) -> Message:
+def _to_message(record: StoredRecord, timestamp_type: int) -> Message:
     topic, number, offset, key, value, timestamp_ms, headers = record
     own_headers: Any = headers and [*headers]
     timestamp = timestamp_type, timestamp_ms

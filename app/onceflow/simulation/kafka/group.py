@@ -1,4 +1,4 @@
-"""What both consumer group protocols share on the broker: members, sessions and the assignor."""
+"""Members, sessions and the assignor, which both consumer group protocols share."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _METADATA_MAGIC = b"CGMDv2:"
 
 
 class GroupMetadata(NamedTuple):
-    """The membership under which offsets are committed.
+    """The group membership that accompanies an offset commit.
 
     Under KIP-848 the generation is the member epoch. It is -1 for a client that is not a member.
     """
@@ -32,7 +32,7 @@ class GroupMetadata(NamedTuple):
         return self.generation < 0 and not self.member_id and self.instance_id is None
 
     def encode(self) -> bytes:
-        """Return the bytes of librdkafka's ``rd_kafka_consumer_group_metadata_write``."""
+        """Serialize like librdkafka's ``rd_kafka_consumer_group_metadata_write``."""
         instance = "\x01" if self.instance_id is None else f"\0{self.instance_id}\0"
         names = f"{self.group_id}\0{self.member_id}\0{instance}".encode()
         return _METADATA_MAGIC + self.generation.to_bytes(4, "little", signed=True) + names
@@ -47,7 +47,7 @@ class GroupMetadata(NamedTuple):
 
 
 class Subscription(NamedTuple):
-    """What a consumer tells the coordinator about itself."""
+    """The details that a consumer reports to the group coordinator."""
 
     client_id: str
     instance_id: str | None
@@ -66,15 +66,15 @@ class Member:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the member waits for the coordinator, which keeps its session alive."""
+        """Whether the member awaits a response; its session does not expire meanwhile."""
         return False
 
 
 M = TypeVar("M", bound=Member)
 
 
-class Group(ABC, Generic[M]):
-    """The members of a consumer group, under one protocol."""
+class ConsumerGroup(ABC, Generic[M]):
+    """The broker-side state of a consumer group; subclasses implement a protocol."""
 
     def __init__(
         self, group_id: str, network: Network, partition_count_of: Callable[[str], int]
@@ -92,7 +92,7 @@ class Group(ABC, Generic[M]):
         """The state that DescribeGroups reports."""
 
     @abstractmethod
-    def partitions_of(self, member: M) -> Collection[Partition]:
+    def get_assignment(self, member: M) -> Collection[Partition]:
         """Return the partitions that are assigned to a member."""
 
     @abstractmethod
@@ -101,34 +101,37 @@ class Group(ABC, Generic[M]):
 
     @abstractmethod
     def rebalance(self) -> None:
-        """Begin to distribute the partitions anew."""
+        """Start a rebalance."""
 
-    def _static_member(self, instance_id: str | None) -> M | None:
+    def _find_static_member(self, instance_id: str | None) -> M | None:
         if instance_id is None:
             return None
         members = self.members.values()
         return next((m for m in members if m.subscription.instance_id == instance_id), None)
 
-    def _member(self, member_id: str, instance_id: str | None) -> M:
-        holder = self._static_member(instance_id)
+    def _require_member(self, member_id: str, instance_id: str | None) -> M:
+        holder = self._find_static_member(instance_id)
         if holder is not None and holder.member_id != member_id:
-            self._scheduler.count("kafka.instance_fenced")
+            self._scheduler.count_path("kafka.instance_fenced")
             raise BrokerError(KafkaError.FENCED_INSTANCE_ID)
         if member_id not in self.members:
             raise BrokerError(KafkaError.UNKNOWN_MEMBER_ID)
         return self.members[member_id]
 
-    def _add(self, member: M) -> None:
+    def _add_member(self, member: M) -> None:
         self.members[member.member_id] = member
         member.heartbeat_s = self._scheduler.now
-        self._check_session(member)
+        self._expire_session_if_due(member)
 
-    def _remove(self, member: M) -> None:
+    def _remove_member(self, member: M) -> None:
         del self.members[member.member_id]
         self.rebalance()
 
-    def _check_session(self, member: M) -> None:
-        """Expire a session, or look again when it could expire. A restart renews all sessions."""
+    def _expire_session_if_due(self, member: M) -> None:
+        """Remove a member whose session has expired, or schedule the next check.
+
+        A restart of the broker renews all sessions.
+        """
         if self.members.get(member.member_id) is not member:
             return
         left_s = min(member.subscription.session_timeout_s, self._network.session_s_max)
@@ -136,14 +139,17 @@ class Group(ABC, Generic[M]):
         if started_s is not None and not member.is_waiting:
             left_s -= self._scheduler.now - max(member.heartbeat_s, started_s)
         if left_s > 0:
-            self._scheduler.call_later(left_s + 0.001, self._check_session, member)
+            self._scheduler.call_later(left_s + 0.001, self._expire_session_if_due, member)
             return
-        self._scheduler.count("kafka.session_expired")
+        self._scheduler.count_path("kafka.session_expired")
         self._scheduler.trace("kafka.session_expired", self.group_id, member.member_id)
-        self._remove(member)
+        self._remove_member(member)
 
     def _assign_ranges(self) -> dict[str, list[Partition]]:
-        """Return each member's partitions by the range assignor, which orders by instance id."""
+        """Assign the partitions to the members as Kafka's range assignor does.
+
+        Members are ordered by instance id, or by member id if they have none.
+        """
         members = sorted(
             self.members.values(), key=lambda each: each.subscription.instance_id or each.member_id
         )
@@ -155,7 +161,7 @@ class Group(ABC, Generic[M]):
                 first = index * share + min(index, extra)
                 numbers = range(first, first + share + (index < extra))
                 assignment[reader.member_id] += [Partition(topic, number) for number in numbers]
-        self._scheduler.count("kafka.rebalance")
+        self._scheduler.count_path("kafka.rebalance")
         sizes = [(member_id, len(partitions)) for member_id, partitions in assignment.items()]
         self._scheduler.trace("kafka.rebalance", self.group_id, self.generation, sizes)
         return assignment

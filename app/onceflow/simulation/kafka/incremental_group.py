@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from confluent_kafka import ConsumerGroupState, KafkaError
 
 from onceflow.ids import Partition
-from onceflow.simulation.kafka.group import Group, GroupMetadata, Member, Subscription
+from onceflow.simulation.kafka.group import ConsumerGroup, GroupMetadata, Member, Subscription
 from onceflow.simulation.kafka.network import BrokerError
 
 SESSION_TIMEOUT_S: Final = 10.0
@@ -22,8 +22,11 @@ SESSION_TIMEOUT_S: Final = 10.0
 HEARTBEAT_INTERVAL_S: Final = 1.0
 """``group.consumer.heartbeat.interval.ms`` as ``onceflow kafka start`` sets it."""
 
-_AWAY: Final = -2
-"""Member epoch of a static member that has left, and keeps its partitions for its session."""
+_STATIC_LEAVE_EPOCH: Final = -2
+"""The member epoch of a departed static member, which keeps its partitions for now.
+
+They are released when its session expires.
+"""
 
 
 class MemberAssignment(NamedTuple):
@@ -35,7 +38,7 @@ class MemberAssignment(NamedTuple):
 
 @dataclass(eq=False)
 class _IncrementalMember(Member):
-    """A member. ``assigned`` and ``revoking`` have the epoch at which it got each partition."""
+    """A KIP-848 member. ``assigned`` and ``revoking`` map partitions to assignment epochs."""
 
     member_epoch: int = 0
     previous_epoch: int = 0
@@ -45,7 +48,7 @@ class _IncrementalMember(Member):
     revoke_by_s: float = 0.0
 
 
-class IncrementalGroup(Group[_IncrementalMember]):
+class IncrementalGroup(ConsumerGroup[_IncrementalMember]):
     """A group under the protocol of KIP-848. Its generation is the group epoch."""
 
     @property
@@ -53,11 +56,11 @@ class IncrementalGroup(Group[_IncrementalMember]):
         """The state that librdkafka reports for the group."""
         if not self.members:
             return ConsumerGroupState.EMPTY
-        if all(map(self._is_reconciled, self.members.values())):
+        if all(map(self._has_target_assignment, self.members.values())):
             return ConsumerGroupState.STABLE
         return ConsumerGroupState.UNKNOWN
 
-    def partitions_of(self, member: _IncrementalMember) -> Collection[Partition]:
+    def get_assignment(self, member: _IncrementalMember) -> Collection[Partition]:
         """Return the partitions that are assigned to a member."""
         return member.assigned
 
@@ -72,10 +75,10 @@ class IncrementalGroup(Group[_IncrementalMember]):
         if member_epoch == 0:
             member = self._join(member_id, subscription)
         else:
-            member = self._member(member_id, subscription.instance_id)
+            member = self._require_member(member_id, subscription.instance_id)
             # After a lost response the member still has its previous epoch.
             is_behind = member_epoch == member.previous_epoch and owned <= member.assigned.keys()
-            if member.member_epoch == _AWAY or not (
+            if member.member_epoch == _STATIC_LEAVE_EPOCH or not (
                 member_epoch == member.member_epoch or is_behind
             ):
                 raise BrokerError(KafkaError.FENCED_MEMBER_EPOCH)
@@ -83,21 +86,25 @@ class IncrementalGroup(Group[_IncrementalMember]):
         former, member.subscription = member.subscription, subscription
         if former.topics != subscription.topics:
             self.rebalance()
-        if not self._is_reconciled(member):
-            self._reconcile(member, owned)
+        if not self._has_target_assignment(member):
+            self._reconcile_assignment(member, owned)
         return MemberAssignment(member.member_epoch, frozenset(member.assigned))
 
     def leave(self, member_id: str) -> None:
         """Handle the heartbeat with which a member leaves."""
-        member = self._member(member_id, None)
+        member = self._require_member(member_id, None)
         if member.subscription.instance_id is None:
-            self._remove(member)
+            self._remove_member(member)
         else:
-            member.member_epoch, member.revoking = _AWAY, {}
+            member.member_epoch, member.revoking = _STATIC_LEAVE_EPOCH, {}
 
     def validate_commit(self, metadata: GroupMetadata, partitions: Collection[Partition]) -> None:
-        """Accept an earlier epoch only for partitions that the member has kept since (KIP-1251)."""
-        member = self._member(metadata.member_id, None)
+        """Reject an offset commit whose member epoch is not valid.
+
+        An older epoch is accepted only for partitions that the member has owned since that epoch
+        (KIP-1251).
+        """
+        member = self._require_member(metadata.member_id, None)
         if metadata.generation == member.member_epoch:
             return
         since = member.assigned | member.revoking
@@ -115,32 +122,34 @@ class IncrementalGroup(Group[_IncrementalMember]):
     def _join(self, member_id: str, subscription: Subscription) -> _IncrementalMember:
         if member_id in self.members:
             return self.members[member_id]
-        former = self._static_member(subscription.instance_id)
+        former = self._find_static_member(subscription.instance_id)
         if former is None:
             member = _IncrementalMember(member_id, subscription)
-            self._add(member)
+            self._add_member(member)
             self.rebalance()
             return member
-        if former.member_epoch != _AWAY:
-            self._scheduler.count("kafka.instance_unreleased")
+        if former.member_epoch != _STATIC_LEAVE_EPOCH:
+            self._scheduler.count_path("kafka.instance_unreleased")
             raise BrokerError(KafkaError.UNRELEASED_INSTANCE_ID)
-        self._scheduler.count("kafka.static_member_replaced")
+        self._scheduler.count_path("kafka.static_member_replaced")
         del self.members[former.member_id]
         member = _IncrementalMember(member_id, former.subscription, target=former.target)
         member.assigned = dict.fromkeys(former.assigned, 0)
-        self._add(member)
+        self._add_member(member)
         return member
 
-    def _is_reconciled(self, member: _IncrementalMember) -> bool:
+    def _has_target_assignment(self, member: _IncrementalMember) -> bool:
         return member.member_epoch == self.generation and len(member.assigned) == len(member.target)
 
-    def _reconcile(self, member: _IncrementalMember, owned: frozenset[Partition]) -> None:
+    def _reconcile_assignment(
+        self, member: _IncrementalMember, owned: frozenset[Partition]
+    ) -> None:
         """Take the next step towards the member's target: first revoke, then assign."""
         now = self._scheduler.now
         if not owned.isdisjoint(member.revoking):
             if now > member.revoke_by_s:
-                self._scheduler.count("kafka.rebalance_timed_out")
-                self._remove(member)
+                self._scheduler.count_path("kafka.rebalance_timed_out")
+                self._remove_member(member)
                 raise BrokerError(KafkaError.UNKNOWN_MEMBER_ID)
             return
         surplus = {p: member.assigned.pop(p) for p in [*member.assigned] if p not in member.target}

@@ -35,7 +35,7 @@ TOPIC_DEFAULTS: Final[Mapping[str, str]] = {
     "segment.ms": "604800000",
     "unclean.leader.election.enable": "false",
 }
-"""Topic settings as Kafka 4 has them by default."""
+"""The default topic config of Kafka 4."""
 
 BATCH_OVERHEAD_BYTES: Final = 61
 """Size of the header of a record batch."""
@@ -43,8 +43,8 @@ BATCH_OVERHEAD_BYTES: Final = 61
 _RECORD_OVERHEAD_BYTES: Final = 9
 """Typical size of a record's lengths, attributes and deltas."""
 
-_BATCHES_REMEMBERED: Final = 5
-"""Batches per producer and partition whose duplicates a broker recognizes."""
+_DEDUPLICATED_BATCHES: Final = 5
+"""The number of recent batches per producer and partition that are deduplicated."""
 
 
 class Record(NamedTuple):
@@ -57,7 +57,7 @@ class Record(NamedTuple):
 
 
 class StoredRecord(NamedTuple):
-    """A record with its place in a topic."""
+    """A record with its topic, partition and offset."""
 
     topic: str
     partition: int
@@ -68,7 +68,7 @@ class StoredRecord(NamedTuple):
     headers: Headers | None
 
 
-def size_bytes_of(record: Record | StoredRecord) -> int:
+def estimate_record_bytes(record: Record | StoredRecord) -> int:
     """Return the uncompressed size of a record within a batch."""
     size_bytes = _RECORD_OVERHEAD_BYTES + len(record.key or b"") + len(record.value or b"")
     if record.headers:
@@ -83,7 +83,7 @@ class ProducerEpoch(NamedTuple):
     number: int
 
 
-class Batch(NamedTuple):
+class ProducerBatch(NamedTuple):
     """Records of one producer for one partition, with the sequence number of the first."""
 
     producer: ProducerEpoch
@@ -93,7 +93,7 @@ class Batch(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Span:
+class _PartitionTransaction:
     """The part of one transaction that is in one partition."""
 
     first_offset: int
@@ -101,12 +101,15 @@ class _Span:
 
 
 @dataclass(slots=True)
-class _Entry:
-    """A record in a log. A tombstone gets its expiry from the first compaction that keeps it."""
+class _LogEntry:
+    """A record in a partition log, with its transaction.
+
+    A tombstone also has an expiry time. The first compaction that keeps the tombstone sets it.
+    """
 
     offset: int
     record: StoredRecord
-    span: _Span | None
+    span: _PartitionTransaction | None
     expires_ms: int | None = None
 
     @property
@@ -116,20 +119,23 @@ class _Entry:
 
 @dataclass(slots=True)
 class _ProducerState:
-    """What a partition remembers of a producer: its last batches as (sequence, offset)."""
+    """What a partition remembers about one producer, in order to detect duplicates.
+
+    ``recent`` holds the (sequence number, offset) pairs of the producer's last batches.
+    """
 
     epoch_number: int
     next_sequence: int = 0
     recent: deque[tuple[int, int]] = field(
-        default_factory=lambda: deque(maxlen=_BATCHES_REMEMBERED)
+        default_factory=lambda: deque(maxlen=_DEDUPLICATED_BATCHES)
     )
 
 
-_offset_of: Callable[[_Entry], int] = attrgetter("offset")
+_offset_of: Callable[[_LogEntry], int] = attrgetter("offset")
 
 
 class Topic:
-    """A topic.
+    """A topic's config and partition logs.
 
     Attributes:
         committed_records: every committed record that was ever written, in commit order.
@@ -139,19 +145,21 @@ class Topic:
         self.name = name
         self.topic_id = topic_id
         self.config = {**TOPIC_DEFAULTS, **config}
-        self.logs: list[Log] = []
+        self.logs: list[PartitionLog] = []
         self.committed_records: list[StoredRecord] = []
 
     @property
     def has_append_time(self) -> bool:
-        """Whether the broker replaces the timestamps of records by its own time."""
+        """Whether the broker overwrites record timestamps (``LogAppendTime``)."""
         return self.config["message.timestamp.type"] == "LogAppendTime"
 
     def grow(self, partition_count: int) -> None:
         """Add partitions up to this count."""
-        self.logs += [Log(self, number) for number in range(len(self.logs), partition_count)]
+        self.logs += [
+            PartitionLog(self, number) for number in range(len(self.logs), partition_count)
+        ]
 
-    def validate(self, batch: Batch, now_ms: int) -> None:
+    def validate(self, batch: ProducerBatch, now_ms: int) -> None:
         """Reject a batch that the topic's settings do not allow."""
         config = self.config
         if batch.size_bytes > int(config["max.message.bytes"]):
@@ -166,7 +174,7 @@ class Topic:
             raise BrokerError(KafkaError.INVALID_TIMESTAMP)
 
 
-class Log:
+class PartitionLog:
     """The log of one partition. Control records take an offset, but are not stored.
 
     Attributes:
@@ -181,19 +189,23 @@ class Log:
         self.high_watermark = 0
         self.committed_offsets: list[int] = []
         self.watchers: dict[Callable[[], None], None] = {}
-        self._entries: list[_Entry] = []
-        self._open: dict[int, _Span] = {}
+        self._entries: list[_LogEntry] = []
+        self._open_transactions: dict[int, _PartitionTransaction] = {}
         self._producers: dict[int, _ProducerState] = {}
 
     @property
     def last_stable_offset(self) -> int:
         """The first offset of the oldest open transaction, or else the high watermark."""
-        for span in self._open.values():
+        for span in self._open_transactions.values():
             return max(span.first_offset, self.start_offset)
         return self.high_watermark
 
-    def check_sequence(self, batch: Batch) -> int | None:
-        """Return the offset of a batch that is a duplicate; otherwise expect it to be appended."""
+    def deduplicate_batch(self, batch: ProducerBatch) -> int | None:
+        """Check a batch's sequence number, as Kafka does for idempotent producers.
+
+        For a duplicate batch, return the offset of the original. For a new batch, record its
+        sequence number and return None.
+        """
         state = self._producers.get(batch.producer.producer_id)
         if state is not None and batch.producer.number < state.epoch_number:
             raise BrokerError(KafkaError.INVALID_PRODUCER_EPOCH)
@@ -212,19 +224,23 @@ class Log:
         return None
 
     def append(self, records: Sequence[Record], producer_id: int | None) -> list[StoredRecord]:
-        """Append records to the open transaction of a producer, or without a transaction."""
+        """Append records, in the producer's open transaction if ``producer_id`` is set."""
         first = self.high_watermark
-        span = None if producer_id is None else self._open.setdefault(producer_id, _Span(first))
+        span = (
+            None
+            if producer_id is None
+            else self._open_transactions.setdefault(producer_id, _PartitionTransaction(first))
+        )
         topic, number = self.partition
         stored = [
             StoredRecord(topic, number, offset, *record)
             for offset, record in enumerate(records, first)
         ]
-        self._entries += [_Entry(record.offset, record, span) for record in stored]
+        self._entries += [_LogEntry(record.offset, record, span) for record in stored]
         self.high_watermark += len(stored)
         if span is None:
             self.record_commit(stored)
-        self.notify()
+        self.notify_watchers()
         return stored
 
     def record_commit(self, records: Iterable[StoredRecord]) -> None:
@@ -235,11 +251,11 @@ class Log:
 
     def append_control_record(self, producer_id: int, *, is_commit: bool) -> None:
         """End the transaction that a producer has open in this partition."""
-        span = self._open.pop(producer_id, None)
+        span = self._open_transactions.pop(producer_id, None)
         if span is not None:
             span.is_aborted = not is_commit
         self.high_watermark += 1
-        self.notify()
+        self.notify_watchers()
 
     def read(
         self, offset: int, size_bytes_max: int, *, is_read_committed: bool
@@ -248,66 +264,66 @@ class Log:
         end = self.last_stable_offset if is_read_committed else self.high_watermark
         entries = self._entries
         records: list[StoredRecord] = []
-        for index in range(self._index_of(offset), self._index_of(end)):
+        for index in range(self._find_entry_index(offset), self._find_entry_index(end)):
             entry = entries[index]
             if size_bytes_max <= 0:
                 return records, entry.offset
-            size_bytes_max -= size_bytes_of(entry.record)
+            size_bytes_max -= estimate_record_bytes(entry.record)
             if not (is_read_committed and entry.is_aborted):
                 records.append(entry.record)
         return records, max(offset, end)
 
-    def first_at(self, timestamp_ms: int) -> StoredRecord | None:
+    def find_by_timestamp(self, timestamp_ms: int) -> StoredRecord | None:
         """Return the first record whose timestamp is at least this one."""
         records = (entry.record for entry in self._entries)
         return next((each for each in records if each.timestamp_ms >= timestamp_ms), None)
 
-    def delete_before(self, offset: int) -> int:
+    def delete_records_before(self, offset: int) -> int:
         """Advance the log start offset; return how many records that deletes."""
-        count = self._index_of(offset)
+        count = self._find_entry_index(offset)
         del self._entries[:count]
         self.start_offset = max(self.start_offset, offset)
-        self.notify()
+        self.notify_watchers()
         return count
 
     def apply_retention(self, now_ms: int) -> int:
-        """Delete the oldest records, as if each had its own segment; return how many."""
+        """Delete the records that exceed retention, one by one; return their number."""
         retention_ms = int(self.topic.config["retention.ms"])
         retention_bytes = int(self.topic.config["retention.bytes"])
-        left_bytes = sum(size_bytes_of(entry.record) for entry in self._entries)
+        left_bytes = sum(estimate_record_bytes(entry.record) for entry in self._entries)
         start_offset = self.start_offset
         for entry in self._entries:
-            left_bytes -= size_bytes_of(entry.record)
+            left_bytes -= estimate_record_bytes(entry.record)
             is_expired = 0 <= retention_ms < now_ms - entry.record.timestamp_ms
             if not is_expired and not 0 <= retention_bytes <= left_bytes:
                 break
             start_offset = entry.offset + 1
-        return self.delete_before(start_offset)
+        return self.delete_records_before(start_offset)
 
     def compact(self, now_ms: int) -> int:
         """Remove aborted and superseded records and expired tombstones; return how many."""
         lag_ms = int(self.topic.config["min.compaction.lag.ms"])
-        cleanable: list[_Entry] = []
-        for entry in self._entries[: self._index_of(self.last_stable_offset)]:
+        cleanable: list[_LogEntry] = []
+        for entry in self._entries[: self._find_entry_index(self.last_stable_offset)]:
             if lag_ms and entry.record.timestamp_ms > now_ms - lag_ms:
                 break
             cleanable.append(entry)
         latest = {entry.record.key: entry for entry in cleanable if not entry.is_aborted}
-        kept = [
+        retained = [
             entry
             for entry in sorted(latest.values(), key=_offset_of)
             if entry.expires_ms is None or now_ms < entry.expires_ms
         ]
-        for entry in kept:
+        for entry in retained:
             if entry.record.value is None and entry.expires_ms is None:
                 entry.expires_ms = now_ms + int(self.topic.config["delete.retention.ms"])
-        self._entries[: len(cleanable)] = kept
-        return len(cleanable) - len(kept)
+        self._entries[: len(cleanable)] = retained
+        return len(cleanable) - len(retained)
 
-    def notify(self) -> None:
-        """Call the watchers."""
+    def notify_watchers(self) -> None:
+        """Notify the waiting fetches that the log has changed."""
         for watcher in list(self.watchers):
             watcher()
 
-    def _index_of(self, offset: int) -> int:
+    def _find_entry_index(self, offset: int) -> int:
         return bisect_left(self._entries, offset, key=_offset_of)

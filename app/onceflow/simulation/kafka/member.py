@@ -10,8 +10,8 @@ from typing import Any, Final
 from confluent_kafka import KafkaError
 
 from onceflow.ids import Partition
-from onceflow.simulation.kafka.classic_group import ClassicGroup, Joined
-from onceflow.simulation.kafka.client import Client
+from onceflow.simulation.kafka.classic_group import ClassicGroup, JoinGroupResponse
+from onceflow.simulation.kafka.client import SimulatedClientCore
 from onceflow.simulation.kafka.group import GroupMetadata, Subscription
 from onceflow.simulation.kafka.incremental_group import (
     HEARTBEAT_INTERVAL_S,
@@ -19,16 +19,16 @@ from onceflow.simulation.kafka.incremental_group import (
     IncrementalGroup,
     MemberAssignment,
 )
-from onceflow.simulation.kafka.network import Reply, Request, at_once
+from onceflow.simulation.kafka.network import ReplyHandle, Request, create_immediate_reply_handler
 
 _FATAL: Final = (KafkaError.FENCED_INSTANCE_ID, KafkaError.UNRELEASED_INSTANCE_ID)
 
 _JOIN_RETRY_S: Final = 2.0
-"""Wait after the group has rejected a member for a reason that may pass."""
+"""The backoff after the group has rejected a member with a retriable error."""
 
 
-class Change(Enum):
-    """Kinds of rebalance callback, by the argument of ``subscribe``."""
+class RebalanceEvent(Enum):
+    """The kinds of rebalance callback; the values are argument names of ``subscribe``."""
 
     ASSIGN = "on_assign"
     REVOKE = "on_revoke"
@@ -38,12 +38,13 @@ class Change(Enum):
 class GroupMember(ABC):
     """A consumer's membership in its group.
 
-    Events only record what they mean for the membership. ``_advance`` then takes the next step,
+    Event handlers only update the membership state. ``_advance`` then takes the next step,
     unless a rebalance callback is outstanding; the end of that callback calls it again.
 
     Args:
         client: the consumer's client.
-        on_change: queues a rebalance callback, which must end by calling ``finish_change``.
+        on_change: queues a rebalance callback, which must end by calling
+            ``finish_rebalance_callback``.
         on_error: queues an error for the application.
 
     Attributes:
@@ -53,8 +54,8 @@ class GroupMember(ABC):
 
     def __init__(
         self,
-        client: Client,
-        on_change: Callable[[Change, list[Partition]], None],
+        client: SimulatedClientCore,
+        on_change: Callable[[RebalanceEvent, list[Partition]], None],
         on_error: Callable[[KafkaError], None],
     ) -> None:
         self.member_id = ""
@@ -68,18 +69,18 @@ class GroupMember(ABC):
         self._on_error = on_error
         self._group_id: str = client.settings["group.id"]
         self._instance_id: str | None = client.settings.get("group.instance.id")
-        self._poll_interval_s = client.seconds("max.poll.interval.ms", 300_000)
-        self._session_s, self._heartbeat_s = self._timing()
+        self._poll_interval_s = client.get_setting_seconds("max.poll.interval.ms", 300_000)
+        self._session_s, self._heartbeat_s = self._get_session_timing()
         self._topics: tuple[str, ...] = ()
         self._request: Request[Any] | None = None
-        self._must_revoke: Change | None = None
+        self._must_revoke: RebalanceEvent | None = None
         self._must_leave = False
         self._is_stalled = False
         self._is_ticking = False
 
     @property
     def metadata(self) -> GroupMetadata:
-        """The membership as it is now."""
+        """The current group metadata."""
         return GroupMetadata(self._group_id, self.generation, self.member_id, self._instance_id)
 
     def subscribe(self, topics: Iterable[str]) -> None:
@@ -87,34 +88,36 @@ class GroupMember(ABC):
         self._topics = tuple(sorted(topics))
         if not self._is_ticking:
             self._is_ticking = True
-            self._client.process.call_later(self._heartbeat_s, self._tick)
+            self._client.process.call_later(self._heartbeat_s, self._on_heartbeat_timer)
         self._on_subscription()
         self._advance()
 
     def unsubscribe(self) -> None:
         """Revoke all partitions, and leave the group."""
         self._topics, self._must_leave = (), True
-        self._revoke_all(Change.REVOKE)
+        self._revoke_all(RebalanceEvent.REVOKE)
 
     def close(self) -> None:
         """Revoke all partitions before the consumer is closed."""
         self.unsubscribe()
 
-    def note_poll(self) -> None:
+    def record_poll(self) -> None:
         """Record that the application is polling, and join again if it had stalled."""
         self.polled_s = None
         if self._is_stalled:
             self._is_stalled = False
             self._advance()
 
-    def finish_change(self, change: Change, partitions: Iterable[Partition]) -> None:
-        """Go on after a rebalance callback."""
+    def finish_rebalance_callback(
+        self, change: RebalanceEvent, partitions: Iterable[Partition]
+    ) -> None:
+        """Continue after a rebalance callback."""
         self.is_changing = False
-        self._apply(change, frozenset(partitions))
+        self._update_owned(change, frozenset(partitions))
         self._advance()
 
     @abstractmethod
-    def _timing(self) -> tuple[float, float]:
+    def _get_session_timing(self) -> tuple[float, float]:
         """Return the session timeout and the heartbeat interval."""
 
     @abstractmethod
@@ -122,16 +125,16 @@ class GroupMember(ABC):
         """React to a new subscription."""
 
     @abstractmethod
-    def _apply(self, change: Change, partitions: frozenset[Partition]) -> None:
+    def _update_owned(self, change: RebalanceEvent, partitions: frozenset[Partition]) -> None:
         """Update the owned partitions after a rebalance callback."""
 
     @abstractmethod
-    def _participate(self) -> None:
-        """Take the next step of a member that has a subscription."""
+    def _advance_membership(self) -> None:
+        """Take the next protocol step for a subscribed member."""
 
     @abstractmethod
-    def _heartbeat(self) -> None:
-        """Do what is due at each heartbeat interval."""
+    def _send_heartbeat(self) -> None:
+        """Send a heartbeat if the member's state requires one."""
 
     @abstractmethod
     def _on_stall(self) -> None:
@@ -139,7 +142,7 @@ class GroupMember(ABC):
 
     @abstractmethod
     def _leave(self) -> None:
-        """Tell the coordinator that the member leaves."""
+        """Notify the coordinator that the member is leaving."""
 
     @property
     def _subscription(self) -> Subscription:
@@ -151,34 +154,36 @@ class GroupMember(ABC):
             return
         change, self._must_revoke = self._must_revoke, None
         if change is not None and self.owned is not None:
-            self._change(change, self.owned)
+            self._start_rebalance_callback(change, self.owned)
             return
         if self._must_leave:
             self._must_leave = False
             self._cancel_request()
             self._leave()
         if self._topics and not self._is_stalled:
-            self._participate()
+            self._advance_membership()
 
-    def _change(self, change: Change, partitions: Iterable[Partition]) -> None:
+    def _start_rebalance_callback(
+        self, change: RebalanceEvent, partitions: Iterable[Partition]
+    ) -> None:
         self.is_changing = True
-        if change is Change.LOSE:
-            self._client.scheduler.count("kafka.assignment_lost")
+        if change is RebalanceEvent.LOSE:
+            self._client.scheduler.count_path("kafka.assignment_lost")
         self._on_change(change, sorted(partitions))
 
-    def _revoke_all(self, change: Change) -> None:
-        if self._must_revoke is not Change.LOSE:
+    def _revoke_all(self, change: RebalanceEvent) -> None:
+        if self._must_revoke is not RebalanceEvent.LOSE:
             self._must_revoke = change
         self._advance()
 
     def _send(
         self,
         name: str,
-        handle: Callable[[Reply[Any]], None],
+        handle: Callable[[ReplyHandle[Any]], None],
         on_response: Callable[[Any], None],
         on_error: Callable[[int], None],
     ) -> None:
-        """Send the member's one outstanding request."""
+        """Send a request, and cancel the member's previous one if it is still pending."""
 
         def succeed(response: object) -> None:
             self._request = None
@@ -197,23 +202,25 @@ class GroupMember(ABC):
         self._request = self._client.coordinator.send(Request(name, handle, succeed, fail))
 
     def _send_leave(self, leave: Callable[[], None]) -> None:
-        """Leave without waiting. librdkafka does not try it without a connection."""
+        """Send a leave request without waiting; like librdkafka, skip it if disconnected."""
         if self._client.coordinator.is_up:
 
             def done(_: object) -> None:
                 self._client.wake()
 
-            request = Request("LeaveGroup", at_once(leave), done, done, is_retriable=False)
+            request = Request(
+                "LeaveGroup", create_immediate_reply_handler(leave), done, done, is_retriable=False
+            )
             self._client.coordinator.send(request)
 
     def _cancel_request(self) -> None:
         self._client.coordinator.cancel(self._request)
         self._request = None
 
-    def _tick(self) -> None:
+    def _on_heartbeat_timer(self) -> None:
         if self._client.is_closed or self.has_failed:
             return
-        self._client.process.call_later(self._heartbeat_s, self._tick)
+        self._client.process.call_later(self._heartbeat_s, self._on_heartbeat_timer)
         if self._is_stalled:
             return
         now = self._client.scheduler.now
@@ -222,22 +229,25 @@ class GroupMember(ABC):
             and self.polled_s is not None
             and now - self.polled_s > self._poll_interval_s
         ):
-            self._client.scheduler.count("kafka.max_poll_exceeded")
+            self._client.scheduler.count_path("kafka.max_poll_exceeded")
             text = f"Application maximum poll interval ({self._poll_interval_s:g} s) exceeded"
             self._on_error(KafkaError(KafkaError._MAX_POLL_EXCEEDED, text))
             self._is_stalled = True
             self._cancel_request()
             self._on_stall()
-            self._revoke_all(Change.LOSE)
+            self._revoke_all(RebalanceEvent.LOSE)
         else:
-            self._heartbeat()
+            self._send_heartbeat()
 
 
 class ClassicMember(GroupMember):
     """A member under the classic protocol. Each rebalance revokes all of its partitions."""
 
     _is_synced = False
-    """Whether the member has an assignment of its generation, and so sends heartbeats."""
+    """Whether the member has received its assignment for the current generation.
+
+    The member sends heartbeats only while this is true.
+    """
 
     _acknowledged_s = 0.0
 
@@ -245,47 +255,51 @@ class ClassicMember(GroupMember):
         """Join the group, or change the subscription, and report topics that do not exist."""
         super().subscribe(topics)
         wanted, existing = self._topics, self._client.broker.topics
-        handle = at_once(lambda: [topic for topic in wanted if topic not in existing])
-        self._client.data.send(Request("Metadata", handle, self._report_missing, lambda _: None))
+        handle = create_immediate_reply_handler(
+            lambda: [topic for topic in wanted if topic not in existing]
+        )
+        self._client.data.send(
+            Request("Metadata", handle, self._report_missing_topics, lambda _: None)
+        )
 
     def close(self) -> None:
         """Revoke all partitions. A static member stays in the group until its session expires."""
         self._topics, self._must_leave = (), self._must_leave or self._instance_id is None
         self._on_subscription()
 
-    def _timing(self) -> tuple[float, float]:
-        seconds = self._client.seconds
+    def _get_session_timing(self) -> tuple[float, float]:
+        seconds = self._client.get_setting_seconds
         return seconds("session.timeout.ms", 45_000), seconds("heartbeat.interval.ms", 3_000)
 
-    def _report_missing(self, topics: list[str]) -> None:
+    def _report_missing_topics(self, topics: list[str]) -> None:
         for topic in topics:
             text = f"Subscribed topic not available: {topic}"
             self._on_error(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART, text))
 
-    def _group(self) -> ClassicGroup:
-        return self._client.broker.group(self._group_id, ClassicGroup)
+    def _get_group(self) -> ClassicGroup:
+        return self._client.broker.get_or_create_group(self._group_id, ClassicGroup)
 
     def _on_subscription(self) -> None:
         self._cancel_request()
-        self._revoke_all(Change.REVOKE)
+        self._revoke_all(RebalanceEvent.REVOKE)
 
-    def _apply(self, change: Change, partitions: frozenset[Partition]) -> None:
-        self.owned = partitions if change is Change.ASSIGN else None
+    def _update_owned(self, change: RebalanceEvent, partitions: frozenset[Partition]) -> None:
+        self.owned = partitions if change is RebalanceEvent.ASSIGN else None
         if self.owned is None:
             self._is_synced = False
             self._cancel_request()
 
-    def _participate(self) -> None:
+    def _advance_membership(self) -> None:
         if self.owned is None and self._request is None:
             member_id, subscription = self.member_id, self._subscription
             self._send(
                 "JoinGroup",
-                lambda reply: self._group().join(member_id, subscription, reply),
+                lambda reply: self._get_group().join(member_id, subscription, reply),
                 self._on_joined,
                 self._on_join_error,
             )
 
-    def _on_joined(self, joined: Joined) -> None:
+    def _on_joined(self, joined: JoinGroupResponse) -> None:
         self.member_id = joined.member_id
         if joined.generation is None:
             self._advance()
@@ -294,14 +308,14 @@ class ClassicMember(GroupMember):
         metadata = self.metadata
         self._send(
             "SyncGroup",
-            lambda reply: self._group().sync(metadata, reply),
+            lambda reply: self._get_group().sync(metadata, reply),
             self._on_synced,
             self._on_join_error,
         )
 
     def _on_synced(self, partitions: list[Partition]) -> None:
         self._is_synced, self._acknowledged_s = True, self._client.scheduler.now
-        self._change(Change.ASSIGN, partitions)
+        self._start_rebalance_callback(RebalanceEvent.ASSIGN, partitions)
 
     def _on_join_error(self, code: int) -> None:
         if code == KafkaError.INCONSISTENT_GROUP_PROTOCOL:
@@ -312,16 +326,16 @@ class ClassicMember(GroupMember):
             self.member_id = ""
         self._advance()
 
-    def _heartbeat(self) -> None:
+    def _send_heartbeat(self) -> None:
         if not self._is_synced:
             return
         if self._client.scheduler.now - self._acknowledged_s > self._session_s:
-            self._client.scheduler.count("kafka.session_timed_out_in_client")
+            self._client.scheduler.count_path("kafka.session_timed_out_in_client")
             self._cancel_request()
             self._on_heartbeat_error(KafkaError.UNKNOWN_MEMBER_ID)
         elif self._request is None:
             metadata = self.metadata
-            handle = at_once(lambda: self._group().heartbeat(metadata))
+            handle = create_immediate_reply_handler(lambda: self._get_group().heartbeat(metadata))
             self._send("Heartbeat", handle, self._on_heartbeat, self._on_heartbeat_error)
 
     def _on_heartbeat(self, _: None) -> None:
@@ -331,14 +345,14 @@ class ClassicMember(GroupMember):
         if code == KafkaError.REBALANCE_IN_PROGRESS:
             self._on_heartbeat(None)
             if not self.is_changing:
-                self._revoke_all(Change.REVOKE)
+                self._revoke_all(RebalanceEvent.REVOKE)
             return
         if code == KafkaError.ILLEGAL_GENERATION:
             self.generation = -1
         else:
             self.member_id = ""
         self._is_synced = False
-        self._revoke_all(Change.LOSE)
+        self._revoke_all(RebalanceEvent.LOSE)
 
     def _on_stall(self) -> None:
         if self._instance_id is None:
@@ -348,7 +362,7 @@ class ClassicMember(GroupMember):
     def _leave(self) -> None:
         member_id, self.member_id, self._is_synced = self.member_id, "", False
         if member_id:
-            self._send_leave(lambda: self._group().leave(member_id))
+            self._send_leave(lambda: self._get_group().leave(member_id))
 
 
 class IncrementalMember(GroupMember):
@@ -358,36 +372,44 @@ class IncrementalMember(GroupMember):
     """The partitions that the coordinator last assigned."""
 
     _is_assign_due = False
-    """Whether ``on_assign`` has to follow a revocation, even without new partitions."""
+    """Whether ``on_assign`` must be called next.
+
+    It is called after each revocation, even if there are no new partitions.
+    """
 
     _reported: tuple[tuple[str, ...], frozenset[Partition]] | None = None
-    """The topics and the owned partitions of the last heartbeat. A change is sent at once."""
+    """The topics and the owned partitions that the last heartbeat reported.
 
-    def _timing(self) -> tuple[float, float]:
+    When either changes, a new heartbeat is sent immediately.
+    """
+
+    def _get_session_timing(self) -> tuple[float, float]:
         return SESSION_TIMEOUT_S, HEARTBEAT_INTERVAL_S
 
-    def _group(self) -> IncrementalGroup:
-        return self._client.broker.group(self._group_id, IncrementalGroup)
+    def _get_group(self) -> IncrementalGroup:
+        return self._client.broker.get_or_create_group(self._group_id, IncrementalGroup)
 
     def _on_subscription(self) -> None:
         self.member_id = self.member_id or self._client.name
 
-    def _apply(self, change: Change, partitions: frozenset[Partition]) -> None:
+    def _update_owned(self, change: RebalanceEvent, partitions: frozenset[Partition]) -> None:
         owned = self.owned or frozenset[Partition]()
-        self.owned = (owned | partitions if change is Change.ASSIGN else owned - partitions) or None
+        self.owned = (
+            owned | partitions if change is RebalanceEvent.ASSIGN else owned - partitions
+        ) or None
 
-    def _participate(self) -> None:
+    def _advance_membership(self) -> None:
         owned = self.owned or frozenset[Partition]()
         if surplus := owned - self._target:
             self._is_assign_due = True
-            self._change(Change.REVOKE, surplus)
+            self._start_rebalance_callback(RebalanceEvent.REVOKE, surplus)
         elif self._is_assign_due or self._target != owned:
             self._is_assign_due = False
-            self._change(Change.ASSIGN, self._target - owned)
+            self._start_rebalance_callback(RebalanceEvent.ASSIGN, self._target - owned)
         elif self._reported != (self._topics, owned):
-            self._heartbeat()
+            self._send_heartbeat()
 
-    def _heartbeat(self) -> None:
+    def _send_heartbeat(self) -> None:
         is_joining = self.generation <= 0
         if self._request is not None or not self._topics or (is_joining and self.is_changing):
             return
@@ -395,7 +417,7 @@ class IncrementalMember(GroupMember):
         owned = (self.owned or frozenset[Partition]()) | self._target
         self._reported = self._topics, owned
         arguments = self.member_id, max(self.generation, 0), self._subscription, owned
-        handle = at_once(lambda: self._group().heartbeat(*arguments))
+        handle = create_immediate_reply_handler(lambda: self._get_group().heartbeat(*arguments))
         self._send("ConsumerGroupHeartbeat", handle, self._on_heartbeat, self._on_heartbeat_error)
 
     def _on_heartbeat(self, assignment: MemberAssignment) -> None:
@@ -409,7 +431,7 @@ class IncrementalMember(GroupMember):
             self._on_error(KafkaError(code))
             return
         self._reset()
-        self._revoke_all(Change.LOSE)
+        self._revoke_all(RebalanceEvent.LOSE)
 
     def _on_stall(self) -> None:
         # The member leaves only after the next poll. Until then its session may expire.
@@ -422,5 +444,5 @@ class IncrementalMember(GroupMember):
     def _leave(self) -> None:
         member_id = self.member_id
         if self._reported is not None:
-            self._send_leave(lambda: self._group().leave(member_id))
+            self._send_leave(lambda: self._get_group().leave(member_id))
         self._reset()

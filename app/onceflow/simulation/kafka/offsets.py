@@ -1,4 +1,4 @@
-"""The committed offsets of one consumer group, and those that open transactions hold pending."""
+"""A consumer group's committed offsets, and its pending offsets in open transactions."""
 
 from __future__ import annotations
 
@@ -9,21 +9,25 @@ from typing import Final, NamedTuple
 from confluent_kafka import KafkaError
 
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import Committed
-from onceflow.simulation.kafka.network import BrokerError, Reply
+from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.simulation.kafka.network import BrokerError, ReplyHandle
 from onceflow.simulation.scheduler import Scheduler
 
 METADATA_BYTES_MAX: Final = 4096
 """Kafka's default ``offset.metadata.max.bytes``."""
 
-Offsets = dict[Partition, Committed]
+Offsets = dict[Partition, OffsetAndMetadata]
 
 
-class _Write(NamedTuple):
-    """An offset and its position in the offsets topic. The last write wins, not the last commit."""
+class _OffsetWrite(NamedTuple):
+    """A committed offset, and the position at which it was written to the offsets topic.
+
+    Of two offsets for one partition, the one that was written later wins. The order in which their
+    transactions commit does not matter.
+    """
 
     position: int
-    committed: Committed
+    committed: OffsetAndMetadata
 
 
 class GroupOffsets:
@@ -36,78 +40,89 @@ class GroupOffsets:
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._positions = count()
-        self._visible: dict[Partition, _Write] = {}
-        self._decided: dict[Partition, _Write] = {}
-        self._pending: dict[int, dict[Partition, _Write]] = {}
-        self._stable_reads: list[tuple[Sequence[Partition], Reply[Offsets]]] = []
+        self._visible: dict[Partition, _OffsetWrite] = {}
+        self._decided: dict[Partition, _OffsetWrite] = {}
+        self._pending: dict[int, dict[Partition, _OffsetWrite]] = {}
+        self._stable_reads: list[tuple[Sequence[Partition], ReplyHandle[Offsets]]] = []
 
-    def decided(self) -> Offsets:
-        """Return the offsets of all decided commits."""
+    def get_decided_offsets(self) -> Offsets:
+        """Return the committed offsets, including those that clients cannot see yet.
+
+        A transaction's offsets count as soon as its coordinator has accepted the commit.
+        """
         return {partition: write.committed for partition, write in self._decided.items()}
 
-    def commit_offsets(self, offsets: Mapping[Partition, Committed]) -> None:
+    def commit_offsets(self, offsets: Mapping[Partition, OffsetAndMetadata]) -> None:
         """Commit offsets outside a transaction."""
-        writes = self._writes(offsets)
-        _merge(self._visible, writes)
-        _merge(self._decided, writes)
+        writes = self._create_writes(offsets)
+        _merge_offset_writes(self._visible, writes)
+        _merge_offset_writes(self._decided, writes)
 
-    def add_pending(self, producer_id: int, offsets: Mapping[Partition, Committed]) -> None:
+    def add_pending_offsets(
+        self, producer_id: int, offsets: Mapping[Partition, OffsetAndMetadata]
+    ) -> None:
         """Add offsets to the open transaction of a producer."""
-        writes = self._writes(offsets)
+        writes = self._create_writes(offsets)
         self._pending.setdefault(producer_id, {}).update(writes)
 
-    def decide(self, producer_id: int) -> Offsets:
+    def mark_pending_offsets_committed(self, producer_id: int) -> Offsets:
         """Record that a producer's pending offsets are committed, and return them."""
         writes = self._pending.get(producer_id, {})
-        _merge(self._decided, writes)
+        _merge_offset_writes(self._decided, writes)
         return {partition: write.committed for partition, write in writes.items()}
 
-    def complete(self, producer_id: int, *, is_commit: bool) -> None:
+    def apply_control_record(self, producer_id: int, *, is_commit: bool) -> None:
         """Apply the control record of a producer's transaction."""
         writes = self._pending.pop(producer_id, {})
         if is_commit:
-            _merge(self._visible, writes)
+            _merge_offset_writes(self._visible, writes)
         waiting, self._stable_reads = self._stable_reads, []
         for partitions, reply in waiting:
             if reply.is_awaited:
-                self.read_stable(partitions, reply)
+                self.read_offsets_when_stable(partitions, reply)
 
-    def read_latest(self, partitions: Sequence[Partition]) -> Offsets:
+    def read_visible_offsets(self, partitions: Sequence[Partition]) -> Offsets:
         """Return the visible offsets of those partitions that have one (OffsetFetch)."""
         return {p: self._visible[p].committed for p in partitions if p in self._visible}
 
-    def read_stable(self, partitions: Sequence[Partition], reply: Reply[Offsets]) -> None:
-        """Respond as soon as none of the partitions has a pending offset.
+    def read_offsets_when_stable(
+        self, partitions: Sequence[Partition], reply: ReplyHandle[Offsets]
+    ) -> None:
+        """Respond with the committed offsets once no open transaction has offsets for them.
 
-        Kafka responds with ``UNSTABLE_OFFSET_COMMIT``, and librdkafka silently asks again every few
+        Kafka responds with ``UNSTABLE_OFFSET_COMMIT``, and librdkafka silently retries every few
         milliseconds. Holding the response back has the same effect with fewer events.
         """
         if any(p in writes for writes in self._pending.values() for p in partitions):
-            self._scheduler.count("kafka.pending_offsets_read")
+            self._scheduler.count_path("kafka.pending_offsets_read")
             self._stable_reads.append((partitions, reply))
         else:
-            reply.send(self.read_latest(partitions))
+            reply.send(self.read_visible_offsets(partitions))
 
-    def forget_topic(self, topic: str) -> None:
+    def delete_topic_offsets(self, topic: str) -> None:
         """Delete the offsets of a deleted topic."""
         for writes in (self._visible, self._decided, *self._pending.values()):
             for partition in [each for each in writes if each.topic == topic]:
                 del writes[partition]
 
-    def forget_all(self) -> None:
+    def delete_all_offsets(self) -> None:
         """Delete the offsets of a deleted group."""
         for writes in (self._visible, self._decided, *self._pending.values()):
             writes.clear()
 
-    def _writes(self, offsets: Mapping[Partition, Committed]) -> dict[Partition, _Write]:
+    def _create_writes(
+        self, offsets: Mapping[Partition, OffsetAndMetadata]
+    ) -> dict[Partition, _OffsetWrite]:
         # confluent_kafka sends the metadata with a terminating zero byte.
         if any(len(each.metadata.encode()) + 1 > METADATA_BYTES_MAX for each in offsets.values()):
             raise BrokerError(KafkaError.OFFSET_METADATA_TOO_LARGE)
         position = next(self._positions)
-        return {partition: _Write(position, each) for partition, each in offsets.items()}
+        return {partition: _OffsetWrite(position, each) for partition, each in offsets.items()}
 
 
-def _merge(into: dict[Partition, _Write], writes: Mapping[Partition, _Write]) -> None:
+def _merge_offset_writes(
+    into: dict[Partition, _OffsetWrite], writes: Mapping[Partition, _OffsetWrite]
+) -> None:
     for partition, write in writes.items():
         if partition not in into or into[partition].position < write.position:
             into[partition] = write

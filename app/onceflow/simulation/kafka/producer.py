@@ -10,30 +10,30 @@ from typing import Any, Final, TypeVar
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import Committed
-from onceflow.simulation.kafka.client import Client
+from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.simulation.kafka.client import SimulatedClientCore
 from onceflow.simulation.kafka.group import GroupMetadata
-from onceflow.simulation.kafka.log import ProducerEpoch, Record, size_bytes_of
-from onceflow.simulation.kafka.network import Request, at_once
+from onceflow.simulation.kafka.log import ProducerEpoch, Record, estimate_record_bytes
+from onceflow.simulation.kafka.network import Request, create_immediate_reply_handler
 from onceflow.simulation.kafka.offsets import Offsets
-from onceflow.simulation.kafka.sender import DeliveryCallback, QueuedRecord, Sender
+from onceflow.simulation.kafka.sender import DeliveryCallback, QueuedRecord, RecordSender
 
 T = TypeVar("T")
 
 _RETRY_S: Final = 0.02
-"""Wait before a request is repeated while the former transaction is still being ended."""
+"""The backoff before a retry while the previous transaction is still completing."""
 
 _REGISTER_S: Final = 0.001
 """How long librdkafka collects new partitions before it adds them to the transaction."""
 
 _FRAMING_BYTES: Final = 27
-"""What librdkafka adds to our size of a record before it compares ``message.max.bytes``."""
+"""The overhead that librdkafka adds to a record's size to check ``message.max.bytes``."""
 
 _FENCED: Final = (KafkaError.PRODUCER_FENCED, KafkaError.INVALID_PRODUCER_EPOCH)
 _FATAL: Final = (KafkaError.INVALID_TXN_STATE, KafkaError.INVALID_TRANSACTION_TIMEOUT)
 
 
-class _State(Enum):
+class _TransactionState(Enum):
     """Transaction states, with librdkafka's names."""
 
     INIT = "Init"
@@ -52,17 +52,26 @@ class _State(Enum):
 
 
 _ENDING: Final = (
-    *(_State.BEGIN_COMMIT, _State.COMMITTING, _State.COMMIT_NOT_ACKED),
-    *(_State.BEGIN_ABORT, _State.ABORTING, _State.ABORT_NOT_ACKED),
+    *(
+        _TransactionState.BEGIN_COMMIT,
+        _TransactionState.COMMITTING,
+        _TransactionState.COMMIT_NOT_ACKED,
+    ),
+    *(_TransactionState.BEGIN_ABORT, _TransactionState.ABORTING, _TransactionState.ABORT_NOT_ACKED),
 )
-"""States in which only the commit or abort that is in progress may be called again."""
+"""The transaction states in which a commit or an abort is in progress.
+
+In these states the application may only repeat that same call.
+"""
 
 
 class _TransactionManager:
     """A producer's transaction state, and its requests to the coordinators."""
 
-    def __init__(self, client: Client, sender: Sender, transactional_id: str) -> None:
-        self.state = _State.INIT
+    def __init__(
+        self, client: SimulatedClientCore, sender: RecordSender, transactional_id: str
+    ) -> None:
+        self.state = _TransactionState.INIT
         self.error: KafkaError | None = None
         self._client = client
         self._sender = sender
@@ -71,13 +80,13 @@ class _TransactionManager:
         self._new_partitions: dict[Partition, None] = {}
         self._is_registering = False
         self._is_known_to_broker = False
-        # Grows when the requests under way become obsolete.
+        # Grows when the requests in flight become obsolete.
         self._attempt = 0
         sender.on_new_partition = self._register_soon
         sender.on_failure = self._on_delivery_failure
 
-    def require(self, *states: _State) -> None:
-        """Raise the error of a call that needs one of these states, unless it is in one."""
+    def require_state(self, *states: _TransactionState) -> None:
+        """Raise librdkafka's error unless the producer is in one of these states."""
         if self.state in states:
             return
         if self.state in _ENDING:
@@ -86,33 +95,39 @@ class _TransactionManager:
         text = f"Operation not valid in state {self.state.value}"
         raise KafkaException(self.error or KafkaError(KafkaError._STATE, text))
 
-    def enter(self, state: _State) -> None:
-        """Change the state."""
+    def enter_state(self, state: _TransactionState) -> None:
+        """Change the state, and wake the threads that wait for it."""
         self.state = state
         self._client.wake()
 
-    def acquire_epoch(self, then: _State) -> None:
-        """Get a producer epoch in the background, and enter a state afterwards."""
+    def acquire_epoch(self, then: _TransactionState) -> None:
+        """Request a producer epoch in the background, then enter the state ``then``."""
 
         def on_response(producer: ProducerEpoch) -> None:
             self._sender.start_epoch(producer)
-            self.enter(then)
+            self.enter_state(then)
 
         timeout_ms = int(self._client.settings.get("transaction.timeout.ms", 60_000))
         init = partial(self._coordinator.init_producer, self._id, timeout_ms, self._sender.producer)
         self._request("InitProducerId", init, on_response)
 
     def begin(self) -> None:
-        """Begin a transaction, of which the broker learns with the first partition."""
+        """Begin a transaction in the client only.
+
+        The broker learns of the transaction when the first partition is added to it.
+        """
         self._is_known_to_broker = False
         self._sender.registered.clear()
         self._sender.has_unrouted_records = False
-        self.state = _State.IN_TRANSACTION
+        self.state = _TransactionState.IN_TRANSACTION
 
     def send_offsets(
         self, metadata: GroupMetadata, offsets: Offsets, on_done: Callable[[None], object]
     ) -> None:
-        """Add a group to the transaction, and then its offsets."""
+        """Add consumer offsets to the transaction.
+
+        This sends AddOffsetsToTxn for the group, and then TxnOffsetCommit.
+        """
         broker, producer = self._client.broker, self._producer
         add_offsets = partial(
             broker.commit_offsets_in_transaction, self._id, producer, metadata, offsets
@@ -123,38 +138,44 @@ class _TransactionManager:
             self._request("TxnOffsetCommit", add_offsets, on_done)
 
         group = broker.offsets[metadata.group_id]
-        add = partial(self._coordinator.add, self._id, producer, [group])
+        add = partial(self._coordinator.add_participants, self._id, producer, [group])
         self._request("AddOffsetsToTxn", add, on_added)
 
     def begin_abort(self) -> None:
-        """Drop everything that has not been sent."""
-        self.state, self.error = _State.BEGIN_ABORT, None
+        """Start an abort by dropping all unsent records."""
+        self.state, self.error = _TransactionState.BEGIN_ABORT, None
         self._drop_unsent()
 
-    def end(self, *, is_commit: bool) -> None:
+    def end_transaction(self, *, is_commit: bool) -> None:
         """Commit or abort in the background."""
 
         def on_ended(_: None) -> None:
             if is_commit:
-                self.enter(_State.COMMIT_NOT_ACKED)
+                self.enter_state(_TransactionState.COMMIT_NOT_ACKED)
             elif self._sender.has_sequence_gap:
-                self.acquire_epoch(_State.ABORT_NOT_ACKED)
+                self.acquire_epoch(_TransactionState.ABORT_NOT_ACKED)
             else:
-                self.enter(_State.ABORT_NOT_ACKED)
+                self.enter_state(_TransactionState.ABORT_NOT_ACKED)
 
-        self.state = _State.COMMITTING if is_commit else _State.ABORTING
+        self.state = _TransactionState.COMMITTING if is_commit else _TransactionState.ABORTING
         if self._is_known_to_broker:
-            end = partial(self._coordinator.end, self._id, self._producer, is_commit=is_commit)
+            end = partial(
+                self._coordinator.end_transaction, self._id, self._producer, is_commit=is_commit
+            )
             self._request("EndTxn", end, on_ended)
         else:
             on_ended(None)
 
     def fail_abortably(self, code: int) -> None:
         """Require the application to abort the transaction."""
-        if self.state in {_State.IN_TRANSACTION, _State.BEGIN_COMMIT, _State.COMMITTING}:
+        if self.state in {
+            _TransactionState.IN_TRANSACTION,
+            _TransactionState.BEGIN_COMMIT,
+            _TransactionState.COMMITTING,
+        }:
             self.error = KafkaError(code, KafkaError(code).str(), txn_requires_abort=True)
             self._drop_unsent()
-            self.enter(_State.ABORTABLE_ERROR)
+            self.enter_state(_TransactionState.ABORTABLE_ERROR)
 
     @property
     def _producer(self) -> ProducerEpoch:
@@ -167,7 +188,9 @@ class _TransactionManager:
 
         def send() -> None:
             if attempt == self._attempt:
-                self._client.coordinator.send(Request(name, at_once(handle), succeed, fail))
+                self._client.coordinator.send(
+                    Request(name, create_immediate_reply_handler(handle), succeed, fail)
+                )
 
         def succeed(response: T) -> None:
             if attempt == self._attempt:
@@ -187,15 +210,17 @@ class _TransactionManager:
         self._new_partitions[partition] = None
         if not self._is_registering:
             self._is_registering = True
-            self._client.process.call_later(_REGISTER_S, self._register, self._attempt)
+            self._client.process.call_later(_REGISTER_S, self._register_partitions, self._attempt)
 
-    def _register(self, attempt: int) -> None:
+    def _register_partitions(self, attempt: int) -> None:
         if attempt != self._attempt:
             return
         partitions, producer = list(self._new_partitions), self._producer
 
         def add() -> None:
-            self._coordinator.add(self._id, producer, [*map(self._client.broker.log, partitions)])
+            self._coordinator.add_participants(
+                self._id, producer, [*map(self._client.broker.get_log, partitions)]
+            )
 
         def on_added(_: None) -> None:
             self._sender.registered.update(partitions)
@@ -203,7 +228,7 @@ class _TransactionManager:
                 del self._new_partitions[partition]
             self._is_registering = bool(self._new_partitions)
             if self._is_registering:
-                self._register(attempt)
+                self._register_partitions(attempt)
             self._sender.send_ready()
 
         # From here on an abort sends EndTxn, even if this request is rejected (librdkafka #4849).
@@ -224,31 +249,32 @@ class _TransactionManager:
             self.fail_abortably(code)
 
     def _fail_fatally(self, code: int) -> None:
-        if self.state is _State.FATAL_ERROR:
+        if self.state is _TransactionState.FATAL_ERROR:
             return
         code = KafkaError._FENCED if code in _FENCED else code
         self.error = KafkaError(code, KafkaError(code).str(), fatal=True)
         # confluent_kafka raises a fatal error once, from the call that serves it.
-        self._client.post(_raise, self.error)
+        self._client.queue_callback(_raise_kafka_error, self.error)
         self._drop_unsent()
-        self.enter(_State.FATAL_ERROR)
+        self.enter_state(_TransactionState.FATAL_ERROR)
 
 
-def _raise(error: KafkaError) -> None:
+def _raise_kafka_error(error: KafkaError) -> None:
     raise KafkaException(error)
 
 
 class Producer:
     """An idempotent producer; transactional if its settings have a ``transactional.id``.
 
-    A transactional call that times out goes on in the background, and calling it again resumes it.
+    A transactional call that times out continues in the background, and calling it again resumes
+    it.
     """
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: SimulatedClientCore) -> None:
         settings = client.settings
         self.list_topics = client.list_topics
         self._client = client
-        self._sender = Sender(client)
+        self._sender = RecordSender(client)
         self._records_max = int(settings.get("queue.buffering.max.messages", 100_000))
         self._queue_bytes_max = int(settings.get("queue.buffering.max.kbytes", 1_048_576)) * 1024
         self._record_bytes_max = int(settings.get("message.max.bytes", 1_000_000))
@@ -258,7 +284,7 @@ class Producer:
         else:
             producer_id = next(client.broker.transactions.producer_ids)
             self._sender.start_epoch(ProducerEpoch(producer_id, 0))
-        client.emit_statistics(self._statistics)
+        client.emit_statistics(self._build_statistics)
 
     def __len__(self) -> int:
         return self._sender.record_count + len(self._client.events)
@@ -274,41 +300,43 @@ class Producer:
         timestamp: int = 0,
         headers: Mapping[str, Any] | Iterable[tuple[str, Any]] | None = None,
     ) -> None:
-        """Queue a record. A timestamp of 0 stands for the present time."""
+        """Queue a record. A timestamp of 0 means the current time."""
         manager, sender = self._manager, self._sender
-        if manager is not None and manager.state is not _State.IN_TRANSACTION:
-            is_fatal = manager.state is _State.FATAL_ERROR
-            raise _not_produced(KafkaError._FATAL if is_fatal else KafkaError._STATE)
+        if manager is not None and manager.state is not _TransactionState.IN_TRANSACTION:
+            is_fatal = manager.state is _TransactionState.FATAL_ERROR
+            raise _produce_error(KafkaError._FATAL if is_fatal else KafkaError._STATE)
         timestamp = timestamp or int(self._client.process.time() * 1000)
         record = Record(_to_bytes(key), _to_bytes(value), timestamp, _to_headers(headers))
-        size_bytes = size_bytes_of(record)
+        size_bytes = estimate_record_bytes(record)
         if size_bytes + _FRAMING_BYTES > self._record_bytes_max:
-            raise _not_produced(KafkaError.MSG_SIZE_TOO_LARGE)
+            raise _produce_error(KafkaError.MSG_SIZE_TOO_LARGE)
         if (
             sender.record_count >= self._records_max
             or sender.size_bytes + len(record.value or b"") > self._queue_bytes_max
         ):
-            self._client.scheduler.count("kafka.producer_queue_full")
+            self._client.scheduler.count_path("kafka.producer_queue_full")
             raise BufferError("Local: Queue full")
         if partition >= sender.partition_counts.get(topic, partition + 1):
-            raise _not_produced(KafkaError._UNKNOWN_PARTITION)
+            raise _produce_error(KafkaError._UNKNOWN_PARTITION)
         now = self._client.scheduler.now
-        sender.add(topic, QueuedRecord(record, partition, size_bytes, now, callback or on_delivery))
+        sender.enqueue(
+            topic, QueuedRecord(record, partition, size_bytes, now, callback or on_delivery)
+        )
 
     def poll(self, timeout: float | None = None) -> int:
         """Serve callbacks; return how many events there were."""
         return self._client.poll(timeout)
 
     def flush(self, timeout: float | None = None) -> int:
-        """Send all records and serve their reports; return how many are left at the timeout."""
+        """Send all records and serve their reports; return the number still undelivered."""
         client, sender = self._client, self._sender
-        deadline_s = client.deadline(timeout)
+        deadline_s = client.compute_deadline(timeout)
         sender.flushes += 1
         try:
             sender.send_ready()
-            client.serve()
+            client.serve_callbacks()
             while sender.record_count and client.wait(self._has_flush_work, deadline_s):
-                client.serve()
+                client.serve_callbacks()
         finally:
             sender.flushes -= 1
         return sender.record_count
@@ -324,15 +352,21 @@ class Producer:
     def init_transactions(self, timeout: float | None = None) -> None:
         """Fence earlier producers with this transactional id, and abort their transaction."""
         manager = self._transactions
-        manager.require(_State.INIT, _State.WAIT_PID, _State.READY_NOT_ACKED)
-        if manager.state is _State.INIT:
-            manager.enter(_State.WAIT_PID)
-            manager.acquire_epoch(_State.READY_NOT_ACKED)
-        self._finish(_State.WAIT_PID, _State.READY_NOT_ACKED, self._client.deadline(timeout))
+        manager.require_state(
+            _TransactionState.INIT, _TransactionState.WAIT_PID, _TransactionState.READY_NOT_ACKED
+        )
+        if manager.state is _TransactionState.INIT:
+            manager.enter_state(_TransactionState.WAIT_PID)
+            manager.acquire_epoch(_TransactionState.READY_NOT_ACKED)
+        self._wait_for_transition(
+            _TransactionState.WAIT_PID,
+            _TransactionState.READY_NOT_ACKED,
+            self._client.compute_deadline(timeout),
+        )
 
     def begin_transaction(self) -> None:
         """Begin a transaction."""
-        self._transactions.require(_State.READY)
+        self._transactions.require_state(_TransactionState.READY)
         self._transactions.begin()
 
     def send_offsets_to_transaction(
@@ -343,8 +377,8 @@ class Producer:
     ) -> None:
         """Add consumer offsets to the transaction. Negative offsets are silently dropped."""
         manager = self._transactions
-        manager.require(_State.IN_TRANSACTION)
-        offsets = offsets_of(positions)
+        manager.require_state(_TransactionState.IN_TRANSACTION)
+        offsets = to_committed_offsets(positions)
         if not offsets:
             return
         responses: list[None] = []
@@ -355,37 +389,45 @@ class Producer:
 
         manager.send_offsets(GroupMetadata.decode(group_metadata), offsets, on_done)
         if not self._client.wait(
-            lambda: responses or manager.state is not _State.IN_TRANSACTION,
-            self._client.deadline(timeout),
+            lambda: responses or manager.state is not _TransactionState.IN_TRANSACTION,
+            self._client.compute_deadline(timeout),
         ):
-            raise _timed_out()
-        manager.require(_State.IN_TRANSACTION)
+            raise _timeout_error()
+        manager.require_state(_TransactionState.IN_TRANSACTION)
 
     def commit_transaction(self, timeout: float | None = None) -> None:
         """Flush, and commit the transaction."""
-        manager, deadline_s = self._transactions, self._client.deadline(timeout)
-        if manager.state not in {_State.COMMITTING, _State.COMMIT_NOT_ACKED}:
-            manager.require(_State.IN_TRANSACTION, _State.BEGIN_COMMIT)
-            manager.enter(_State.BEGIN_COMMIT)
+        manager, deadline_s = self._transactions, self._client.compute_deadline(timeout)
+        if manager.state not in {_TransactionState.COMMITTING, _TransactionState.COMMIT_NOT_ACKED}:
+            manager.require_state(_TransactionState.IN_TRANSACTION, _TransactionState.BEGIN_COMMIT)
+            manager.enter_state(_TransactionState.BEGIN_COMMIT)
             if self.flush(timeout):
-                raise _timed_out()
+                raise _timeout_error()
             if self._sender.has_unrouted_records:
                 manager.fail_abortably(KafkaError._INCONSISTENT)
-            manager.require(_State.BEGIN_COMMIT)
-            manager.end(is_commit=True)
-        self._finish(_State.COMMITTING, _State.COMMIT_NOT_ACKED, deadline_s)
+            manager.require_state(_TransactionState.BEGIN_COMMIT)
+            manager.end_transaction(is_commit=True)
+        self._wait_for_transition(
+            _TransactionState.COMMITTING, _TransactionState.COMMIT_NOT_ACKED, deadline_s
+        )
 
     def abort_transaction(self, timeout: float | None = None) -> None:
         """Drop the queued records, wait for those in flight, and abort the transaction."""
-        manager, deadline_s = self._transactions, self._client.deadline(timeout)
-        if manager.state not in {_State.ABORTING, _State.ABORT_NOT_ACKED}:
-            manager.require(_State.IN_TRANSACTION, _State.ABORTABLE_ERROR, _State.BEGIN_ABORT)
+        manager, deadline_s = self._transactions, self._client.compute_deadline(timeout)
+        if manager.state not in {_TransactionState.ABORTING, _TransactionState.ABORT_NOT_ACKED}:
+            manager.require_state(
+                _TransactionState.IN_TRANSACTION,
+                _TransactionState.ABORTABLE_ERROR,
+                _TransactionState.BEGIN_ABORT,
+            )
             manager.begin_abort()
             if self.flush(timeout):
-                raise _timed_out()
-            manager.require(_State.BEGIN_ABORT)
-            manager.end(is_commit=False)
-        self._finish(_State.ABORTING, _State.ABORT_NOT_ACKED, deadline_s)
+                raise _timeout_error()
+            manager.require_state(_TransactionState.BEGIN_ABORT)
+            manager.end_transaction(is_commit=False)
+        self._wait_for_transition(
+            _TransactionState.ABORTING, _TransactionState.ABORT_NOT_ACKED, deadline_s
+        )
 
     @property
     def _transactions(self) -> _TransactionManager:
@@ -397,18 +439,20 @@ class Producer:
     def _has_flush_work(self) -> bool:
         return bool(self._client.events) or not self._sender.record_count
 
-    def _finish(self, during: _State, after: _State, deadline_s: float) -> None:
+    def _wait_for_transition(
+        self, during: _TransactionState, after: _TransactionState, deadline_s: float
+    ) -> None:
         """Wait for the background part of a transactional call, and acknowledge its result."""
         manager = self._transactions
         if not self._client.wait(lambda: manager.state is not during, deadline_s):
-            raise _timed_out()
-        manager.require(after)
-        manager.enter(_State.READY)
+            raise _timeout_error()
+        manager.require_state(after)
+        manager.enter_state(_TransactionState.READY)
 
-    def _statistics(self) -> dict[str, Any]:
+    def _build_statistics(self) -> dict[str, Any]:
         sender = self._sender
         producer_id, epoch_number = sender.producer or (-1, -1)
-        state = _State.INIT if self._manager is None else self._manager.state
+        state = _TransactionState.INIT if self._manager is None else self._manager.state
         return {
             "type": "producer",
             "replyq": len(self._client.events),
@@ -417,20 +461,20 @@ class Producer:
             "topics": {},
             "eos": {
                 "txn_state": state.value,
-                "txn_may_enq": state is _State.IN_TRANSACTION,
+                "txn_may_enq": state is _TransactionState.IN_TRANSACTION,
                 "producer_id": producer_id,
                 "producer_epoch": epoch_number,
             },
         }
 
 
-class ProducerHandle:
-    """The application's reference to a producer. Dropping it ends the background work.
+class AutoClosingProducerProxy:
+    """The application's reference to a producer. Dropping it stops the background work.
 
     Timers and tracebacks refer to the producer itself, so they do not keep the handle alive.
     """
 
-    def __init__(self, producer: Producer, client: Client) -> None:
+    def __init__(self, producer: Producer, client: SimulatedClientCore) -> None:
         self._producer = producer
         self._client = client
 
@@ -447,10 +491,10 @@ class ProducerHandle:
         self._client.close()
 
 
-def offsets_of(positions: Iterable[TopicPartition]) -> Offsets:
+def to_committed_offsets(positions: Iterable[TopicPartition]) -> Offsets:
     """Return the offsets to commit for these positions, without negative ones."""
     return {
-        Partition(each.topic, each.partition): Committed(each.offset, each.metadata or "")
+        Partition(each.topic, each.partition): OffsetAndMetadata(each.offset, each.metadata or "")
         for each in positions
         if each.offset >= 0
     }
@@ -469,10 +513,10 @@ def _to_headers(headers: Any) -> list[tuple[str, bytes | None]] | None:
     return [(name, _to_bytes(value)) for name, value in pairs]
 
 
-def _not_produced(code: int) -> KafkaException:
+def _produce_error(code: int) -> KafkaException:
     return KafkaException(KafkaError(code, f"Unable to produce message: {KafkaError(code).str()}"))
 
 
-def _timed_out() -> KafkaException:
+def _timeout_error() -> KafkaException:
     text = "Timed out waiting for operation to finish, retry call to resume"
     return KafkaException(KafkaError(KafkaError._TIMED_OUT, text, retriable=True))

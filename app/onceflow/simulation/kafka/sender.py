@@ -1,4 +1,4 @@
-"""A producer's queues: partitioning, lingering, batching, sequence numbers and delivery reports."""
+"""A producer's send path: partitioning, batching, sequence numbers and delivery reports."""
 
 from __future__ import annotations
 
@@ -12,18 +12,21 @@ from confluent_kafka import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME, Ka
 
 from onceflow.ids import Partition
 from onceflow.kafka.partitioner import partition_for
-from onceflow.simulation.kafka.broker import Appended
-from onceflow.simulation.kafka.client import Client
-from onceflow.simulation.kafka.log import BATCH_OVERHEAD_BYTES, Batch, ProducerEpoch, Record
-from onceflow.simulation.kafka.network import Request, at_once
+from onceflow.simulation.kafka.broker import ProduceResponse
+from onceflow.simulation.kafka.client import SimulatedClientCore
+from onceflow.simulation.kafka.log import BATCH_OVERHEAD_BYTES, ProducerBatch, ProducerEpoch, Record
+from onceflow.simulation.kafka.network import Request, create_immediate_reply_handler
 
 DeliveryCallback = Callable[[KafkaError | None, Message], None]
 
 _IN_FLIGHT_MAX: Final = 5
-"""Unanswered batches per partition of a transactional producer. Other producers have one."""
+"""The maximum number of in-flight batches per partition of a transactional producer.
+
+Other producers have at most one.
+"""
 
 _METADATA_RETRY_S: Final = 1.0
-"""How often a producer asks for a topic that does not exist."""
+"""The interval between metadata requests for a topic that does not exist."""
 
 
 class QueuedRecord(NamedTuple):
@@ -41,33 +44,33 @@ class _PartitionQueue:
     """The records for one partition.
 
     Attributes:
-        epoch_bumps: how often a producer without transactions started its sequence anew here.
+        epoch_bumps: how often a producer without transactions restarted its sequence here.
     """
 
     partition: Partition
     waiting: deque[QueuedRecord] = field(default_factory=deque[QueuedRecord])
-    in_flight: dict[Request[Appended], list[QueuedRecord]] = field(
-        default_factory=dict[Request[Appended], list[QueuedRecord]]
+    in_flight: dict[Request[ProduceResponse], list[QueuedRecord]] = field(
+        default_factory=dict[Request[ProduceResponse], list[QueuedRecord]]
     )
     next_sequence: int = 0
     epoch_bumps: int = 0
 
 
-class Sender:
+class RecordSender:
     """Sends a producer's records in the background.
 
     Attributes:
         record_count: records whose delivery report has not been served yet.
-        flushes: threads that are flushing; while there is one, records do not linger.
+        flushes: the number of threads that are flushing; records do not linger meanwhile.
         registered: partitions to which a transactional producer may send.
         on_new_partition: called when a record is queued for a partition that is not registered.
         on_failure: called with the error code when records could not be delivered.
         has_sequence_gap: whether a batch failed, so that the producer needs a new epoch.
         has_unrouted_records: whether records failed because their topic or partition does not
-            exist. librdkafka lets their transaction go on, and fails its commit.
+            exist. librdkafka lets their transaction continue, and fails its commit.
     """
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: SimulatedClientCore) -> None:
         self.record_count = 0
         self.size_bytes = 0
         self.flushes = 0
@@ -79,15 +82,15 @@ class Sender:
         self.has_sequence_gap = False
         self.has_unrouted_records = False
         self._client = client
-        self._random = client.scheduler.random("kafka.partitioner")
+        self._random = client.scheduler.get_random("kafka.partitioner")
         self._transactional_id: str | None = client.settings.get("transactional.id")
-        self._linger_s = client.seconds("linger.ms", 5)
+        self._linger_s = client.get_setting_seconds("linger.ms", 5)
         self._batch_bytes = int(client.settings.get("batch.size", 1_000_000))
         self._batch_records = int(client.settings.get("batch.num.messages", 10_000))
         self._timeout_s = (
-            client.seconds("message.timeout.ms", 300_000)
+            client.get_setting_seconds("message.timeout.ms", 300_000)
             if self._transactional_id is None
-            else client.seconds("transaction.timeout.ms", 60_000)
+            else client.get_setting_seconds("transaction.timeout.ms", 60_000)
         )
         self._unpartitioned: dict[str, list[QueuedRecord]] = {}
         self._queues: dict[tuple[str, int], _PartitionQueue] = {}
@@ -101,12 +104,12 @@ class Sender:
             queue.next_sequence = 0
         self.send_ready()
 
-    def add(self, topic: str, queued: QueuedRecord) -> None:
+    def enqueue(self, topic: str, queued: QueuedRecord) -> None:
         """Queue a record."""
         self.record_count += 1
         self.size_bytes += queued.size_bytes
         if topic in self.partition_counts:
-            self._route(topic, queued)
+            self._route_to_partition(topic, queued)
         elif topic in self._unpartitioned:
             self._unpartitioned[topic].append(queued)
         else:
@@ -114,20 +117,20 @@ class Sender:
             self._request_metadata(topic)
         if not self._is_watching_timeouts:
             self._is_watching_timeouts = True
-            self._client.process.call_later(self._timeout_s, self._time_out)
+            self._client.process.call_later(self._timeout_s, self._expire_records)
 
     def send_ready(self) -> None:
         """Send all records that may be sent, unless they still linger."""
         if self.flushes or not self._is_lingering:
             for queue in self._queues.values():
                 if queue.waiting:
-                    self._send(queue)
+                    self._drain_queue(queue)
 
     def purge_queued(self, code: int) -> None:
         """Fail the records that have not been sent."""
         unpartitioned, self._unpartitioned = self._unpartitioned, {}
         for topic, records in unpartitioned.items():
-            self._report(Partition(topic, -1), records, code)
+            self._queue_delivery_report(Partition(topic, -1), records, code)
         for queue in self._queues.values():
             self._fail_waiting(queue, code)
 
@@ -137,9 +140,9 @@ class Sender:
             self._fail_in_flight(queue, code)
 
     def _request_metadata(self, topic: str) -> None:
-        handle = at_once(self._client.broker.partition_count, topic)
+        handle = create_immediate_reply_handler(self._client.broker.partition_count, topic)
         on_response = partial(self._on_metadata, topic)
-        self._client.data.send(Request("Metadata", handle, on_response, self._failed))
+        self._client.data.send(Request("Metadata", handle, on_response, self._on_delivery_error))
 
     def _on_metadata(self, topic: str, partition_count: int) -> None:
         if topic not in self._unpartitioned:
@@ -147,16 +150,16 @@ class Sender:
         if partition_count:
             self.partition_counts[topic] = partition_count
             for queued in self._unpartitioned.pop(topic):
-                self._route(topic, queued)
+                self._route_to_partition(topic, queued)
             self.send_ready()
             return
         waited_s = self._client.scheduler.now - self._unpartitioned[topic][0].queued_s
-        if waited_s < self._client.seconds("topic.metadata.propagation.max.ms", 30_000):
+        if waited_s < self._client.get_setting_seconds("topic.metadata.propagation.max.ms", 30_000):
             self._client.process.call_later(_METADATA_RETRY_S, self._request_metadata, topic)
             return
         self._fail_unrouted(topic, self._unpartitioned.pop(topic), KafkaError.UNKNOWN_TOPIC_OR_PART)
 
-    def _route(self, topic: str, queued: QueuedRecord) -> None:
+    def _route_to_partition(self, topic: str, queued: QueuedRecord) -> None:
         partition_count = self.partition_counts[topic]
         number: int | None = queued.partition
         if queued.partition >= partition_count:
@@ -180,7 +183,7 @@ class Sender:
         self._is_lingering = False
         self.send_ready()
 
-    def _send(self, queue: _PartitionQueue) -> None:
+    def _drain_queue(self, queue: _PartitionQueue) -> None:
         is_transactional = self._transactional_id is not None
         if self.producer is None or (is_transactional and queue.partition not in self.registered):
             return
@@ -199,53 +202,57 @@ class Sender:
         ):
             size_bytes += waiting[0].size_bytes
             taken.append(waiting.popleft())
-        batch = Batch(producer, queue.next_sequence, [each.record for each in taken], size_bytes)
+        batch = ProducerBatch(
+            producer, queue.next_sequence, [each.record for each in taken], size_bytes
+        )
         queue.next_sequence += len(taken)
 
-        def on_response(appended: Appended) -> None:
-            self._report(queue.partition, queue.in_flight.pop(request), appended)
-            self._send(queue)
+        def on_response(appended: ProduceResponse) -> None:
+            self._queue_delivery_report(queue.partition, queue.in_flight.pop(request), appended)
+            self._drain_queue(queue)
 
         def on_error(code: int) -> None:
-            self._report(queue.partition, queue.in_flight.pop(request), code)
-            self._leave_gap(queue)
-            self._failed(code)
-            self._send(queue)
+            self._queue_delivery_report(queue.partition, queue.in_flight.pop(request), code)
+            self._handle_sequence_gap(queue)
+            self._on_delivery_error(code)
+            self._drain_queue(queue)
 
         produce = self._client.broker.produce
-        handle = at_once(produce, queue.partition, batch, self._transactional_id)
+        handle = create_immediate_reply_handler(
+            produce, queue.partition, batch, self._transactional_id
+        )
         request = self._client.data.send(Request("Produce", handle, on_response, on_error))
         queue.in_flight[request] = taken
 
-    def _leave_gap(self, queue: _PartitionQueue) -> None:
+    def _handle_sequence_gap(self, queue: _PartitionQueue) -> None:
         if self._transactional_id is None:
             queue.epoch_bumps, queue.next_sequence = queue.epoch_bumps + 1, 0
         else:
             self.has_sequence_gap = True
 
-    def _failed(self, code: int) -> None:
-        self._client.scheduler.count("kafka.delivery_failed")
+    def _on_delivery_error(self, code: int) -> None:
+        self._client.scheduler.count_path("kafka.delivery_failed")
         if self.on_failure is not None:
             self.on_failure(code)
 
     def _fail_unrouted(self, topic: str, records: list[QueuedRecord], code: int) -> None:
-        self._client.scheduler.count("kafka.delivery_failed")
+        self._client.scheduler.count_path("kafka.delivery_failed")
         self.has_unrouted_records = True
-        self._report(Partition(topic, -1), records, code)
+        self._queue_delivery_report(Partition(topic, -1), records, code)
 
     def _fail_waiting(self, queue: _PartitionQueue, code: int) -> None:
         if queue.waiting:
-            self._report(queue.partition, list(queue.waiting), code)
+            self._queue_delivery_report(queue.partition, list(queue.waiting), code)
             queue.waiting.clear()
 
     def _fail_in_flight(self, queue: _PartitionQueue, code: int) -> None:
         for request, records in queue.in_flight.items():
             self._client.data.cancel(request)
-            self._report(queue.partition, records, code)
-            self._leave_gap(queue)
+            self._queue_delivery_report(queue.partition, records, code)
+            self._handle_sequence_gap(queue)
         queue.in_flight.clear()
 
-    def _time_out(self) -> None:
+    def _expire_records(self) -> None:
         """Fail all undelivered records if the oldest one has timed out."""
         groups: list[Iterable[QueuedRecord]] = [*self._unpartitioned.values()]
         for queue in self._queues.values():
@@ -257,30 +264,32 @@ class Sender:
         left_s = oldest_s + self._timeout_s - self._client.scheduler.now
         if left_s > 0:
             self._is_watching_timeouts = True
-            self._client.process.call_later(left_s + 0.001, self._time_out)
+            self._client.process.call_later(left_s + 0.001, self._expire_records)
             return
         self.purge_in_flight(KafkaError._MSG_TIMED_OUT)
         self.purge_queued(KafkaError._MSG_TIMED_OUT)
-        self._failed(KafkaError._MSG_TIMED_OUT)
+        self._on_delivery_error(KafkaError._MSG_TIMED_OUT)
 
-    def _report(
-        self, partition: Partition, records: list[QueuedRecord], result: Appended | int
+    def _queue_delivery_report(
+        self, partition: Partition, records: list[QueuedRecord], result: ProduceResponse | int
     ) -> None:
-        self._client.post(self._serve_report, partition, records, result)
+        self._client.queue_callback(self._serve_delivery_report, partition, records, result)
 
-    def _serve_report(
-        self, partition: Partition, records: list[QueuedRecord], result: Appended | int
+    def _serve_delivery_report(
+        self, partition: Partition, records: list[QueuedRecord], result: ProduceResponse | int
     ) -> None:
         self.record_count -= len(records)
         self.size_bytes -= sum(each.size_bytes for each in records)
         for index, queued in enumerate(records):
             if queued.on_delivery is not None:
-                message = _delivered(partition, queued.record, index, result)
+                message = _build_delivery_message(partition, queued.record, index, result)
                 queued.on_delivery(message.error(), message)
 
 
-def _delivered(partition: Partition, record: Record, index: int, result: Appended | int) -> Message:
-    """Return the message of a delivery report, for the record at an index of its batch."""
+def _build_delivery_message(
+    partition: Partition, record: Record, index: int, result: ProduceResponse | int
+) -> Message:
+    """Build the delivery report for the record at ``index`` of a batch."""
     timestamp = TIMESTAMP_CREATE_TIME, record.timestamp_ms
     if isinstance(result, int):
         error = KafkaError(result)

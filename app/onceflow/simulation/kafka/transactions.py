@@ -1,8 +1,8 @@
-"""The transaction coordinator, with the first transaction protocol, which librdkafka uses.
+"""The transaction coordinator, for transaction protocol version 1, which librdkafka uses.
 
 In that protocol the producer epoch stays the same from one transaction to the next. The coordinator
-therefore cannot tell a late duplicate of EndTxn from a new request, and ends whichever transaction
-of that producer epoch is open (KIP-890 describes this).
+therefore cannot distinguish a late duplicate of EndTxn from a new request, and ends whichever
+transaction of that producer epoch is open (KIP-890 describes this).
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 from confluent_kafka import KafkaError
 
 from onceflow.ids import Partition
-from onceflow.kafka.offsets import Committed
-from onceflow.simulation.kafka.log import Log, ProducerEpoch, StoredRecord
+from onceflow.kafka.offsets import OffsetAndMetadata
+from onceflow.simulation.kafka.log import PartitionLog, ProducerEpoch, StoredRecord
 from onceflow.simulation.kafka.network import BrokerError
 from onceflow.simulation.kafka.offsets import GroupOffsets
 from onceflow.simulation.scheduler import Scheduler, Timer
@@ -26,10 +26,13 @@ TRANSACTION_TIMEOUT_MS_MAX: Final = 900_000
 """Kafka's default ``transaction.max.timeout.ms``."""
 
 _CONTROL_RECORD_DELAYS_S: Final = (0.0005, 0.0005, 0.002, 0.002, 0.005, 0.03)
-"""How long after the decision a partition gets its control record; drawn for each partition."""
+"""The possible delays between a commit or abort and the writing of its marker.
+
+A delay is chosen at random for each partition of the transaction.
+"""
 
 _TIMEOUT_CHECK_S: Final = 1.0
-"""How late the coordinator may notice that a transaction has timed out."""
+"""The maximum delay before the coordinator notices that a transaction has timed out."""
 
 
 class CommittedTransaction(NamedTuple):
@@ -37,10 +40,10 @@ class CommittedTransaction(NamedTuple):
 
     transactional_id: str
     records: list[StoredRecord]
-    offsets: dict[Partition, Committed]
+    offsets: dict[Partition, OffsetAndMetadata]
 
 
-class _State(Enum):
+class _CoordinatorState(Enum):
     IDLE = "idle"
     ONGOING = "ongoing"
     ENDING = "ending"
@@ -48,7 +51,7 @@ class _State(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class Transaction:
+class TransactionalIdState:
     """The coordinator's entry for a transactional id, with its current transaction.
 
     Attributes:
@@ -59,31 +62,31 @@ class Transaction:
     transactional_id: str
     producer: ProducerEpoch
     timeout_s: float = 0.0
-    state: _State = _State.IDLE
+    state: _CoordinatorState = _CoordinatorState.IDLE
     was_commit: bool | None = None
-    participants: dict[Log | GroupOffsets, None] = field(
-        default_factory=dict["Log | GroupOffsets", None]
+    participants: dict[PartitionLog | GroupOffsets, None] = field(
+        default_factory=dict["PartitionLog | GroupOffsets", None]
     )
-    writes: list[tuple[Log, list[StoredRecord]]] = field(
-        default_factory=list[tuple[Log, list[StoredRecord]]]
+    writes: list[tuple[PartitionLog, list[StoredRecord]]] = field(
+        default_factory=list[tuple[PartitionLog, list[StoredRecord]]]
     )
     timer: Timer | None = None
     bumped_from: ProducerEpoch | None = None
 
 
 class TransactionCoordinator:
-    """Producer ids, fencing, and the commit or abort of transactions."""
+    """Assigns producer ids, fences producers, and commits or aborts transactions."""
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.on_commit: list[Callable[[CommittedTransaction], None]] = []
         self.producer_ids = count(1)
         self._scheduler = scheduler
-        self._random = scheduler.random("kafka.transactions")
-        self._transactions: dict[str, Transaction] = {}
+        self._random = scheduler.get_random("kafka.transactions")
+        self._transactions: dict[str, TransactionalIdState] = {}
 
     def has_open_transactions(self) -> bool:
         """Return whether any transaction is ongoing, or still lacks a control record."""
-        return any(each.state is not _State.IDLE for each in self._transactions.values())
+        return any(each.state is not _CoordinatorState.IDLE for each in self._transactions.values())
 
     def producer_epoch(self, transactional_id: str) -> int:
         """Return the current epoch of a transactional id that has been initialized."""
@@ -95,104 +98,120 @@ class TransactionCoordinator:
     ) -> ProducerEpoch:
         """Start a new producer epoch, which fences all earlier ones (InitProducerId).
 
-        A producer that only wants to reset its sequence numbers names its ``current`` epoch.
+        A producer that only wants to reset its sequence numbers passes its ``current`` epoch.
         """
         if timeout_ms > TRANSACTION_TIMEOUT_MS_MAX:
             raise BrokerError(KafkaError.INVALID_TRANSACTION_TIMEOUT)
         transaction = self._transactions.get(transactional_id)
         if transaction is None:
-            transaction = Transaction(transactional_id, ProducerEpoch(next(self.producer_ids), -1))
+            transaction = TransactionalIdState(
+                transactional_id, ProducerEpoch(next(self.producer_ids), -1)
+            )
             self._transactions[transactional_id] = transaction
         if current is not None:
             if current == transaction.bumped_from:
                 return transaction.producer
-            self._owned_by(transactional_id, current)
-        if transaction.state is _State.ONGOING:
-            self._scheduler.count("kafka.transaction_aborted_by_fencing")
+            self._require_current_epoch(transactional_id, current)
+        if transaction.state is _CoordinatorState.ONGOING:
+            self._scheduler.count_path("kafka.transaction_aborted_by_fencing")
             self._fence_and_abort(transaction)
-        if transaction.state is _State.ENDING:
+        if transaction.state is _CoordinatorState.ENDING:
             raise BrokerError(KafkaError.CONCURRENT_TRANSACTIONS)
-        _bump_epoch(transaction)
+        _bump_producer_epoch(transaction)
         transaction.bumped_from, transaction.was_commit = current, None
         transaction.timeout_s = timeout_ms / 1000
         return transaction.producer
 
-    def add(
+    def add_participants(
         self,
         transactional_id: str,
         producer: ProducerEpoch,
-        participants: Iterable[Log | GroupOffsets],
+        participants: Iterable[PartitionLog | GroupOffsets],
     ) -> None:
         """Add partitions or a group, and begin a transaction if none is ongoing.
 
         This is AddPartitionsToTxn and AddOffsetsToTxn.
         """
-        transaction = self._owned_by(transactional_id, producer)
-        if transaction.state is _State.ENDING:
-            self._scheduler.count("kafka.concurrent_transactions")
+        transaction = self._require_current_epoch(transactional_id, producer)
+        if transaction.state is _CoordinatorState.ENDING:
+            self._scheduler.count_path("kafka.concurrent_transactions")
             raise BrokerError(KafkaError.CONCURRENT_TRANSACTIONS)
-        if transaction.state is _State.IDLE:
-            transaction.state = _State.ONGOING
+        if transaction.state is _CoordinatorState.IDLE:
+            transaction.state = _CoordinatorState.ONGOING
             timeout_s = transaction.timeout_s + self._random.random() * _TIMEOUT_CHECK_S
-            transaction.timer = self._scheduler.call_later(timeout_s, self._time_out, transaction)
+            transaction.timer = self._scheduler.call_later(
+                timeout_s, self._abort_on_timeout, transaction
+            )
         transaction.participants.update(dict.fromkeys(participants))
 
-    def verify(
-        self, transactional_id: str, producer: ProducerEpoch, participant: Log | GroupOffsets
-    ) -> Transaction:
+    def verify_write(
+        self,
+        transactional_id: str,
+        producer: ProducerEpoch,
+        participant: PartitionLog | GroupOffsets,
+    ) -> TransactionalIdState:
         """Return the ongoing transaction that a write belongs to, or reject the write."""
-        transaction = self._owned_by(transactional_id, producer)
-        if transaction.state is not _State.ONGOING or participant not in transaction.participants:
-            self._scheduler.count("kafka.write_outside_transaction")
+        transaction = self._require_current_epoch(transactional_id, producer)
+        if (
+            transaction.state is not _CoordinatorState.ONGOING
+            or participant not in transaction.participants
+        ):
+            self._scheduler.count_path("kafka.write_outside_transaction")
             raise BrokerError(KafkaError.INVALID_TXN_STATE)
         return transaction
 
-    def end(self, transactional_id: str, producer: ProducerEpoch, *, is_commit: bool) -> None:
-        """Commit or abort the ongoing transaction (EndTxn). A repetition succeeds too."""
-        transaction = self._owned_by(transactional_id, producer)
-        if transaction.state is _State.ONGOING:
-            self._decide(transaction, is_commit=is_commit)
+    def end_transaction(
+        self, transactional_id: str, producer: ProducerEpoch, *, is_commit: bool
+    ) -> None:
+        """Commit or abort the ongoing transaction (EndTxn). A retry succeeds too."""
+        transaction = self._require_current_epoch(transactional_id, producer)
+        if transaction.state is _CoordinatorState.ONGOING:
+            self._commit_or_abort(transaction, is_commit=is_commit)
         elif transaction.was_commit is not is_commit:
             raise BrokerError(KafkaError.INVALID_TXN_STATE)
-        elif transaction.state is _State.ENDING:
+        elif transaction.state is _CoordinatorState.ENDING:
             raise BrokerError(KafkaError.CONCURRENT_TRANSACTIONS)
         else:
-            self._scheduler.count("kafka.end_repeated")
+            self._scheduler.count_path("kafka.end_repeated")
 
-    def _owned_by(self, transactional_id: str, producer: ProducerEpoch) -> Transaction:
+    def _require_current_epoch(
+        self, transactional_id: str, producer: ProducerEpoch
+    ) -> TransactionalIdState:
         transaction = self._transactions[transactional_id]
         if transaction.producer != producer:
-            self._scheduler.count("kafka.producer_fenced")
+            self._scheduler.count_path("kafka.producer_fenced")
             raise BrokerError(KafkaError.PRODUCER_FENCED)
         return transaction
 
-    def _time_out(self, transaction: Transaction) -> None:
-        self._scheduler.count("kafka.transaction_timed_out")
+    def _abort_on_timeout(self, transaction: TransactionalIdState) -> None:
+        self._scheduler.count_path("kafka.transaction_timed_out")
         self._fence_and_abort(transaction)
 
-    def _fence_and_abort(self, transaction: Transaction) -> None:
-        _bump_epoch(transaction)
-        self._decide(transaction, is_commit=False)
+    def _fence_and_abort(self, transaction: TransactionalIdState) -> None:
+        _bump_producer_epoch(transaction)
+        self._commit_or_abort(transaction, is_commit=False)
 
-    def _decide(self, transaction: Transaction, *, is_commit: bool) -> None:
+    def _commit_or_abort(self, transaction: TransactionalIdState, *, is_commit: bool) -> None:
         if transaction.timer is not None:
             transaction.timer.cancel()
-        transaction.state, transaction.was_commit = _State.ENDING, is_commit
+        transaction.state, transaction.was_commit = _CoordinatorState.ENDING, is_commit
         writes, transaction.writes = transaction.writes, []
         for participant in transaction.participants:
             delay_s = self._random.choice(_CONTROL_RECORD_DELAYS_S)
             self._scheduler.call_later(delay_s, _write_control_record, transaction, participant)
         records = [record for _, stored in writes for record in stored]
         if not is_commit:
-            self._scheduler.count("kafka.transaction_aborted")
+            self._scheduler.count_path("kafka.transaction_aborted")
             self._scheduler.trace("kafka.abort", transaction.transactional_id, len(records))
             return
         for log, stored in writes:
             log.record_commit(stored)
-        offsets: dict[Partition, Committed] = {}
+        offsets: dict[Partition, OffsetAndMetadata] = {}
         for participant in transaction.participants:
             if isinstance(participant, GroupOffsets):
-                offsets |= participant.decide(transaction.producer.producer_id)
+                offsets |= participant.mark_pending_offsets_committed(
+                    transaction.producer.producer_id
+                )
         positions = sorted((*partition, each.offset) for partition, each in offsets.items())
         self._scheduler.trace("kafka.commit", transaction.transactional_id, len(records), positions)
         committed = CommittedTransaction(transaction.transactional_id, records, offsets)
@@ -200,17 +219,19 @@ class TransactionCoordinator:
             callback(committed)
 
 
-def _bump_epoch(transaction: Transaction) -> None:
+def _bump_producer_epoch(transaction: TransactionalIdState) -> None:
     producer_id, number = transaction.producer
     transaction.producer, transaction.bumped_from = ProducerEpoch(producer_id, number + 1), None
 
 
-def _write_control_record(transaction: Transaction, participant: Log | GroupOffsets) -> None:
+def _write_control_record(
+    transaction: TransactionalIdState, participant: PartitionLog | GroupOffsets
+) -> None:
     producer_id, is_commit = transaction.producer.producer_id, bool(transaction.was_commit)
     del transaction.participants[participant]
     if not transaction.participants:
-        transaction.state = _State.IDLE
-    if isinstance(participant, Log):
+        transaction.state = _CoordinatorState.IDLE
+    if isinstance(participant, PartitionLog):
         participant.append_control_record(producer_id, is_commit=is_commit)
     else:
-        participant.complete(producer_id, is_commit=is_commit)
+        participant.apply_control_record(producer_id, is_commit=is_commit)

@@ -1,33 +1,33 @@
-"""The directory of a files sink, and its branches and marker rows, as names in it.
+"""Stores the file sink's branches and marker rows as file names in the sink's directory.
 
 ::
 
     prepared/<incarnation>/<commit epoch>     a prepared branch: its segment
-    prepared/<incarnation>                    a *file* of that name: the incarnation is raised
-    raised/<incarnation>.<token>/<epoch>      a branch that was prepared before the raise
+    prepared/<incarnation>                    a *file* of that name: the incarnation is fenced
+    raised/<incarnation>.<token>/<epoch>      a branch that was prepared before the fence
     markers/<incarnation>/<commit epoch>      an empty file: this epoch is committed
     waiting/<incarnation>.<commit epoch>      committed rows that wait for a roll
 
 No locks: one ``rename`` is the prepare, and one is the commit.
 
-- The last step of a prepare moves the staged segment within ``prepared/<incarnation>/``. A raise
-  moves that directory away and puts a file in its place. If a stopped process goes on later, its
-  move fails: the directory is gone, and none can be made where a file lies.
-- A commit makes the marker, then moves the segment to ``waiting``. Between the two the branch is
-  still listed, so that the next worker completes it; after them the marker proves it. The highest
-  marker is the row, and a marker is removed only after a higher one is on the disk. So a late
-  worker may make a lower one again, and the row stays where it is.
+- The last step of a prepare moves the staged segment within ``prepared/<incarnation>/``. Fencing
+  moves that directory away and puts a file in its place. If a paused process resumes later, its
+  move fails: the directory is gone, and none can be created in place of a file.
+- A commit creates the marker, then moves the segment to ``waiting``. Between these steps the branch
+  is still listed, so the next worker completes it; afterwards the marker proves the commit. The
+  highest marker is the marker row, and a marker is removed only after a higher one is on the disk.
+  So a late worker may recreate a lower marker without changing the row.
 - Branches move from ``prepared`` to ``raised`` and never back. A search in this order finds them.
 
-Contents are synced before a name points to them, and a directory after a name in it was made, moved
-or removed. Without the second sync a file may be whole on the disk and yet have no name after a
-power failure.
+Contents are synced before a name points to them, and a directory after a name in it was created,
+moved or removed. Without the second sync a file may be complete on the disk and yet have no name
+after a power failure.
 
 Branches of a worker that died are finished by another one, which must see them. So a directory is
 declared ``shared``, or ``local`` and then bound to the host that used it first; a file in it says
-which. Whether the workers of two hosts see the same directory cannot be found out from inside it,
-so it has an ``identity`` that is compared where all workers are known. If two hosts had different
-directories, the next owner would find neither branch nor marker of the last one, and stop before it
+which. A worker alone cannot detect whether other hosts see the same directory, so the directory
+has an ``identity`` that is compared across workers. If two hosts had different directories, the
+next owner would find neither the branch nor the marker of the previous owner, and stop before it
 processes anything.
 """
 
@@ -51,8 +51,8 @@ from onceflow.sinks.participant import FinishOutcome, MarkerRow, Standing
 
 
 @contextmanager
-def opened_directory(path: Path) -> Generator[int]:
-    """Give a descriptor of a directory, which stays with it when it is renamed."""
+def open_directory(path: Path) -> Generator[int]:
+    """Yield a file descriptor for a directory, which stays valid if the directory is renamed."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         yield descriptor
@@ -61,24 +61,24 @@ def opened_directory(path: Path) -> Generator[int]:
 
 
 def sync_directory(path: Path) -> None:
-    """Put the names in a directory on the disk."""
-    with opened_directory(path) as descriptor:
+    """Flush a directory's entries to disk."""
+    with open_directory(path) as descriptor:
         os.fsync(descriptor)
 
 
-def make_directory(path: Path) -> None:
-    """Make a directory and those above it; what exists is fine. Each new name is durable."""
+def create_directory_durably(path: Path) -> None:
+    """Create a directory and its missing parents, and sync each new name."""
     if path.is_dir():
         return
-    make_directory(path.parent)
+    create_directory_durably(path.parent)
     path.mkdir(exist_ok=True)
     sync_directory(path.parent)
 
 
 def write_durably(path: Path, chunks: Iterable[bytes]) -> None:
-    """Write a file and put its contents on the disk; its name is the caller's to sync.
+    """Write a file and flush its contents to disk; the caller must sync its directory.
 
-    What a failed write leaves is removed.
+    A partially written file is removed.
     """
     try:
         with path.open("wb") as file:
@@ -86,12 +86,12 @@ def write_durably(path: Path, chunks: Iterable[bytes]) -> None:
             file.flush()
             os.fsync(file.fileno())
     except OSError:
-        remove(path)
+        remove_file(path)
         raise
 
 
 def replace_durably(path: Path, content: bytes) -> None:
-    """Write a small file so that a reader sees the old content or the new one, never a part."""
+    """Replace a small file atomically and durably."""
     # Two processes may write the same file, so each has a temporary file of its own.
     temporary = path.with_name(f".{path.name}.{token_hex(4)}")
     write_durably(temporary, [content])
@@ -99,8 +99,8 @@ def replace_durably(path: Path, content: bytes) -> None:
     sync_directory(path.parent)
 
 
-def remove(path: Path) -> None:
-    """Remove a file; one that is gone, with its directory or without, is fine."""
+def remove_file(path: Path) -> None:
+    """Remove a file; do nothing if it or its directory no longer exists."""
     try:
         path.unlink(missing_ok=True)
     except NotADirectoryError:
@@ -111,37 +111,42 @@ _MACHINE_ID: Final = Path("/etc/machine-id")
 
 
 class Location(StrEnum):
-    """Which workers see a directory."""
+    """Declares whether a sink's directory is visible to all hosts or to only one."""
 
     SHARED = "shared"
-    """All workers, on whatever hosts: a network file system, or one host only."""
+    """Visible to all workers: on a network file system, or because they share one host."""
     LOCAL = "local"
-    """The workers of one host; a worker of another one is refused."""
+    """Visible on one host only; workers on other hosts are rejected."""
 
 
 class SinkDirectory(msgspec.Struct, frozen=True):
-    """What the file in a directory says about the directory."""
+    """The description of a sink's directory, as stored in a file inside it."""
 
     identity: str
     location: Location
     host: str
 
 
-def host_identity() -> str:
-    """Return what identifies this host: its machine id, or its name if it has none."""
+def read_host_identity() -> str:
+    """Return this host's machine id, or its host name if it has none."""
     try:
         return _MACHINE_ID.read_text(encoding="ascii").strip() or env.hostname()
     except FileNotFoundError:
         return env.hostname()
 
 
-def settle(directory: Path, location: Location, host: str) -> SinkDirectory:
-    """Check that a directory can be used as declared, and bind a new one to this host."""
+def verify_sink_directory(directory: Path, location: Location, host: str) -> SinkDirectory:
+    """Check that a sink's directory can be used as declared: shared or local.
+
+    A directory that is used for the first time records this host as its owner.
+    """
     hidden = directory / ".onceflow"
     try:
-        make_directory(hidden)
-        _probe(hidden)
-        place = _noted(hidden / "place.json", SinkDirectory(token_hex(8), location, host))
+        create_directory_durably(hidden)
+        _probe_file_system(hidden)
+        stored = _load_or_create_directory_info(
+            hidden / "place.json", SinkDirectory(token_hex(8), location, host)
+        )
     except (PermissionError, NotADirectoryError, FileExistsError) as error:
         raise ConfigError(
             f"the file sink cannot use the directory {directory}: {error}. No records were "
@@ -152,28 +157,28 @@ def settle(directory: Path, location: Location, host: str) -> SinkDirectory:
             f"the file system of {directory} reported an error: {error}. No records were "
             "processed or written. Fix the file system, then start again."
         ) from error
-    if place.location is Location.LOCAL and location is Location.SHARED:
-        shared = msgspec.structs.replace(place, location=Location.SHARED)
+    if stored.location is Location.LOCAL and location is Location.SHARED:
+        shared = msgspec.structs.replace(stored, location=Location.SHARED)
         replace_durably(hidden / "place.json", msgspec.json.encode(shared))
         return shared
-    if place.location is not location:
+    if stored.location is not location:
         raise ConfigError(
             f"the directory {directory} is declared local, but it was previously used with "
             'location="shared". No records were processed or written. Set location="shared", or, '
             f"if all workers will always run on this host, remove {hidden / 'place.json'}"
         )
-    if location is Location.LOCAL and place.host != host:
+    if location is Location.LOCAL and stored.host != host:
         raise ConfigError(
-            f"the directory {directory} is declared local and belongs to the host {place.host}, "
+            f"the directory {directory} is declared local and belongs to the host {stored.host}, "
             f"but this worker runs on {host}. No records were processed or written, and the rows "
             'prepared there are safe. Run all workers on that host, or set location="shared" if '
             "all workers mount the same directory. See app/docs/sinks-files.md."
         )
-    return place
+    return stored
 
 
-def _probe(hidden: Path) -> None:
-    """Try what the sink needs: a synced file, a move of a directory, and one that must fail."""
+def _probe_file_system(hidden: Path) -> None:
+    """Check that the file system can sync a file and rename a directory."""
     token = token_hex(8)
     before, after = hidden / f"probe.{token}", hidden / f"probe.{token}.moved"
     before.mkdir()
@@ -189,23 +194,26 @@ def _probe(hidden: Path) -> None:
             )
     finally:
         for directory in (before, after):
-            remove(directory / "file")
+            remove_file(directory / "file")
             if directory.exists():
                 directory.rmdir()
 
 
-def _noted(path: Path, ours: SinkDirectory) -> SinkDirectory:
-    """Return the directory's stored description; store ours first if there is none."""
+def _load_or_create_directory_info(path: Path, ours: SinkDirectory) -> SinkDirectory:
+    """Return the description that is stored in a sink's directory.
+
+    If the directory has no description yet, ``ours`` is stored first.
+    """
     temporary = path.with_name(f".{path.name}.{ours.identity}")
     replace_durably(temporary, msgspec.json.encode(ours))
     try:
-        # A link, unlike a move, does not replace what another worker stored meanwhile.
+        # Unlike a rename, a link does not overwrite a file that another worker just stored.
         os.link(temporary, path)
         sync_directory(path.parent)
     except FileExistsError:
         pass
     finally:
-        remove(temporary)
+        remove_file(temporary)
     return msgspec.json.decode(path.read_bytes(), type=SinkDirectory)
 
 
@@ -213,34 +221,41 @@ _STAGED: Final = ".staging"
 _WAITING: Final = re.compile(r"([A-Za-z0-9_-]+)\.([0-9]+)")
 
 
-def branch_of_segment(name: str) -> BranchId | None:
-    """Return the branch of a file in ``waiting``; None if the file is not a segment."""
+def parse_segment_name(name: str) -> BranchId | None:
+    """Return the id of the sink transaction that a file of committed rows is named after.
+
+    Return None if the name does not have that form.
+    """
     found = _WAITING.fullmatch(name)
     if found is None:
         return None
     return BranchId(Incarnation(found[1]), CommitEpoch(int(found[2])))
 
 
-class BranchStore:
-    """The branches of one participant of one application."""
+class PreparedTransactionFiles:
+    """Stores the prepared transactions of one file sink as files.
+
+    It also stores each worker instance's marker row, which records the instance's last commit. Each
+    application has its own store.
+    """
 
     def __init__(self, root: Path) -> None:
         self._prepared = root / "prepared"
-        self._raised = root / "raised"
+        self._fenced = root / "raised"
         self._markers = root / "markers"
         self.waiting = root / "waiting"
         self._begun: set[Incarnation] = set()
         self._marked: set[Incarnation] = set()
 
-    def make(self) -> None:
-        """Make the directories that are not there yet."""
-        for path in (self._prepared, self._raised, self._markers, self.waiting):
-            make_directory(path)
+    def create_directories(self) -> None:
+        """Create the missing directories."""
+        for path in (self._prepared, self._fenced, self._markers, self.waiting):
+            create_directory_durably(path)
 
     def prepare(self, branch: BranchId, segment: Sequence[bytes]) -> None:
-        """Store a branch durably, invisible to readers."""
-        home = self._prepared / branch.incarnation
-        marker = self._marker(branch.incarnation)
+        """Store the rows of a sink transaction durably, but keep them invisible to readers."""
+        directory = self._prepared / branch.incarnation
+        marker = self._read_marker_epoch(branch.incarnation)
         if marker is not None and marker >= branch.commit_epoch:
             raise Superseded(
                 f"cannot prepare epoch {branch.commit_epoch} in {self._prepared}: epoch {marker} "
@@ -248,95 +263,103 @@ class BranchStore:
                 "starts again as a new instance."
             )
         if branch.incarnation not in self._begun:
-            # Once in a process's life. Repeated after a raise it would undo the raise, if the raise
-            # had not put a file in the directory's place.
+            # Once per process. This cannot undo a fence, because fencing puts a file in the
+            # directory's place.
             with suppress(FileExistsError):
-                home.mkdir()
+                directory.mkdir()
             sync_directory(self._prepared)
             self._begun.add(branch.incarnation)
-        staged = home / f"{branch.commit_epoch}{_STAGED}"
+        staged = directory / f"{branch.commit_epoch}{_STAGED}"
         try:
-            with opened_directory(home) as descriptor:
+            with open_directory(directory) as descriptor:
                 write_durably(staged, segment)
-                staged.rename(home / str(branch.commit_epoch))
-                # By the descriptor: a raise may be moving the directory, with the branch in it.
+                staged.rename(directory / str(branch.commit_epoch))
+                # Sync by descriptor, because a fence may be moving the directory, with the branch
+                # in it.
                 os.fsync(descriptor)
         except (FileNotFoundError, NotADirectoryError) as error:
             raise Superseded(
                 "this worker was fenced: another worker has taken over its partitions and blocked "
-                f"its writes to {home}. The rows of epoch {branch.commit_epoch} were not stored; "
-                "the worker starts again as a new instance."
+                f"its writes to {directory}. The rows of epoch {branch.commit_epoch} were not "
+                "stored; the worker starts again as a new instance."
             ) from error
 
     def commit_branch(self, branch: BranchId) -> FinishOutcome:
-        """Commit a branch: its rows wait for a roll from now on, whatever happens."""
+        """Commit a prepared sink transaction.
+
+        The commit is first recorded in a marker file. The rows are then moved durably to the
+        directory of rows that wait to be written to output files.
+        """
         committed = self.waiting / f"{branch.incarnation}.{branch.commit_epoch}"
-        for place in self._places(branch):
-            if (self._marker(branch.incarnation) or 0) < branch.commit_epoch:
-                self._mark(branch)
+        for path in self._iter_branch_paths(branch):
+            if (self._read_marker_epoch(branch.incarnation) or 0) < branch.commit_epoch:
+                self._write_marker(branch)
             try:
-                with opened_directory(place.parent) as descriptor:
-                    if place.stat().st_size == 0:
-                        place.unlink()  # the marker row was all there was
+                with open_directory(path.parent) as descriptor:
+                    if path.stat().st_size == 0:
+                        path.unlink()  # the branch has no rows
                     else:
-                        place.rename(committed)
+                        path.rename(committed)
                         sync_directory(self.waiting)
                     os.fsync(descriptor)
             except (FileNotFoundError, NotADirectoryError):
-                continue  # another process finished it, or a raise moved it
+                continue  # another process finished it, or a fence moved it
             return FinishOutcome.DONE
         sync_directory(self.waiting)
-        shown = self._marker(branch.incarnation) == branch.commit_epoch
-        return FinishOutcome.DONE if shown else FinishOutcome.MISSING
+        is_recorded = self._read_marker_epoch(branch.incarnation) == branch.commit_epoch
+        return FinishOutcome.DONE if is_recorded else FinishOutcome.MISSING
 
     def roll_back(self, branch: BranchId) -> None:
-        """Remove a branch; one that is not there is fine."""
-        for place in self._places(branch):
+        """Delete a prepared sink transaction, if it exists."""
+        for path in self._iter_branch_paths(branch):
             try:
-                with opened_directory(place.parent) as descriptor:
-                    place.unlink()
+                with open_directory(path.parent) as descriptor:
+                    path.unlink()
                     os.fsync(descriptor)
             except (FileNotFoundError, NotADirectoryError):
                 continue
 
-    def branches(self) -> list[BranchId]:
-        """All prepared branches, in order."""
+    def list_branches(self) -> list[BranchId]:
+        """Return the ids of all prepared sink transactions, sorted."""
         found: set[BranchId] = set()
-        # The second directory is read after all of the first one: branches move that way.
-        for parent in (self._prepared, self._raised):
-            for home in _entries(parent):
-                incarnation = Incarnation(home.name.partition(".")[0])
+        # Read ``prepared`` completely before ``raised``, because branches move that way.
+        for parent in (self._prepared, self._fenced):
+            for directory in _list_entries(parent):
+                incarnation = Incarnation(directory.name.partition(".")[0])
                 found.update(
                     BranchId(incarnation, CommitEpoch(int(entry.name)))
-                    for entry in _entries(home)
+                    for entry in _list_entries(directory)
                     if entry.name.isdecimal()
                 )
         return sorted(found)
 
-    def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
-        """Return the marker row of an incarnation; None if it has none."""
-        commit_epoch = self._marker(incarnation)
-        if self.is_raised(incarnation):
+    def read_marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
+        """Return a worker instance's last committed epoch, and whether it is fenced.
+
+        Return None if the instance has never committed and is not fenced.
+        """
+        commit_epoch = self._read_marker_epoch(incarnation)
+        if self.is_fenced(incarnation):
             return MarkerRow(CommitEpoch(commit_epoch or 0), Standing.RAISED)
         if commit_epoch is None:
             return None
         return MarkerRow(CommitEpoch(commit_epoch), Standing.ACTIVE)
 
-    def is_raised(self, incarnation: Incarnation) -> bool:
-        """Whether ``prepared`` is closed to an incarnation."""
+    def is_fenced(self, incarnation: Incarnation) -> bool:
+        """Return whether an incarnation is fenced, so that it can no longer prepare."""
         return (self._prepared / incarnation).is_file()
 
-    def raise_marker(self, incarnation: Incarnation) -> None:
-        """Close ``prepared`` to an incarnation for ever."""
-        home = self._prepared / incarnation
+    def fence(self, incarnation: Incarnation) -> None:
+        """Permanently prevent a worker instance from preparing sink transactions."""
+        directory = self._prepared / incarnation
         for _ in range(FILES_MOVES_MAX):
             try:
-                os.close(os.open(home, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o644))
+                os.close(os.open(directory, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o644))
             except FileExistsError:
-                target = self._raised / f"{incarnation}.{token_hex(4)}"
+                target = self._fenced / f"{incarnation}.{token_hex(4)}"
                 try:
-                    # The slash lets the move fail on a file, which has closed it already.
-                    os.rename(f"{home}/", target)  # noqa: PTH104 - Path drops the slash
+                    # With the slash, the rename fails on a file, which means already fenced.
+                    os.rename(f"{directory}/", target)  # noqa: PTH104 - Path drops the slash
                 except FileNotFoundError:
                     continue
                 except NotADirectoryError:
@@ -345,61 +368,69 @@ class BranchStore:
                 break
         else:
             raise ParticipantUnavailable(
-                f"cannot fence the directory {home}: other processes are moving it concurrently"
+                f"cannot fence the directory {directory}: other processes are moving it "
+                "concurrently"
             )
-        sync_directory(self._raised)
+        sync_directory(self._fenced)
         sync_directory(self._prepared)
-        self._sweep(incarnation)
+        self._remove_staged_segments(incarnation)
 
-    def _sweep(self, incarnation: Incarnation) -> None:
-        """Remove what a raised incarnation staged and never prepared."""
-        for home in self._raised.glob(f"{incarnation}.*"):
-            for entry in _entries(home):
+    def _remove_staged_segments(self, incarnation: Incarnation) -> None:
+        """Delete the files of rows that a fenced worker began to write but never prepared."""
+        for directory in self._fenced.glob(f"{incarnation}.*"):
+            for entry in _list_entries(directory):
                 if entry.name.endswith(_STAGED):
-                    remove(entry)
+                    remove_file(entry)
             try:
-                home.rmdir()
+                directory.rmdir()
             except OSError:
                 continue  # branches are left in it
 
-    def _places(self, branch: BranchId) -> Iterator[Path]:
-        """Yield the branch's path, and look again after each one until the branch is gone."""
+    def _iter_branch_paths(self, branch: BranchId) -> Iterator[Path]:
+        """Yield the current path of a prepared sink transaction's file.
+
+        Another process may move the file at any time. So the path is looked up again after each
+        yield, until the file no longer exists.
+        """
         name = str(branch.commit_epoch)
         for _ in range(FILES_MOVES_MAX):
-            place = self._prepared / branch.incarnation / name
-            if not place.is_file():
-                found = list(self._raised.glob(f"{branch.incarnation}.*/{name}"))
+            path = self._prepared / branch.incarnation / name
+            if not path.is_file():
+                found = list(self._fenced.glob(f"{branch.incarnation}.*/{name}"))
                 if not found:
                     return
-                place = found[0]
-            yield place
+                path = found[0]
+            yield path
         raise ParticipantUnavailable(
             f"cannot access the prepared transaction {name} in {self._prepared}: other processes "
             "keep moving it"
         )
 
-    def _mark(self, branch: BranchId) -> None:
-        """Record a commit epoch in the marker row, unless the row has a later one."""
-        home = self._markers / branch.incarnation
+    def _write_marker(self, branch: BranchId) -> None:
+        """Record that a worker instance has committed this epoch.
+
+        If a later epoch is already recorded, that later epoch stays in effect.
+        """
+        directory = self._markers / branch.incarnation
         if branch.incarnation not in self._marked:
-            home.mkdir(exist_ok=True)
-            # Even if it existed: its maker may have died before the name was on the disk.
+            directory.mkdir(exist_ok=True)
+            # Even if it existed: its creator may have died before the name was on the disk.
             sync_directory(self._markers)
             self._marked.add(branch.incarnation)
-        (home / str(branch.commit_epoch)).touch()
-        sync_directory(home)
-        for entry in _entries(home):
+        (directory / str(branch.commit_epoch)).touch()
+        sync_directory(directory)
+        for entry in _list_entries(directory):
             if int(entry.name) < branch.commit_epoch:
-                remove(entry)
+                remove_file(entry)
 
-    def _marker(self, incarnation: Incarnation) -> int | None:
-        # There are a few names at most, which the system reads in one piece.
-        found = _entries(self._markers / incarnation)
+    def _read_marker_epoch(self, incarnation: Incarnation) -> int | None:
+        # The directory has few entries, so one system call lists them atomically.
+        found = _list_entries(self._markers / incarnation)
         return max((int(entry.name) for entry in found), default=None)
 
 
-def _entries(directory: Path) -> list[Path]:
-    """Return the paths in a directory; none if it is a file or was moved away."""
+def _list_entries(directory: Path) -> list[Path]:
+    """Return a directory's entries, or an empty list if it is a file or was moved away."""
     try:
         return list(directory.iterdir())
     except (FileNotFoundError, NotADirectoryError):

@@ -1,13 +1,12 @@
-"""The rows of a files sink: as JSON lines or Parquet for readers, and before that in segments.
+"""The formats of the file sink: JSON Lines or Parquet for readers, and segments for buffered rows.
 
-A row's directory follows from its partition column, which is in the directory's name (Hive's
-layout, ``column=value``) and not in the file.
+A row's partition column selects its directory. The value is stored in the directory name (Hive's
+``column=value`` layout), not in the file.
 
 A *segment* is a hidden file with the rows of one branch, grouped by the directory they belong to.
-It has the sections one after the other, then a footer (JSON: kind of the rows, and directory, rows,
-bytes and checksum of each section), then 16 bytes: length and checksum of the footer, and eight
-bytes by which a segment is recognised. There is one file per branch, however many directories it
-has rows for, so that a prepare costs one ``fsync`` of data.
+It consists of the sections, a JSON footer (`SegmentFooter`), and a 16-byte trailer with the
+footer's length, its checksum and a magic number. There is one file per branch, however many
+directories it has rows for, so that a prepare costs one ``fsync`` of data.
 
 Must never import Faust or Kafka; Arrow comes through ``onceflow.columns``.
 """
@@ -28,63 +27,69 @@ import msgspec
 import orjson
 
 from onceflow.columns.arrow import ArrowSchema, is_columnar
-from onceflow.columns.external_form import json_part
-from onceflow.columns.parquet_encoding import ParquetRows, RowValues, write_parquet
+from onceflow.columns.external_form import json_default
+from onceflow.columns.parquet_encoding import ParquetRowEncoder, RowValues, write_parquet
 from onceflow.errors import DataAtRisk, SerializationError
 from onceflow.limits import FILES_DIRECTORY_BYTES_MAX
-from onceflow.sinks.rows import Delete, Row, check_floats, items_of
+from onceflow.sinks.rows import Delete, Row, reject_non_finite_floats, to_row_items
 
 _MAGIC: Final = b"ofseg001"
 _TAIL: Final = struct.Struct("<II8s")
 
 
-class Section(msgspec.Struct, frozen=True, array_like=True):
-    """Rows of one directory in a segment."""
+class SegmentSection(msgspec.Struct, frozen=True, array_like=True):
+    """Describes the part of a buffer file that holds the rows for one output directory."""
 
     directory: str
-    """Below the sink's directory; empty for that one itself."""
+    """The output directory relative to the sink's directory; empty for the top level."""
     rows: int
     size_bytes: int
     checksum: int
 
 
-class Footer(msgspec.Struct, frozen=True):
-    """What a segment holds.
+class SegmentFooter(msgspec.Struct, frozen=True):
+    """The table of contents of a segment, the file that buffers one transaction's rows.
 
     Attributes:
-        kind: how the rows are written: ``json``, or ``parquet`` and a checksum of the schema. Only
+        kind: the row format: ``json``, or ``parquet`` and a checksum of the schema. Only
             rows of one kind go into one file.
-        sections: in the order in which they lie in the file.
+        sections: the sections, in file order.
     """
 
     kind: str
-    sections: tuple[Section, ...]
+    sections: tuple[SegmentSection, ...]
 
 
-class Piece(NamedTuple):
-    """A section and where it begins. A tuple, because a roll has one per directory and segment."""
+class SectionLocation(NamedTuple):
+    """The position of one output directory's rows within a file of buffered rows.
 
-    section: Section
+    It is a tuple because many of them are created whenever output files are written.
+    """
+
+    section: SegmentSection
     start_bytes: int
 
 
 @dataclass(frozen=True, slots=True)
-class Rows:
-    """Packed rows of one directory, as they go into a segment."""
+class PackedRows:
+    """The serialized rows for one output directory, ready to be written to a buffer file."""
 
     rows: int
     packed: bytes
 
 
-def segment_chunks(kind: str, parts: Mapping[str, Rows]) -> Sequence[bytes]:
-    """Give the contents of a segment; nothing at all if there are no rows."""
+def encode_segment(kind: str, parts: Mapping[str, PackedRows]) -> Sequence[bytes]:
+    """Encode the rows of one sink transaction as the contents of a buffer file (segment).
+
+    The result is a list of byte chunks. The list is empty if there are no rows.
+    """
     if not parts:
         return []
     footer = msgspec.json.encode(
-        Footer(
+        SegmentFooter(
             kind,
             tuple(
-                Section(directory, part.rows, len(part.packed), zlib.crc32(part.packed))
+                SegmentSection(directory, part.rows, len(part.packed), zlib.crc32(part.packed))
                 for directory, part in parts.items()
             ),
         )
@@ -93,47 +98,49 @@ def segment_chunks(kind: str, parts: Mapping[str, Rows]) -> Sequence[bytes]:
     return [*(part.packed for part in parts.values()), footer, tail]
 
 
-def read_footer(path: Path) -> Footer:
+def read_footer(path: Path) -> SegmentFooter:
     with path.open("rb") as file:
         size_bytes = file.seek(0, 2)
         file.seek(max(0, size_bytes - _TAIL.size))
         tail = file.read()
         if len(tail) != _TAIL.size:
-            raise _damaged(path, "the file is too short")
+            raise _corrupt_segment_error(path, "the file is too short")
         length, checksum, magic = _TAIL.unpack(tail)
         if magic != _MAGIC or length > size_bytes - _TAIL.size:
-            raise _damaged(path, "it does not end with a valid footer")
+            raise _corrupt_segment_error(path, "it does not end with a valid footer")
         file.seek(size_bytes - _TAIL.size - length)
         encoded = file.read(length)
     if zlib.crc32(encoded) != checksum:
-        raise _damaged(path, "the footer checksum does not match")
-    footer = msgspec.json.decode(encoded, type=Footer)
+        raise _corrupt_segment_error(path, "the footer checksum does not match")
+    footer = msgspec.json.decode(encoded, type=SegmentFooter)
     whole_bytes = sum(section.size_bytes for section in footer.sections)
     if whole_bytes + length + _TAIL.size != size_bytes:
-        raise _damaged(path, "its length does not match its footer")
+        raise _corrupt_segment_error(path, "its length does not match its footer")
     return footer
 
 
-def pieces_of(footer: Footer) -> Iterator[Piece]:
-    """Give the sections of a segment with their places in it."""
+def locate_segment_sections(footer: SegmentFooter) -> Iterator[SectionLocation]:
+    """Yield the sections of a segment with their byte offsets."""
     start_bytes = 0
     for section in footer.sections:
-        yield Piece(section, start_bytes)
+        yield SectionLocation(section, start_bytes)
         start_bytes += section.size_bytes
 
 
-def read_piece(path: Path, piece: Piece) -> bytes:
+def read_section(path: Path, location: SectionLocation) -> bytes:
     """Read the packed rows of one directory."""
-    section = piece.section
+    section = location.section
     with path.open("rb") as file:
-        file.seek(piece.start_bytes)
+        file.seek(location.start_bytes)
         packed = file.read(section.size_bytes)
     if zlib.crc32(packed) != section.checksum:
-        raise _damaged(path, f"the checksum of the rows for {section.directory!r} does not match")
+        raise _corrupt_segment_error(
+            path, f"the checksum of the rows for {section.directory!r} does not match"
+        )
     return packed
 
 
-def _damaged(path: Path, what: str) -> DataAtRisk:
+def _corrupt_segment_error(path: Path, what: str) -> DataAtRisk:
     return DataAtRisk(
         f"the file {path} holds committed rows and is damaged: {what}. It was synced to disk "
         "before it was renamed, so the disk or the file system corrupted it later. Its rows are "
@@ -143,11 +150,11 @@ def _damaged(path: Path, what: str) -> DataAtRisk:
 
 
 NULL_DIRECTORY: Final = "__HIVE_DEFAULT_PARTITION__"
-"""Hive's name for rows without a value in the partition column; readers know it."""
+"""Hive's standard directory name for a null value in the partition column."""
 
 
-class Part:
-    """Rows of one directory."""
+class OutputDirectoryRows:
+    """The encoded, not yet packed rows of one output directory."""
 
     __slots__ = ("pieces", "rows", "size_bytes")
 
@@ -163,13 +170,13 @@ class Part:
 
 
 class RowFormat(ABC):
-    """Turns yielded rows into the form in which files hold them.
+    """Encodes yielded rows in a file format.
 
     Args:
-        partition_by: column that names the directory, or none.
+        partition_by: the column that selects the output directory, or None.
 
     Attributes:
-        kind: names the form of packed rows; only rows of the same kind fit into one file.
+        kind: identifies the format of packed rows; a file holds rows of only one kind.
     """
 
     kind: str
@@ -178,14 +185,14 @@ class RowFormat(ABC):
         self._partition_by = partition_by
 
     @abstractmethod
-    def parts(self, value: object) -> dict[str, Part]:
-        """Give the rows of one yield by directory."""
+    def encode_by_directory(self, value: object) -> dict[str, OutputDirectoryRows]:
+        """Encode the rows of one yielded value, grouped by output directory."""
 
     @abstractmethod
-    def pack(self, part: Part) -> Rows:
-        """Pack the rows of one directory into the form in which segments keep them."""
+    def pack(self, part: OutputDirectoryRows) -> PackedRows:
+        """Serialize the rows for one output directory, so that they can be buffered on disk."""
 
-    def directory(self, row: Row) -> str:
+    def choose_output_directory(self, row: Row) -> str:
         if self._partition_by is None:
             return ""
         if self._partition_by not in row:
@@ -193,79 +200,83 @@ class RowFormat(ABC):
                 f"the row has no column {self._partition_by!r}, which partition_by needs to "
                 "choose a directory"
             )
-        return directory_name(self._partition_by, row[self._partition_by])
+        return format_partition_directory(self._partition_by, row[self._partition_by])
 
 
 _LINE_OPTIONS: Final = orjson.OPT_APPEND_NEWLINE | orjson.OPT_PASSTHROUGH_DATACLASS
 
 
 class JsonFormat(RowFormat):
-    """One JSON object per line, in UTF-8."""
+    """The JSON Lines format: one JSON object per line, in UTF-8."""
 
     kind = "json"
 
-    def parts(self, value: object) -> dict[str, Part]:
-        """Give the lines of each directory."""
-        parts: dict[str, Part] = {}
-        for row in plain_rows(value):
-            part = parts.setdefault(self.directory(row), Part())
-            kept = {name: each for name, each in row.items() if name != self._partition_by}
+    def encode_by_directory(self, value: object) -> dict[str, OutputDirectoryRows]:
+        """Encode the rows as JSON lines, grouped by output directory."""
+        parts: dict[str, OutputDirectoryRows] = {}
+        for row in extract_rows(value):
+            part = parts.setdefault(self.choose_output_directory(row), OutputDirectoryRows())
+            columns = {name: each for name, each in row.items() if name != self._partition_by}
             try:
-                line = orjson.dumps(kept, json_part, _LINE_OPTIONS)
+                line = orjson.dumps(columns, json_default, _LINE_OPTIONS)
             except TypeError as error:
                 raise SerializationError(f"the row cannot be written as JSON: {error}") from error
-            check_floats(kept, line)
+            reject_non_finite_floats(columns, line)
             part.add(1, len(line), [line])
         return parts
 
-    def pack(self, part: Part) -> Rows:
-        return Rows(part.rows, b"".join(part.pieces))
+    def pack(self, part: OutputDirectoryRows) -> PackedRows:
+        return PackedRows(part.rows, b"".join(part.pieces))
 
 
 class ParquetFormat(RowFormat):
-    """Parquet of one schema."""
+    """The Parquet format, with a fixed schema."""
 
     def __init__(self, schema: ArrowSchema, partition_by: str | None) -> None:
         super().__init__(partition_by)
-        self._rows = ParquetRows(schema, partition_by)
-        self.kind = f"parquet:{self._rows.checksum:08x}"
+        self._encoder = ParquetRowEncoder(schema, partition_by)
+        self.kind = f"parquet:{self._encoder.checksum:08x}"
 
-    def parts(self, value: object) -> dict[str, Part]:
-        """Give rows of each directory, checked against the schema."""
-        parts: dict[str, Part] = {}
+    def encode_by_directory(self, value: object) -> dict[str, OutputDirectoryRows]:
+        """Check the rows against the schema, and group them by output directory."""
+        parts: dict[str, OutputDirectoryRows] = {}
         if is_columnar(value):
-            for at, batch in self._rows.from_columns(value):
-                name = "" if self._partition_by is None else directory_name(self._partition_by, at)
-                part = parts.setdefault(name, Part())
+            for partition_value, batch in self._encoder.split_by_partition(value):
+                name = (
+                    ""
+                    if self._partition_by is None
+                    else format_partition_directory(self._partition_by, partition_value)
+                )
+                part = parts.setdefault(name, OutputDirectoryRows())
                 part.add(batch.num_rows, batch.nbytes, [batch])
             return parts
-        for row in plain_rows(value):
-            values = self._rows.row_values(row)
-            part = parts.setdefault(self.directory(row), Part())
-            part.add(1, _size_bytes(values), [values])
+        for row in extract_rows(value):
+            values = self._encoder.extract_row_values(row)
+            part = parts.setdefault(self.choose_output_directory(row), OutputDirectoryRows())
+            part.add(1, _estimate_row_bytes(values), [values])
         return parts
 
-    def pack(self, part: Part) -> Rows:
-        """Give the rows as an Arrow stream."""
-        return Rows(part.rows, self._rows.pack(part.pieces))
+    def pack(self, part: OutputDirectoryRows) -> PackedRows:
+        """Pack the rows as an Arrow stream."""
+        return PackedRows(part.rows, self._encoder.pack(part.pieces))
 
 
-def _size_bytes(values: RowValues) -> int:
-    """Return the approximate size of a row: its texts, and eight bytes for each value."""
+def _estimate_row_bytes(values: RowValues) -> int:
+    """Estimate a row's size: its strings and bytes, plus eight bytes per value."""
     return 8 * len(values) + sum(len(each) for each in values if isinstance(each, str | bytes))
 
 
-def plain_rows(value: object) -> Sequence[Row]:
-    """Give the rows of what an agent yielded: a mapping, a record, or a list of them."""
-    items = items_of(value)
+def extract_rows(value: object) -> Sequence[Row]:
+    """Return the rows in a yielded mapping, record or list; reject `Delete`."""
+    items = to_row_items(value)
     rows = [item for item in items if not isinstance(item, Delete)]
     if len(rows) < len(items):
         raise SerializationError("the file sink is append-only and does not support Delete")
     return rows
 
 
-def directory_name(column: str, value: object) -> str:
-    """Give the name of the directory of a value in Hive's layout."""
+def format_partition_directory(column: str, value: object) -> str:
+    """Return the Hive-style directory name for a value of the partition column."""
     match value:
         case None:
             text = NULL_DIRECTORY
@@ -299,12 +310,12 @@ def directory_name(column: str, value: object) -> str:
     return name
 
 
-def suffix_of(kind: str) -> str:
+def get_file_suffix(kind: str) -> str:
     """Return the suffix of files with rows of this kind."""
     return ".jsonl" if kind == JsonFormat.kind else ".parquet"
 
 
-def writer_of(kind: str) -> Callable[[Iterable[bytes], BinaryIO], None]:
+def get_file_writer(kind: str) -> Callable[[Iterable[bytes], BinaryIO], None]:
     """Return the function that writes packed rows of this kind into one file."""
     if kind == JsonFormat.kind:
         return lambda sections, file: file.writelines(sections)

@@ -1,22 +1,22 @@
-"""Rolls: waiting segments become files that readers see.
+"""Rolls committed segments into the output files that readers see.
 
 ::
 
     waiting/<incarnation>.<commit epoch>    committed rows
     rolling/<roll>/<segment>                rows that one roller has claimed
-    rolling/<roll>/<n>.<roll>.out           a file in the making
-    rolling/<roll>/manifest                 these segments are in these files, which are whole
+    rolling/<roll>/<n>.<roll>.out           a file being written
+    rolling/<roll>/manifest                 these segments are in these files, which are complete
 
 No locks: claiming a segment is a ``rename``, so that each is in one roll only. Until the manifest
-exists, nothing is visible, and a roll can be made again from its segments. Then its files are moved
+exists, nothing is visible, and a roll can be redone from its segments. Then its files are moved
 to their places, each by one ``rename`` that cannot happen twice; the segments that the manifest
-names are removed, and last the manifest.
+names are removed, and finally the manifest itself.
 
 A worker touches the directory of its roll as long as it works on it. If a directory is not touched
 any more, because its worker died, another worker takes the roll by renaming the directory. If the
-first worker goes on later, it finds nothing under the old name. Only a claim that was under way at
-that moment, perhaps at a file server that did not answer, may still arrive: such a segment is in no
-file, and goes back to the waiting ones.
+first worker resumes later, it finds nothing under the old name. Only a claim that was in flight at
+that time, perhaps at an unresponsive file server, may still arrive: such a segment is in no output
+file, and is moved back to ``waiting``.
 
 A file's name consists of the sink's name, which other sinks in the same directory do not share, and
 the incarnation and commit epoch of its first rows. The sink's name comes first, because
@@ -36,58 +36,64 @@ import msgspec
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk
 from onceflow.ids import BranchId, Incarnation
-from onceflow.limits import FILES_ADOPT_S, FILES_LOOK_S
+from onceflow.limits import FILES_ADOPT_S, FILES_ROLL_CHECK_S
 from onceflow.sinks.files.branches import (
-    BranchStore,
-    branch_of_segment,
-    make_directory,
-    opened_directory,
-    remove,
+    PreparedTransactionFiles,
+    create_directory_durably,
+    open_directory,
+    parse_segment_name,
+    remove_file,
     replace_durably,
     sync_directory,
 )
 from onceflow.sinks.files.formats import (
-    Footer,
-    Piece,
-    pieces_of,
+    SectionLocation,
+    SegmentFooter,
+    get_file_suffix,
+    get_file_writer,
+    locate_segment_sections,
     read_footer,
-    read_piece,
-    suffix_of,
-    writer_of,
+    read_section,
 )
 
 _MANIFEST: Final = "manifest"
 
 
-class _Made(msgspec.Struct, frozen=True, array_like=True):
-    """A file of a roll: its name in the roll, its directory and its name for readers."""
+class _RolledFile(msgspec.Struct, frozen=True, array_like=True):
+    """Describes one newly written output file.
+
+    It has the file's temporary name, its target directory and its final name.
+    """
 
     output: str
     directory: str
     name: str
 
 
-class _Manifest(msgspec.Struct, frozen=True):
-    """The result of a roll: exactly these segments are in exactly these files."""
+class _RollManifest(msgspec.Struct, frozen=True):
+    """Lists the buffer files that one roll has read, and the output files that it wrote."""
 
     segments: list[str]
-    files: list[_Made]
+    files: list[_RolledFile]
 
 
 @dataclass(frozen=True, slots=True)
 class RollLimits:
-    """When rows become files: whichever is reached first."""
+    """The limits at which buffered rows are written to files; the first one reached applies."""
 
     rows: int
-    """Of one directory."""
+    """The maximum number of buffered rows per output directory."""
     size_bytes: int
-    """Of one directory, before compression."""
+    """The maximum buffered bytes per output directory, before compression."""
     interval_s: float
-    """Since the first row that waits."""
+    """The maximum time for which a row stays buffered."""
 
 
-class Roller:
-    """Makes files of committed segments."""
+class FileRoller:
+    """Writes committed rows from their buffer files (segments) to the output files.
+
+    One such operation is called a roll.
+    """
 
     def __init__(
         self,
@@ -95,7 +101,7 @@ class Roller:
         root: Path,
         limits: RollLimits,
         token: str,
-        branches: BranchStore,
+        branches: PreparedTransactionFiles,
         name: str,
     ) -> None:
         self._directory = directory
@@ -105,86 +111,114 @@ class Roller:
         self._rolling = root / "rolling"
         self._limits = limits
         self._token = token
-        self._rolls = 0
-        self._own: frozenset[Incarnation] = frozenset()
-        self._open: set[str] = set()
+        self._roll_count = 0
+        self._own_incarnations: frozenset[Incarnation] = frozenset()
+        self._unfinished_rolls: set[str] = set()
         self._since_s: dict[str, float] = {}
         self._touched_ns: dict[str, int] = {}
-        self._life_s = 0.0
-        self._footers: dict[str, Footer] = {}
+        self._last_touch_s = 0.0
+        self._footers: dict[str, SegmentFooter] = {}
         self._lock = env.lock()
 
-    def make(self) -> None:
-        make_directory(self._rolling)
+    def create_directory(self) -> None:
+        create_directory_durably(self._rolling)
 
-    def adopt(self, incarnation: Incarnation) -> None:
-        """Count an incarnation as ours, so that its rows are rolled; raised ones count as well."""
+    def adopt_incarnation(self, incarnation: Incarnation) -> None:
+        """Make this worker responsible for writing a worker instance's rows to output files.
+
+        The rows of fenced instances are adopted automatically.
+        """
         # Without the lock: a roll may take seconds, and a prepare must not wait for it.
-        self._own |= {incarnation}
+        self._own_incarnations |= {incarnation}
 
-    def turn(self, now_s: float) -> None:
-        """Make files of due rows, and of rows and rolls that other workers left for too long."""
+    def roll_due_segments(self, now_s: float) -> None:
+        """Write the buffered rows that have reached a limit to output files.
+
+        Rows and unfinished output files that other workers have abandoned are taken over too.
+        """
         with self._lock:
-            self._resume()
+            self._resume_interrupted_rolls()
             rolls = {entry.name for entry in self._rolling.iterdir()}
-            segments = _segments_in(self._waiting)
-            self._remember(rolls, segments, now_s)
+            segments = _list_segments(self._waiting)
+            self._update_roll_and_segment_ages(rolls, segments, now_s)
             late_s = now_s - FILES_ADOPT_S
             for name in sorted(rolls):
                 if self._since_s[name] <= late_s:
-                    self._take_over(name)
-            own = self._ours(segments)
+                    self._take_over_roll(name)
+            own = self._select_own_segments(segments)
             aged = {
                 name
                 for name in segments - own
                 if self._since_s[name] <= late_s - self._limits.interval_s
             }
             if self._is_due(own, now_s):
-                self._roll(own)
-            self._roll(aged)
+                self._roll_segments(own)
+            self._roll_segments(aged)
 
-    def roll_own(self) -> None:
-        """Make files of all our waiting rows, due or not."""
+    def roll_own_segments(self) -> None:
+        """Write all of this worker's buffered rows to output files, regardless of the limits."""
         with self._lock:
-            self._resume()
-            self._roll(self._ours(_segments_in(self._waiting)))
+            self._resume_interrupted_rolls()
+            self._roll_segments(self._select_own_segments(_list_segments(self._waiting)))
 
-    def roll_rest(self, now_s: float) -> None:
-        """Make files of all our waiting rows, and of others that are past their time.
+    def roll_on_shutdown(self, now_s: float) -> None:
+        """Write this worker's buffered rows to output files before the worker exits.
 
-        This may be the last worker, and theirs may have died after it released its partitions. Then
-        no marker names it as an owner, and it is not raised.
+        Overdue rows of other workers are written too, because this may be the last worker. A worker
+        that died after releasing its partitions is never fenced, so no other worker would write its
+        rows.
         """
         with self._lock:
-            self._resume()
-            segments = _segments_in(self._waiting)
-            self._remember(set(), segments, now_s)
+            self._resume_interrupted_rolls()
+            segments = _list_segments(self._waiting)
+            self._update_roll_and_segment_ages(set(), segments, now_s)
             due_s = now_s - self._limits.interval_s
-            self._roll(self._ours(segments) | {n for n in segments if self._since_s[n] <= due_s})
+            self._roll_segments(
+                self._select_own_segments(segments)
+                | {n for n in segments if self._since_s[n] <= due_s}
+            )
 
-    def roll_all(self) -> bool:
-        """Make files of the rows of all workers, which must have ended; return if none are left."""
+    def roll_all_segments(self) -> bool:
+        """Write the buffered rows of all workers to output files.
+
+        All other workers must have exited. Return True if no buffered rows are left.
+        """
         with self._lock:
-            self._resume()
+            self._resume_interrupted_rolls()
             for name in sorted(entry.name for entry in self._rolling.iterdir()):
-                self._take_over(name)
-            self._roll(_segments_in(self._waiting))
-            return not (_segments_in(self._waiting) or any(self._rolling.iterdir()))
+                self._take_over_roll(name)
+            self._roll_segments(_list_segments(self._waiting))
+            return not (_list_segments(self._waiting) or any(self._rolling.iterdir()))
 
-    def _resume(self) -> None:
+    def _resume_interrupted_rolls(self) -> None:
         """Finish the rolls of this worker that an error interrupted."""
-        for name in sorted(self._open):
-            self._finish(self._rolling / name)
+        for name in sorted(self._unfinished_rolls):
+            self._finish_roll(self._rolling / name)
 
-    def _ours(self, segments: set[str]) -> set[str]:
-        """Return the segments of our incarnations, and of raised ones, which cannot roll theirs."""
-        ended = {_branch(name).incarnation for name in segments} - self._own
-        self._own |= {each for each in ended if self._branches.is_raised(each)}
-        return {name for name in segments if _branch(name).incarnation in self._own}
+    def _select_own_segments(self, segments: set[str]) -> set[str]:
+        """Return the buffer files that this worker must write to output files.
 
-    def _remember(self, rolls: set[str], segments: set[str], now_s: float) -> None:
-        """Record since when each roll has not been touched, and each segment has waited."""
-        touched_ns = self._touches(rolls)
+        These are the files of its own worker instances, and those of fenced instances.
+        """
+        ended = {
+            _parse_segment_name_or_raise(name).incarnation for name in segments
+        } - self._own_incarnations
+        self._own_incarnations |= {each for each in ended if self._branches.is_fenced(each)}
+        return {
+            name
+            for name in segments
+            if _parse_segment_name_or_raise(name).incarnation in self._own_incarnations
+        }
+
+    def _update_roll_and_segment_ages(
+        self, rolls: set[str], segments: set[str], now_s: float
+    ) -> None:
+        """Update the ages of the buffer files and of the rolls in progress.
+
+        A buffer file's age counts from when it was written. A roll's age counts from when its
+        directory was last seen to change.
+        """
+        touched_ns = self._read_roll_mtimes(rolls)
         rolls.intersection_update(touched_ns)
         since_s = {
             name: self._since_s[name] if self._touched_ns.get(name) == at_ns else now_s
@@ -193,7 +227,8 @@ class Roller:
         self._touched_ns = touched_ns
         for name in segments:
             try:
-                # The file's own time outlives workers; another host's clock may be ahead of ours.
+                # The file's mtime survives worker restarts; another host's clock may be ahead of
+                # ours.
                 written_s = env.modified_at(self._waiting / name)
             except FileNotFoundError:
                 continue
@@ -202,13 +237,16 @@ class Roller:
         self._since_s = since_s
         self._footers = {name: foot for name, foot in self._footers.items() if name in segments}
 
-    def _touches(self, rolls: set[str]) -> dict[str, int]:
-        """Return when each roll was touched; these times are compared only with one another."""
+    def _read_roll_mtimes(self, rolls: set[str]) -> dict[str, int]:
+        """Return the modification time of the directory of each roll in progress.
+
+        Each time is compared only with earlier times of the same directory.
+        """
         touched_ns: dict[str, int] = {}
         for name in rolls:
             try:
-                # Opened, because a network file system may answer from its memory otherwise.
-                with opened_directory(self._rolling / name) as descriptor:
+                # Opened, because a network file system may otherwise respond from its cache.
+                with open_directory(self._rolling / name) as descriptor:
                     touched_ns[name] = os.fstat(descriptor).st_mtime_ns
             except FileNotFoundError:
                 continue  # finished, or taken by another one
@@ -233,138 +271,154 @@ class Roller:
             size >= self._limits.size_bytes for size in size_bytes.values()
         )
 
-    def _next_home(self) -> Path:
-        self._rolls += 1
-        home = self._rolling / f"{self._token}.{self._rolls}"
-        self._open.add(home.name)
-        return home
+    def _allocate_roll_path(self) -> Path:
+        self._roll_count += 1
+        roll_dir = self._rolling / f"{self._token}.{self._roll_count}"
+        self._unfinished_rolls.add(roll_dir.name)
+        return roll_dir
 
-    def _roll(self, names: Iterable[str]) -> None:
-        """Claim segments and make files of those that nobody else claimed."""
-        ordered = sorted(names, key=_branch)
+    def _roll_segments(self, names: Iterable[str]) -> None:
+        """Write the rows of these buffer files to output files.
+
+        Each buffer file is first moved to this worker's directory. A file that another worker has
+        already moved is skipped.
+        """
+        ordered = sorted(names, key=_parse_segment_name_or_raise)
         if not ordered:
             return
-        home = self._next_home()
-        home.mkdir()
+        roll_dir = self._allocate_roll_path()
+        roll_dir.mkdir()
         sync_directory(self._rolling)
         for name in ordered:
             try:
-                (self._waiting / name).rename(home / name)
+                (self._waiting / name).rename(roll_dir / name)
             except FileNotFoundError:
                 continue  # another roller has it
-        self._finish(home)
+        self._finish_roll(roll_dir)
 
-    def _take_over(self, name: str) -> None:
-        home = self._next_home()
+    def _take_over_roll(self, name: str) -> None:
+        roll_dir = self._allocate_roll_path()
         try:
-            (self._rolling / name).rename(home)
+            (self._rolling / name).rename(roll_dir)
         except FileNotFoundError:
-            self._open.discard(home.name)
+            self._unfinished_rolls.discard(roll_dir.name)
             return  # finished, or taken by another one
         sync_directory(self._rolling)
-        self._finish(home)
+        self._finish_roll(roll_dir)
 
-    def _finish(self, home: Path) -> None:
-        """Finish a roll from whatever step it has reached; do nothing if it is no longer ours."""
+    def _finish_roll(self, roll_dir: Path) -> None:
+        """Run the remaining steps of writing and publishing a set of output files.
+
+        Stop without an error if another worker has taken over the work.
+        """
         try:
-            self._finish_ours(home)
+            self._run_roll_steps(roll_dir)
         except FileNotFoundError:
-            if home.exists():
+            if roll_dir.exists():
                 raise
-        self._open.discard(home.name)
+        self._unfinished_rolls.discard(roll_dir.name)
 
-    def _finish_ours(self, home: Path) -> None:
-        manifest = home / _MANIFEST
-        names = sorted(_segments_in(home), key=_branch)
+    def _run_roll_steps(self, roll_dir: Path) -> None:
+        manifest = roll_dir / _MANIFEST
+        names = sorted(_list_segments(roll_dir), key=_parse_segment_name_or_raise)
         # No segment that is published from here may be found in ``waiting`` after a power failure.
-        sync_directory(home)
+        sync_directory(roll_dir)
         sync_directory(self._waiting)
         if not manifest.exists():
-            self._make_manifest(home, names)
-        roll = msgspec.json.decode(manifest.read_bytes(), type=_Manifest)
-        for made in roll.files:
-            self._publish(home, made)
+            self._write_files_and_manifest(roll_dir, names)
+        roll = msgspec.json.decode(manifest.read_bytes(), type=_RollManifest)
+        for rolled in roll.files:
+            self._publish_file(roll_dir, rolled)
         for name in roll.segments:
-            remove(home / name)
-        sync_directory(home)
-        for name in _segments_in(home):
-            (home / name).rename(self._waiting / name)
+            remove_file(roll_dir / name)
+        sync_directory(roll_dir)
+        for name in _list_segments(roll_dir):
+            (roll_dir / name).rename(self._waiting / name)
             sync_directory(self._waiting)
-            sync_directory(home)
-        # The manifest goes after the segments: without it they would be made into files again. A
-        # segment that arrives from here on keeps the directory, and is rolled at the next turn.
-        for left in list(home.iterdir()):
-            if left != manifest and branch_of_segment(left.name) is None:
-                remove(left)
+            sync_directory(roll_dir)
+        # Remove the manifest after the segments: without it they would be rolled again. A
+        # segment that arrives from here on keeps the directory, and is rolled by the next
+        # `roll_due_segments`.
+        for leftover in list(roll_dir.iterdir()):
+            if leftover != manifest and parse_segment_name(leftover.name) is None:
+                remove_file(leftover)
         manifest.unlink()
-        home.rmdir()
+        roll_dir.rmdir()
         sync_directory(self._rolling)
 
-    def _make_manifest(self, home: Path, names: list[str]) -> None:
-        """Make the files of a roll and its manifest, unless the manifest exists."""
+    def _write_files_and_manifest(self, roll_dir: Path, names: list[str]) -> None:
+        """Write the files of a roll and its manifest, unless the manifest exists."""
         # The roll's last worker may have been about to rename its temporary manifest. With that
         # file removed it cannot, and without a manifest its output files are not needed.
-        for left in home.glob(f".{_MANIFEST}.*"):
-            remove(left)
-        if (home / _MANIFEST).exists():
+        for leftover in roll_dir.glob(f".{_MANIFEST}.*"):
+            remove_file(leftover)
+        if (roll_dir / _MANIFEST).exists():
             return
         # Workers that die during a roll leave such files, which would fill the disk with time.
-        for left in home.glob("*.out"):
-            remove(left)
-        whole = _Manifest(names, self._build(home, names))
-        replace_durably(home / _MANIFEST, msgspec.json.encode(whole))
+        for leftover in roll_dir.glob("*.out"):
+            remove_file(leftover)
+        manifest = _RollManifest(names, self._write_output_files(roll_dir, names))
+        replace_durably(roll_dir / _MANIFEST, msgspec.json.encode(manifest))
 
-    def _build(self, home: Path, names: list[str]) -> list[_Made]:
-        """Make the files of a roll; they are whole and on the disk at return."""
-        # Each footer is read once: with many directories they are most of what there is to read.
-        files: dict[tuple[str, str], list[tuple[str, Piece]]] = {}
+    def _write_output_files(self, roll_dir: Path, names: list[str]) -> list[_RolledFile]:
+        """Write the files of a roll; on return they are complete and on disk."""
+        # Each footer is read once: with many directories, footers are most of the data.
+        files: dict[tuple[str, str], list[tuple[str, SectionLocation]]] = {}
         for name in names:
-            self._show_life(home)
-            footer = read_footer(home / name)
-            for piece in pieces_of(footer):
-                files.setdefault((piece.section.directory, footer.kind), []).append((name, piece))
-        made: list[_Made] = []
+            self._renew_roll_ownership(roll_dir)
+            footer = read_footer(roll_dir / name)
+            for location in locate_segment_sections(footer):
+                files.setdefault((location.section.directory, footer.kind), []).append(
+                    (name, location)
+                )
+        rolled: list[_RolledFile] = []
         for number, ((directory, kind), members) in enumerate(files.items()):
-            output = f"{number}.{home.name}.out"
-            first = _branch(members[0][0])
-            with (home / output).open("wb") as file:
-                writer_of(kind)(self._packed(home, members), file)
+            output = f"{number}.{roll_dir.name}.out"
+            first = _parse_segment_name_or_raise(members[0][0])
+            with (roll_dir / output).open("wb") as file:
+                get_file_writer(kind)(self._read_sections(roll_dir, members), file)
                 file.flush()
                 os.fsync(file.fileno())
             rows_from = f"{first.incarnation}-{first.commit_epoch:012d}"
-            public = f"{self._name}-{rows_from}-{number}{suffix_of(kind)}"
-            made.append(_Made(output, directory, public))
-        return made
+            public = f"{self._name}-{rows_from}-{number}{get_file_suffix(kind)}"
+            rolled.append(_RolledFile(output, directory, public))
+        return rolled
 
-    def _packed(self, home: Path, members: Iterable[tuple[str, Piece]]) -> Iterator[bytes]:
-        for name, piece in members:
-            self._show_life(home)
-            yield read_piece(home / name, piece)
+    def _read_sections(
+        self, roll_dir: Path, members: Iterable[tuple[str, SectionLocation]]
+    ) -> Iterator[bytes]:
+        for name, location in members:
+            self._renew_roll_ownership(roll_dir)
+            yield read_section(roll_dir / name, location)
 
-    def _show_life(self, home: Path) -> None:
-        """Touch a roll that takes long, so that no other worker takes it; raise if one has."""
+    def _renew_roll_ownership(self, roll_dir: Path) -> None:
+        """Show other workers that this worker is still writing a set of output files.
+
+        The modification time of the work directory is updated periodically. This raises if another
+        worker has already taken over the directory.
+        """
         at_s = env.monotonic()
-        if at_s - self._life_s >= FILES_LOOK_S:
-            os.utime(home)
-            self._life_s = at_s
+        if at_s - self._last_touch_s >= FILES_ROLL_CHECK_S:
+            os.utime(roll_dir)
+            self._last_touch_s = at_s
 
-    def _publish(self, home: Path, made: _Made) -> None:
-        target = self._directory / made.directory
-        output = home / made.output
+    def _publish_file(self, roll_dir: Path, rolled: _RolledFile) -> None:
+        target = self._directory / rolled.directory
+        output = roll_dir / rolled.output
         if not output.exists():
-            return  # it was moved to its place before; readers may have taken it away since
-        make_directory(target)
-        output.rename(target / made.name)
+            return  # already published; a reader may have removed it since
+        create_directory_durably(target)
+        output.rename(target / rolled.name)
         sync_directory(target)
 
 
-def _segments_in(directory: Path) -> set[str]:
+def _list_segments(directory: Path) -> set[str]:
     names = {entry.name for entry in directory.iterdir()}
-    return {name for name in names if branch_of_segment(name) is not None}
+    return {name for name in names if parse_segment_name(name) is not None}
 
 
-def _branch(name: str) -> BranchId:
-    branch = branch_of_segment(name)
+def _parse_segment_name_or_raise(name: str) -> BranchId:
+    branch = parse_segment_name(name)
     if branch is None:
         raise DataAtRisk(f"{name!r} is not a valid name for a buffer file of the file sink")
     return branch

@@ -1,9 +1,9 @@
 """Rows in files: JSON lines or Parquet, exactly once, also through crashes and takeovers.
 
-Decided here: the sink's settings, and how the participant's protocol becomes operations on
-branches (``files_branches``) and rolls (``files_roll``). A committed row is safe at once and
-becomes visible when its file is rolled; a file, once visible, is whole and never changes. Hidden
-files lie below ``.onceflow`` in the same directory, because only moves within one file system are
+This module has the sink's settings, and maps the participant protocol to operations on branches
+(``branches``) and rolls (``rolling``). A committed row is durable immediately and becomes visible
+when its file is rolled; a file, once visible, is complete and never changes. Hidden files are
+stored under ``.onceflow`` in the same directory, because only moves within one file system are
 atomic.
 """
 
@@ -16,24 +16,30 @@ from pathlib import Path
 from shutil import rmtree
 from typing import Final
 
-from onceflow.columns.parquet_encoding import schema_of
+from onceflow.columns.parquet_encoding import to_arrow_schema
 from onceflow.environment import Thread, env, token_hex
 from onceflow.errors import ConfigError, DataAtRisk, ParticipantUnavailable, Unreachable
 from onceflow.ids import BranchId, Incarnation
-from onceflow.limits import FILES_LOOK_S
-from onceflow.name_suffix import named
+from onceflow.limits import FILES_ROLL_CHECK_S
+from onceflow.name_suffix import add_name_suffix
 from onceflow.sinks.files.branches import (
-    BranchStore,
     Location,
+    PreparedTransactionFiles,
     SinkDirectory,
-    host_identity,
-    settle,
+    read_host_identity,
+    verify_sink_directory,
 )
-from onceflow.sinks.files.formats import JsonFormat, ParquetFormat, Part, RowFormat, segment_chunks
-from onceflow.sinks.files.rolling import Roller, RollLimits
-from onceflow.sinks.gid import Scope, checked_name, derived_name
+from onceflow.sinks.files.formats import (
+    JsonFormat,
+    OutputDirectoryRows,
+    ParquetFormat,
+    RowFormat,
+    encode_segment,
+)
+from onceflow.sinks.files.rolling import FileRoller, RollLimits
+from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant
-from onceflow.sinks.rows import not_open
+from onceflow.sinks.rows import sink_not_open_error
 
 _FORMATS: Final = ("json", "parquet")
 
@@ -88,8 +94,8 @@ class Files(Participant):
         location: str = Location.SHARED,
         name: str | None = None,
     ) -> None:
-        self._directory = Path(named(str(Path(directory).absolute())))
-        self._format = _format(format, schema, partition_by)
+        self._directory = Path(add_name_suffix(str(Path(directory).absolute())))
+        self._format = _create_row_format(format, schema, partition_by)
         if roll_rows < 1 or roll_bytes < 1 or roll_interval_s < 0:
             raise ConfigError(
                 "roll_rows and roll_bytes must be at least 1, and roll_interval_s must not be "
@@ -100,20 +106,20 @@ class Files(Participant):
             raise ConfigError(f'location must be "shared" or "local"; got {location!r}')
         self._limits = RollLimits(roll_rows, roll_bytes, roll_interval_s)
         self._location = Location(location)
-        default = derived_name("files", self._directory.name, format)
-        self.name = default if name is None else checked_name(name)
+        default = derive_sink_name("files", self._directory.name, format)
+        self.name = default if name is None else validate_sink_name(name)
         self.label = self._directory.name
         if self.name.startswith("_"):
             raise ConfigError(
                 f"the sink name {self.name!r} begins with an underscore. Its file names would "
                 "too, and readers skip such files. Choose another name."
             )
-        self._opened: _Opened | None = None
+        self._opened: _OpenFileSink | None = None
 
     @property
     def place(self) -> SinkDirectory:
-        """The directory as ``open`` found it; two values are equal if it is the same directory."""
-        return self._now_open().place
+        """The description that ``open`` found in the directory; equal for the same directory."""
+        return self._require_open().description
 
     def encode(self, value: object) -> EncodedRows:
         """Convert a yielded value to rows in the file format.
@@ -121,7 +127,7 @@ class Files(Participant):
         Args:
             value: A dict, a record, a list of these, or an Arrow table.
         """
-        parts = self._format.parts(value)
+        parts = self._format.encode_by_directory(value)
         return EncodedRows(
             sum(part.rows for part in parts.values()),
             sum(part.size_bytes for part in parts.values()),
@@ -139,18 +145,18 @@ class Files(Participant):
             self._opened.start()
             return
         self.close()
-        place = settle(self._directory, self._location, host_identity())
-        branches = BranchStore(root)
-        roller = Roller(self._directory, root, self._limits, token_hex(8), branches, self.name)
+        description = verify_sink_directory(self._directory, self._location, read_host_identity())
+        branches = PreparedTransactionFiles(root)
+        roller = FileRoller(self._directory, root, self._limits, token_hex(8), branches, self.name)
         try:
-            branches.make()
-            roller.make()
+            branches.create_directories()
+            roller.create_directory()
         except OSError as error:
             raise Unreachable(
                 f"cannot create the directory {root}: {error}. No records were processed or "
                 "written. Fix the cause, then start again."
             ) from error
-        self._opened = _Opened(place, branches, roller)
+        self._opened = _OpenFileSink(description, branches, roller)
         self._opened.start()
 
     def prepare(self, branch: BranchId, rows: Sequence[EncodedRows]) -> None:
@@ -160,17 +166,17 @@ class Files(Participant):
             branch: Identifies the prepared transaction.
             rows: The results of `encode`.
         """
-        opened = self._now_open()
-        opened.raise_trouble()
-        opened.roller.adopt(branch.incarnation)
-        merged: dict[str, Part] = {}
+        opened = self._require_open()
+        opened.raise_if_last_roll_failed()
+        opened.roller.adopt_incarnation(branch.incarnation)
+        merged: dict[str, OutputDirectoryRows] = {}
         for encoded in rows:
             for directory, part in encoded.payload.items():
-                whole = merged.setdefault(directory, Part())
+                whole = merged.setdefault(directory, OutputDirectoryRows())
                 whole.add(part.rows, part.size_bytes, part.pieces)
         packed = {directory: self._format.pack(part) for directory, part in merged.items()}
-        with self._being("prepared"):
-            opened.branches.prepare(branch, segment_chunks(self._format.kind, packed))
+        with self._translate_os_errors("prepared"):
+            opened.branches.prepare(branch, encode_segment(self._format.kind, packed))
 
     def commit(self, branch: BranchId) -> FinishOutcome:
         """Commit prepared rows. With `roll_interval_s=0`, their files are visible on return.
@@ -178,21 +184,21 @@ class Files(Participant):
         Args:
             branch: Identifies the prepared transaction.
         """
-        opened = self._now_open()
-        with self._being("committed"):
+        opened = self._require_open()
+        with self._translate_os_errors("committed"):
             outcome = opened.branches.commit_branch(branch)
             if self._limits.interval_s == 0:
-                opened.roller.adopt(branch.incarnation)
-                opened.roller.roll_own()
+                opened.roller.adopt_incarnation(branch.incarnation)
+                opened.roller.roll_own_segments()
         return outcome
 
     def roll_back(self, branch: BranchId) -> None:
-        with self._being("rolled back"):
-            self._now_open().branches.roll_back(branch)
+        with self._translate_os_errors("rolled back"):
+            self._require_open().branches.roll_back(branch)
 
     def branches(self) -> list[BranchId]:
-        with self._being("listed"):
-            return self._now_open().branches.branches()
+        with self._translate_os_errors("listed"):
+            return self._require_open().branches.list_branches()
 
     def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
         """Return the marker row of a worker instance, or None if it has none.
@@ -200,8 +206,8 @@ class Files(Participant):
         Args:
             incarnation: The id of the worker instance.
         """
-        with self._being("looked up"):
-            return self._now_open().branches.marker_row(incarnation)
+        with self._translate_os_errors("looked up"):
+            return self._require_open().branches.read_marker_row(incarnation)
 
     def raise_marker(self, incarnation: Incarnation) -> None:
         """Fence a worker instance. This worker then writes the files for its buffered rows.
@@ -209,15 +215,15 @@ class Files(Participant):
         Args:
             incarnation: The id of the worker instance.
         """
-        with self._being("fenced"):
-            self._now_open().branches.raise_marker(incarnation)
+        with self._translate_os_errors("fenced"):
+            self._require_open().branches.fence(incarnation)
 
     def delete_bookkeeping(self) -> bool:
         """Write all buffered rows of this scope to files, and delete its directory of markers."""
-        opened = self._now_open()
+        opened = self._require_open()
         opened.stop()
-        with self._being("cleaned up"):
-            if opened.branches.branches() or not opened.roller.roll_all():
+        with self._translate_os_errors("cleaned up"):
+            if opened.branches.list_branches() or not opened.roller.roll_all_segments():
                 raise OSError(EBUSY, "another process is using it")
             rmtree(root := opened.branches.waiting.parent)
         self._opened = None
@@ -230,79 +236,86 @@ class Files(Participant):
         if self._opened is not None:
             self._opened.stop()
 
-    def _now_open(self) -> _Opened:
+    def _require_open(self) -> _OpenFileSink:
         if self._opened is None:
-            raise not_open(f"file sink {self.name}")
+            raise sink_not_open_error(f"file sink {self.name}")
         return self._opened
 
     @contextmanager
-    def _being(self, what: str) -> Generator[None]:
-        """Tell what a branch could not be when the file system refuses."""
+    def _translate_os_errors(self, action: str) -> Generator[None]:
+        """Raise `ParticipantUnavailable` for an OSError; ``action`` goes into the message."""
         try:
             yield
         except OSError as error:
             raise ParticipantUnavailable(
-                f"a transaction of the file sink in {self._directory} could not be {what}: "
+                f"a transaction of the file sink in {self._directory} could not be {action}: "
                 f"{error}. No data is lost, and the operation will be retried. Fix the file "
                 "system, or free up disk space."
             ) from error
 
 
-class _Opened:
-    """The state of an open files sink, with the thread that rolls."""
+class _OpenFileSink:
+    """The state of an open file sink, including its background roller thread."""
 
-    def __init__(self, place: SinkDirectory, branches: BranchStore, roller: Roller) -> None:
-        self.place = place
+    def __init__(
+        self, description: SinkDirectory, branches: PreparedTransactionFiles, roller: FileRoller
+    ) -> None:
+        self.description = description
         self.branches = branches
         self.roller = roller
         self._thread: Thread | None = None
         self._stopping = env.event()
-        self._trouble: Exception | None = None
+        self._roll_error: Exception | None = None
 
     def start(self) -> None:
-        """Start the thread that rolls by the clock, unless it runs already."""
+        """Start the thread that periodically rolls files, unless it is running."""
         if self._thread is None:
             self._stopping.clear()
-            self._thread = env.start_thread(self._run, "onceflow-files")
+            self._thread = env.start_thread(self._roll_periodically, "onceflow-files")
 
-    def _run(self) -> None:
-        while not self._stopping.wait(FILES_LOOK_S):
+    def _roll_periodically(self) -> None:
+        while not self._stopping.wait(FILES_ROLL_CHECK_S):
             try:
-                self.roller.turn(env.time())
+                self.roller.roll_due_segments(env.time())
             except Exception as error:  # noqa: BLE001 - the next prepare raises it
-                self._trouble = error
+                self._roll_error = error
             else:
-                self._trouble = None
+                self._roll_error = None
 
-    def raise_trouble(self) -> None:
-        """Refuse more rows while committed rows cannot become files.
+    def raise_if_last_roll_failed(self) -> None:
+        """Raise an error if the last attempt to write output files failed.
+
+        This stops the sink from accepting rows until it can write files again.
 
         Raises:
-            DataAtRisk: a segment is damaged. Any other error is a bug; both end the worker.
+            DataAtRisk: a segment is damaged. Any other error is a bug; both stop the worker.
         """
-        trouble = self._trouble
-        if isinstance(trouble, OSError):
+        roll_error = self._roll_error
+        if isinstance(roll_error, OSError):
             raise ParticipantUnavailable(
-                f"cannot write committed rows to output files: {trouble}. The rows are safely "
+                f"cannot write committed rows to output files: {roll_error}. The rows are safely "
                 "buffered, but the sink accepts no new rows until it can write files again."
-            ) from trouble
-        if trouble is not None:
-            raise trouble
+            ) from roll_error
+        if roll_error is not None:
+            raise roll_error
 
     def stop(self) -> None:
-        """Stop the thread, then make files of the waiting rows if the file system allows it."""
+        """Stop the background thread, and write the buffered rows to output files.
+
+        If the file system fails, the rows stay buffered for the next worker.
+        """
         if self._thread is None:
             return
         self._stopping.set()
         self._thread.join()
         self._thread = None
         try:
-            self.roller.roll_rest(env.time())
+            self.roller.roll_on_shutdown(env.time())
         except (OSError, DataAtRisk):
             return  # the rows are committed and wait; the next worker finds them
 
 
-def _format(kind: str, schema: object, partition_by: str | None) -> RowFormat:
+def _create_row_format(kind: str, schema: object, partition_by: str | None) -> RowFormat:
     if partition_by is not None and (not partition_by or partition_by[0] in "._"):
         raise ConfigError(
             "partition_by must not be empty or begin with '.' or '_', because readers skip such "
@@ -311,7 +324,7 @@ def _format(kind: str, schema: object, partition_by: str | None) -> RowFormat:
     if kind == "json" and schema is None:
         return JsonFormat(partition_by)
     if kind == "parquet" and schema is not None:
-        return ParquetFormat(schema_of(schema), partition_by)
+        return ParquetFormat(to_arrow_schema(schema), partition_by)
     if kind not in _FORMATS:
         raise ConfigError(f"format must be one of {', '.join(_FORMATS)}; got {kind!r}")
     if kind == "json":

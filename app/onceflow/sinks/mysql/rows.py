@@ -1,17 +1,16 @@
-"""Rows of a MySQL sink: literals when they are yielded, statements when they are written.
+"""Encodes the rows of a MySQL sink: as literals when they are yielded, as statements when written.
 
-Decided here: which Python types a column takes. Even in strict mode MySQL silently rounds values
-that do not fit a column exactly (1.5 into an integer, 0.125 into two decimals, microseconds into
-seconds), so such values are refused here. What MySQL does check (ranges, lengths, characters,
-constraints) is left to it.
+This module defines which Python types a column accepts. Even in strict mode MySQL silently rounds
+values that do not fit a column exactly (1.5 into an integer, 0.125 into two decimals, microseconds
+into seconds), so such values are rejected here. The checks that MySQL does make (ranges, lengths,
+characters, constraints) are left to it.
 
-Also decided here: which statements give, in order, the result of row after row. Consecutive rows
-with the same columns go into one INSERT, which takes them one after the other; with a key it
-replaces (ON DUPLICATE KEY UPDATE), so that the last row of a key wins. Consecutive deletions go
-into one DELETE. Nothing is reordered, because what counts as the same key is up to the column's
-collation.
+The statements have the same result as writing the rows one by one. Consecutive rows with the same
+columns go into one INSERT, which applies them in order; with a key it upserts (ON DUPLICATE KEY
+UPDATE), so that the last row of a key wins. Consecutive deletions go into one DELETE. Nothing is
+reordered, because the column's collation decides which keys are equal.
 
-Must never import a driver of a database, and does no I/O.
+Must never import a database driver, and does no I/O.
 """
 
 from __future__ import annotations
@@ -31,47 +30,56 @@ from typing import Any, Final, TypeAlias, cast
 
 import orjson
 
-from onceflow.columns.external_form import json_part
-from onceflow.columns.scalar_conversion import plain_scalar
+from onceflow.columns.external_form import json_default
+from onceflow.columns.scalar_conversion import to_builtin_scalar
 from onceflow.errors import SerializationError
 from onceflow.limits import MYSQL_DELETIONS_MAX, MYSQL_STATEMENT_BYTES_MAX
 from onceflow.sinks.participant import EncodedRows
-from onceflow.sinks.rows import Delete, Row, TableRows, exact_json, is_document, items_of
+from onceflow.sinks.rows import (
+    Delete,
+    Row,
+    RowValidator,
+    needs_json_storage,
+    to_checked_json,
+    to_row_items,
+)
 
 _TEXT_ESCAPES: Final = str.maketrans({"\0": "\\0", "'": "\\'", "\\": "\\\\", "\x1a": "\\Z"})
-"""Characters with a meaning in a quoted literal, where our ``sql_mode`` lets backslashes escape."""
+"""The escapes for string literals; our ``sql_mode`` enables backslash escapes."""
 
-_SINGLE: Final = struct.Struct("<f")
+_FLOAT32: Final = struct.Struct("<f")
 
-_PLACE: Final = re.compile(r"\s*[+-]?\d+\s*")
-"""Texts that the server takes for the place of a member in the list of an ENUM or SET."""
+_ENUM_INDEX: Final = re.compile(r"\s*[+-]?\d+\s*")
+"""Strings that the server interprets as the index of an ENUM or SET member."""
 
 
 @dataclass(frozen=True, slots=True)
-class Column:
-    """A column that rows may have."""
+class MySQLColumn:
+    """A writable column of the sink's table."""
 
     name: str
     type_name: str
-    write: Writer
+    write: LiteralFormatter
     decimals: int
-    """Digits after the point, of a decimal or of a second."""
+    """The number of fractional digits of a decimal or time column."""
     is_required: bool
-    """Whether a row without it is refused: NOT NULL without a default."""
+    """Whether rows must provide the column, because it is NOT NULL without a default."""
     padded_to: int = 0
-    """Bytes of each value of a BINARY column: the server fills shorter ones when it stores them,
-    and not when it compares them with a key."""
+    """The length of a BINARY column; 0 for other columns.
+
+    The server pads shorter values when it stores them. It does not pad them when it compares keys.
+    """
 
 
-Writer: TypeAlias = Callable[[Column, Any], str | None]
-"""Returns a value as SQL text, or None if the column does not take it exactly."""
+LiteralFormatter: TypeAlias = Callable[[MySQLColumn, Any], str | None]
+"""Formats a value as an SQL literal; returns None if the column cannot hold it exactly."""
 
 
-def literal(column: Column, value: object) -> str:
-    """Give a value as SQL text."""
+def format_literal(column: MySQLColumn, value: object) -> str:
+    """Return a value as an SQL literal; raise if the column does not accept it exactly."""
     if value is None:
         return "NULL"
-    value = plain_scalar(value)
+    value = to_builtin_scalar(value)
     text = column.write(column, value)
     if text is None:
         raise SerializationError(
@@ -81,43 +89,43 @@ def literal(column: Column, value: object) -> str:
     return text
 
 
-def quoted(text: str) -> str:
+def quote_string(text: str) -> str:
     return f"'{text.translate(_TEXT_ESCAPES)}'"
 
 
-def _integer(_: Column, value: object) -> str | None:
+def _format_integer(_: MySQLColumn, value: object) -> str | None:
     return str(int(value)) if isinstance(value, int) else None
 
 
-def _year(column: Column, value: object) -> str | None:
-    # The server takes 24 for 2024.
-    return None if value in range(1, 100) else _integer(column, value)
+def _format_year(column: MySQLColumn, value: object) -> str | None:
+    # The server would read 24 as 2024.
+    return None if value in range(1, 100) else _format_integer(column, value)
 
 
-def _float(column: Column, value: object) -> str | None:
+def _format_double(column: MySQLColumn, value: object) -> str | None:
     if isinstance(value, float):
         # DOUBLE(8,2) rounds as DECIMAL(8,2) does.
-        is_cut = "(" in column.type_name and _decimal(column, value) is None
-        return repr(value) if math.isfinite(value) and not is_cut else None
+        is_rounded = "(" in column.type_name and _format_decimal(column, value) is None
+        return repr(value) if math.isfinite(value) and not is_rounded else None
     # A double would change an integer that it cannot hold exactly.
     if not isinstance(value, int) or abs(value) > sys.float_info.max:
         return None
     return str(int(value)) if int(float(value)) == value else None
 
 
-def _single(column: Column, value: object) -> str | None:
-    text = _float(column, value)
+def _format_float32(column: MySQLColumn, value: object) -> str | None:
+    text = _format_double(column, value)
     if text is None:
         return None
     try:
-        [held] = _SINGLE.unpack(_SINGLE.pack(cast("float", value)))
+        [stored] = _FLOAT32.unpack(_FLOAT32.pack(cast("float", value)))
     except OverflowError:
-        return text  # the server refuses it
-    # Written as the column holds it: the server finds no key by 0.1, which is another double.
-    return repr(held) if isinstance(value, float) or held == value else None
+        return text  # the server rejects it
+    # Write the stored 32-bit value: a key lookup by the double 0.1 would not match it.
+    return repr(stored) if isinstance(value, float) or stored == value else None
 
 
-def _decimal(column: Column, value: object) -> str | None:
+def _format_decimal(column: MySQLColumn, value: object) -> str | None:
     if isinstance(value, int):
         return str(int(value))
     if isinstance(value, float):
@@ -128,20 +136,20 @@ def _decimal(column: Column, value: object) -> str | None:
     return text if len(text.partition(".")[2].rstrip("0")) <= column.decimals else None
 
 
-def _text(_: Column, value: object) -> str | None:
+def _format_text(_: MySQLColumn, value: object) -> str | None:
     if isinstance(value, uuid.UUID):
-        return quoted(str(value))
-    return quoted(value) if isinstance(value, str) else None
+        return quote_string(str(value))
+    return quote_string(value) if isinstance(value, str) else None
 
 
-def _choice(column: Column, value: object) -> str | None:
-    is_place = isinstance(value, str) and _PLACE.fullmatch(value) is not None
-    if is_place and f"'{value}'" not in column.type_name:
+def _format_enum_literal(column: MySQLColumn, value: object) -> str | None:
+    is_index = isinstance(value, str) and _ENUM_INDEX.fullmatch(value) is not None
+    if is_index and f"'{value}'" not in column.type_name:
         return None
-    return _text(column, value)
+    return _format_text(column, value)
 
 
-def _bytes(column: Column, value: object) -> str | None:
+def _format_bytes(column: MySQLColumn, value: object) -> str | None:
     if isinstance(value, uuid.UUID):
         value = value.bytes
     if not isinstance(value, bytes):
@@ -150,21 +158,21 @@ def _bytes(column: Column, value: object) -> str | None:
     return f"X'{padded.hex()}'"
 
 
-def _json(column: Column, value: object) -> str | None:
+def _format_json(column: MySQLColumn, value: object) -> str | None:
     if isinstance(value, str):
-        return quoted(value)
-    if not is_document(value):
+        return quote_string(value)
+    if not needs_json_storage(value):
         return None
     try:
-        text = orjson.dumps(value, json_part, orjson.OPT_PASSTHROUGH_DATACLASS)
-        return quoted(exact_json(value, text))
+        text = orjson.dumps(value, json_default, orjson.OPT_PASSTHROUGH_DATACLASS)
+        return quote_string(to_checked_json(value, text))
     except TypeError:
         return None
     except SerializationError as error:
         raise SerializationError(f"column {column.name!r}: {error}") from error
 
 
-def _datetime(column: Column, value: object) -> str | None:
+def _format_datetime(column: MySQLColumn, value: object) -> str | None:
     if not isinstance(value, datetime):
         return None
     if value.tzinfo is not None:
@@ -172,15 +180,15 @@ def _datetime(column: Column, value: object) -> str | None:
             value = value.astimezone(UTC).replace(tzinfo=None)
         except OverflowError:
             return None
-    return _seconds(column, value.isoformat(" "), value.microsecond)
+    return _quote_if_precision_fits(column, value.isoformat(" "), value.microsecond)
 
 
-def _date(_: Column, value: object) -> str | None:
+def _format_date(_: MySQLColumn, value: object) -> str | None:
     is_date = isinstance(value, date) and not isinstance(value, datetime)
     return f"'{value}'" if is_date else None
 
 
-def _time(column: Column, value: object) -> str | None:
+def _format_time(column: MySQLColumn, value: object) -> str | None:
     if isinstance(value, timedelta):
         seconds = abs(value) // timedelta(seconds=1)
         microsecond = (abs(value) % timedelta(seconds=1)).microseconds
@@ -188,68 +196,73 @@ def _time(column: Column, value: object) -> str | None:
         text = f"{sign}{seconds // 3600:02d}:{seconds // 60 % 60:02d}:{seconds % 60:02d}"
         if microsecond:
             text += f".{microsecond:06d}"
-        return _seconds(column, text, microsecond)
+        return _quote_if_precision_fits(column, text, microsecond)
     if isinstance(value, time) and value.tzinfo is None:
-        return _seconds(column, value.isoformat(), value.microsecond)
+        return _quote_if_precision_fits(column, value.isoformat(), value.microsecond)
     return None
 
 
-def _seconds(column: Column, text: str, microsecond: int) -> str | None:
+def _quote_if_precision_fits(column: MySQLColumn, text: str, microsecond: int) -> str | None:
     return None if microsecond % 10 ** (6 - column.decimals) else f"'{text}'"
 
 
-_WRITERS: Final[dict[str, Writer]] = {
-    **dict.fromkeys(("tinyint", "smallint", "mediumint", "int", "bigint", "bit"), _integer),
-    "year": _year,
-    "float": _single,
-    "double": _float,
-    "decimal": _decimal,
-    **dict.fromkeys(("char", "varchar", "tinytext", "text", "mediumtext", "uuid"), _text),
-    **dict.fromkeys(("enum", "set"), _choice),
-    **dict.fromkeys(("binary", "varbinary", "tinyblob", "blob", "mediumblob", "longblob"), _bytes),
+_FORMATTERS: Final[dict[str, LiteralFormatter]] = {
+    **dict.fromkeys(("tinyint", "smallint", "mediumint", "int", "bigint", "bit"), _format_integer),
+    "year": _format_year,
+    "float": _format_float32,
+    "double": _format_double,
+    "decimal": _format_decimal,
+    **dict.fromkeys(("char", "varchar", "tinytext", "text", "mediumtext", "uuid"), _format_text),
+    **dict.fromkeys(("enum", "set"), _format_enum_literal),
+    **dict.fromkeys(
+        ("binary", "varbinary", "tinyblob", "blob", "mediumblob", "longblob"), _format_bytes
+    ),
     # MariaDB's JSON is a longtext.
-    **dict.fromkeys(("json", "longtext"), _json),
-    **dict.fromkeys(("datetime", "timestamp"), _datetime),
-    "date": _date,
-    "time": _time,
+    **dict.fromkeys(("json", "longtext"), _format_json),
+    **dict.fromkeys(("datetime", "timestamp"), _format_datetime),
+    "date": _format_date,
+    "time": _format_time,
 }
 
 
-def writer_of(data_type: str) -> Writer | None:
-    """Give the function for a type of ``information_schema``; None if sinks do not write it."""
-    return _WRITERS.get(data_type.lower())
+def get_literal_formatter(data_type: str) -> LiteralFormatter | None:
+    """Return the formatter for an ``information_schema`` type; None if the type is unsupported."""
+    return _FORMATTERS.get(data_type.lower())
 
 
 @dataclass(frozen=True, slots=True)
-class Shape:
-    """What rows have in common if one statement can write them."""
+class StatementShape:
+    """The column list of a row. Consecutive rows with the same shape share one statement."""
 
     columns: tuple[str, ...]
 
 
-DELETION = Shape(())
-"""Its text is the condition that finds the row."""
+DELETION = StatementShape(())
+"""Marks an encoded row as a deletion.
 
-Literals: TypeAlias = tuple[Shape, str]
-"""A shape, and the row as SQL: ``(value, value)``, or ``key = value`` of a deletion."""
+The SQL text of such a row is the condition that finds the row to delete.
+"""
+
+EncodedRow: TypeAlias = tuple[StatementShape, str]
+"""A row's shape and its SQL: ``(value, value)``, or ``key = value`` for a deletion."""
 
 
-def identifier(name: str) -> str:
+def quote_identifier(name: str) -> str:
     return "`" + name.replace("`", "``") + "`"
 
 
-def qualified(table: str) -> str:
-    """``database.table`` or ``table`` in an SQL statement; a name with a dot has a database."""
-    return ".".join(identifier(part) for part in table.split(".", 1))
+def quote_table_name(table: str) -> str:
+    """Quote ``database.table`` or ``table`` for an SQL statement."""
+    return ".".join(quote_identifier(part) for part in table.split(".", 1))
 
 
-class RowWriter:
-    """Encodes rows of one table, and gives the statements that write them."""
+class MySQLRowEncoder:
+    """Encodes the rows of one table, and builds the statements that write them."""
 
     def __init__(
-        self, table: str, columns: Sequence[Column], key: Sequence[str], row_bytes_max: int
+        self, table: str, columns: Sequence[MySQLColumn], key: Sequence[str], row_bytes_max: int
     ) -> None:
-        self._rows = TableRows(
+        self._validator = RowValidator(
             table,
             [column.name for column in columns],
             [column.name for column in columns if column.is_required],
@@ -257,13 +270,13 @@ class RowWriter:
         )
         self._columns = {column.name: column for column in columns}
         self._row_bytes_max = row_bytes_max
-        self._shapes: dict[tuple[str, ...], Shape] = {}
+        self._shapes: dict[tuple[str, ...], StatementShape] = {}
 
     def encode(self, value: object) -> EncodedRows:
-        """Turn what an agent yielded into literals."""
+        """Convert a yielded value to SQL literals."""
         payload = [
-            self._deletion(item) if isinstance(item, Delete) else self._row(item)
-            for item in items_of(value)
+            self._encode_deletion(item) if isinstance(item, Delete) else self._encode_row(item)
+            for item in to_row_items(value)
         ]
         size_bytes = 0
         for _, text in payload:
@@ -271,46 +284,49 @@ class RowWriter:
                 length = len(text.encode())
             except UnicodeEncodeError as error:
                 raise SerializationError(
-                    f"a row for table {self._rows.table} contains a string that is not valid "
+                    f"a row for table {self._validator.table} contains a string that is not valid "
                     f"Unicode: {error}"
                 ) from error
             if length > self._row_bytes_max:
                 raise SerializationError(
-                    f"a row for table {self._rows.table} is {length} bytes long, but the server's "
-                    f"max_allowed_packet allows only {self._row_bytes_max}. Increase "
+                    f"a row for table {self._validator.table} is {length} bytes long, but the "
+                    f"server's max_allowed_packet allows only {self._row_bytes_max}. Increase "
                     "max_allowed_packet, or yield smaller rows."
                 )
             size_bytes += length
         return EncodedRows(len(payload), size_bytes, payload)
 
-    def _row(self, row: Row) -> Literals:
+    def _encode_row(self, row: Row) -> EncodedRow:
         names = tuple(row)
         shape = self._shapes.get(names)
         if shape is None:
-            self._rows.check_names(names)
-            shape = self._shapes[names] = Shape(names)
-        self._rows.check_values(row)
-        values = [literal(self._columns[name], value) for name, value in row.items()]
+            self._validator.check_column_names(names)
+            shape = self._shapes[names] = StatementShape(names)
+        self._validator.check_required_values(row)
+        values = [format_literal(self._columns[name], value) for name, value in row.items()]
         return shape, f"({','.join(values)})"
 
-    def _deletion(self, delete: Delete) -> Literals:
+    def _encode_deletion(self, delete: Delete) -> EncodedRow:
         # Not as (a, b) IN ((1, 2)): MariaDB then reads and locks the whole table for a single key,
-        # and finds no text that the column keeps in another character set than the session's.
+        # and fails to match strings if the column's character set differs from the session's.
         texts = [
-            f"{identifier(name)} = {literal(self._columns[name], value)}"
-            for name, value in zip(self._rows.key, self._rows.key_of(delete), strict=True)
+            f"{quote_identifier(name)} = {format_literal(self._columns[name], value)}"
+            for name, value in zip(
+                self._validator.key, self._validator.extract_delete_key(delete), strict=True
+            )
         ]
         return DELETION, " AND ".join(texts)
 
-    def statements(self, yields: Sequence[EncodedRows]) -> Iterator[str]:
-        """Give the statements that write rows, in the order in which they must run."""
+    def build_statements(self, yields: Sequence[EncodedRows]) -> Iterator[str]:
+        """Yield the statements that write the rows, in execution order."""
         rows = (row for encoded in yields for row in encoded.payload)
         for shape, members in groupby(rows, lambda row: row[0]):
-            write = self._delete if shape == DELETION else partial(self._insert, shape)
+            write = self._build_delete if shape == DELETION else partial(self._build_insert, shape)
             texts: list[str] = []
             size_bytes = 0
             for _, text in members:
-                # A character takes up to four bytes; rows are cut well below the packet.
+                # A character takes up to four bytes; statements are split well below the packet
+                # limit.
                 if (texts and size_bytes + len(text) > MYSQL_STATEMENT_BYTES_MAX) or (
                     shape == DELETION and len(texts) == MYSQL_DELETIONS_MAX
                 ):
@@ -320,15 +336,18 @@ class RowWriter:
                 size_bytes += len(text)
             yield write(texts)
 
-    def _insert(self, shape: Shape, texts: Sequence[str]) -> str:
-        names = ", ".join(map(identifier, shape.columns))
-        statement = f"INSERT INTO {qualified(self._rows.table)} ({names}) VALUES {','.join(texts)}"
-        key = self._rows.key
+    def _build_insert(self, shape: StatementShape, texts: Sequence[str]) -> str:
+        names = ", ".join(map(quote_identifier, shape.columns))
+        table = quote_table_name(self._validator.table)
+        statement = f"INSERT INTO {table} ({names}) VALUES {','.join(texts)}"
+        key = self._validator.key
         if not key:
             return statement
         changed = [name for name in shape.columns if name not in key] or [key[0]]
-        updates = [f"{identifier(name)} = VALUES({identifier(name)})" for name in changed]
+        updates = [
+            f"{quote_identifier(name)} = VALUES({quote_identifier(name)})" for name in changed
+        ]
         return f"{statement} ON DUPLICATE KEY UPDATE {', '.join(updates)}"
 
-    def _delete(self, texts: Sequence[str]) -> str:
-        return f"DELETE FROM {qualified(self._rows.table)} WHERE {' OR '.join(texts)}"
+    def _build_delete(self, texts: Sequence[str]) -> str:
+        return f"DELETE FROM {quote_table_name(self._validator.table)} WHERE {' OR '.join(texts)}"

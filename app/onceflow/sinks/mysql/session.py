@@ -1,10 +1,10 @@
-"""Connections to MySQL or MariaDB whose every wait ends, and what the errors of these servers mean.
+"""MySQL and MariaDB connections with timeouts, and the classification of their errors.
 
-Decided here: how other workers find the connection of an incarnation. It holds a named lock of the
-server (GET_LOCK), and IS_USED_LOCK returns its number, by which it can be ended. A broken or silent
-connection is closed, and made anew for the next call.
+So that other workers can find the connection of an incarnation, it holds a named lock on the server
+(GET_LOCK). IS_USED_LOCK returns the connection's id, by which it can be killed. A broken or
+unresponsive connection is closed, and reopened for the next call.
 
-Imports PyMySQL, as only the modules of this sink do. Must never import Faust.
+Only the modules of this sink import PyMySQL. Must never import Faust.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from pymysql.constants import ER
 from onceflow import limits
 from onceflow.environment import env
 from onceflow.errors import ConfigError
-from onceflow.observe.redaction import has_cut_login, without_quotes
-from onceflow.sinks.sql_session import ErrorMeanings, SqlSession
+from onceflow.observe.redaction import has_unescaped_login, redact_quotations
+from onceflow.sinks.sql_session import ErrorClassifier, SqlSession
 
 MySQLError = pymysql.MySQLError
-"""Root of what the server and the driver raise."""
+"""The base class of all server and driver errors."""
 
 XAER_NOTA: Final = 1397
 LOCK_WAIT_TIMEOUT: Final = ER.LOCK_WAIT_TIMEOUT
@@ -55,31 +55,31 @@ _DATA_ERRORS: Final = frozenset(
         4078,  # no cast to the column's type, MariaDB
     }
 )
-"""Errors that blame rows, so that trying again would end alike.
+"""Errors that are caused by the rows, so that a retry would fail too.
 Source: https://mariadb.com/kb/en/mariadb-error-code-reference/"""
 
-_OF_OTHERS: Final = frozenset(
+_STATE_DEPENDENT_ERRORS: Final = frozenset(
     {
         *(ER.DUP_ENTRY, ER.NO_REFERENCED_ROW, ER.NO_REFERENCED_ROW_2),
         *(ER.ROW_IS_REFERENCED, ER.ROW_IS_REFERENCED_2),
         *(1086, 1172, 1242, 1329, 1339, 1586, 1644, 1859),
     }
 )
-"""Those that depend on other rows, or on what a trigger reads."""
+"""Data errors that depend on other rows, or on data that a trigger reads."""
 
-_CLASS_OF_USERS: Final = "45"
-"""How SQLSTATEs begin that users define (ISO/IEC 9075-4)."""
+_USER_SQLSTATE_CLASS: Final = "45"
+"""The SQLSTATE class of user-defined errors (ISO/IEC 9075-4)."""
 
-_UNCHECKED: Final = "CERTIFICATE_VERIFY_FAILED"
-"""How OpenSSL says that `ssl_ca` does not vouch for the server. PyMySQL has no number for it."""
+_CERTIFICATE_FAILURE: Final = "CERTIFICATE_VERIFY_FAILED"
+"""OpenSSL's message for an untrusted server certificate; PyMySQL has no code for it."""
 
-_REFUSALS: Final = frozenset(
+_PERMANENT_CONNECT_ERRORS: Final = frozenset(
     {ER.DBACCESS_DENIED_ERROR, ER.ACCESS_DENIED_ERROR, ER.BAD_DB_ERROR, 1130, 1251, 1698, 3159}
 )
-"""Errors of a connection that no waiting mends: login, database, host, plugin, TLS demanded."""
+"""Connection errors that a retry cannot fix: login, database, host, plugin, TLS required."""
 
 _SETTINGS: Final = (
-    # Strict, so that what does not fit is an error; backslashes escape, as literals are written.
+    # Strict mode rejects values that do not fit. Our literals rely on backslash escapes.
     "SET SESSION sql_mode = 'STRICT_ALL_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_ENGINE_SUBSTITUTION'",
     "SET SESSION time_zone = '+00:00', foreign_key_checks = 1, unique_checks = 1, autocommit = 1",
     "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
@@ -88,46 +88,52 @@ _SETTINGS: Final = (
 _OPTIONS: Final = ("unix_socket", "ssl_ca", "ssl_cert", "ssl_key", "ssl_verify_identity")
 
 
-def code_of(error: MySQLError) -> int:
-    """The number of an error; 0 for one of the driver without a number."""
+def get_error_code(error: MySQLError) -> int:
+    """Return the error number; 0 for a driver error without one."""
     found: Any = error.args[0] if error.args else 0
     return found if isinstance(found, int) else 0
 
 
-def blames_data(error: MySQLError) -> bool:
+def is_data_error(error: MySQLError) -> bool:
     # A trigger may raise its own numbers, with the SQLSTATE that SQL reserves for users.
     state = str(vars(error)["sqlstate"]) if isinstance(error, pymysql.Error) else ""
-    return code_of(error) in _DATA_ERRORS or state.startswith(_CLASS_OF_USERS)
+    return get_error_code(error) in _DATA_ERRORS or state.startswith(_USER_SQLSTATE_CLASS)
 
 
-def plain(error: MySQLError) -> str:
-    """What the server or the driver said, in one line."""
+def format_error(error: MySQLError) -> str:
+    """Return the server's or the driver's error message as one line."""
     return " ".join(str(error.args[-1] if error.args else error).split()).rstrip(".")
 
 
-def _is_refusal(error: MySQLError) -> bool:
-    return code_of(error) in _REFUSALS or _UNCHECKED in plain(error)
+def _is_connection_rejected(error: MySQLError) -> bool:
+    return get_error_code(
+        error
+    ) in _PERMANENT_CONNECT_ERRORS or _CERTIFICATE_FAILURE in format_error(error)
 
 
-def _is_lasting(error: MySQLError) -> bool:
-    return code_of(error) in _DATA_ERRORS - _OF_OTHERS
+def _is_permanent_data_error(error: MySQLError) -> bool:
+    return get_error_code(error) in _DATA_ERRORS - _STATE_DEPENDENT_ERRORS
 
 
-def _is_of_columns(error: MySQLError) -> bool:
-    return code_of(error) == ER.BAD_FIELD_ERROR
+def _is_column_error(error: MySQLError) -> bool:
+    return get_error_code(error) == ER.BAD_FIELD_ERROR
 
 
-_MEANINGS: Final = ErrorMeanings(MySQLError, plain, _is_refusal, _is_lasting, _is_of_columns)
+_ERROR_CLASSIFIER: Final = ErrorClassifier(
+    MySQLError, format_error, _is_connection_rejected, _is_permanent_data_error, _is_column_error
+)
 
 
-def parameters_of(dsn: str) -> dict[str, Any]:
-    """Read ``mysql://user:password@host:port/database?ssl_ca=...``."""
+def parse_dsn(dsn: str) -> dict[str, Any]:
+    """Parse ``mysql://user:password@host:port/database?...`` into PyMySQL arguments."""
     try:
         url = urlsplit(dsn)
         port = url.port or 3306
-        reason = "part of the password would be parsed as the host" if has_cut_login(dsn) else ""
+        reason = (
+            "part of the password would be parsed as the host" if has_unescaped_login(dsn) else ""
+        )
     except ValueError as error:
-        url, port, reason = urlsplit(""), 0, without_quotes(str(error))
+        url, port, reason = urlsplit(""), 0, redact_quotations(str(error))
     if reason:
         raise ConfigError(
             f"cannot parse the dsn of a MySQL sink: {reason}. Percent-encode spaces and / @ : ? # "
@@ -151,12 +157,12 @@ def parameters_of(dsn: str) -> dict[str, Any]:
         "password": unquote(url.password) if url.password else "",
         "database": database,
         **options,
-        **_identity(options),
+        **_parse_verify_identity(options),
     }
 
 
-def _identity(options: dict[str, str]) -> dict[str, bool]:
-    """Return whether the server's name is checked, as PyMySQL takes it, if the dsn says that."""
+def _parse_verify_identity(options: dict[str, str]) -> dict[str, bool]:
+    """Return PyMySQL's ``ssl_verify_identity`` argument, if the dsn sets it."""
     wanted = options.get("ssl_verify_identity")
     if wanted is None:
         return {}
@@ -174,8 +180,8 @@ def _identity(options: dict[str, str]) -> dict[str, bool]:
     return {"ssl_verify_identity": wanted == "true"}
 
 
-class _Connection(pymysql.Connection):
-    """A connection that shares its certificates with the others.
+class _SharedTlsConnection(pymysql.Connection):
+    """A connection that reuses a cached TLS context.
 
     Loading the system's certificates takes up to half a second of processor time, which PyMySQL
     spends for each connection. Files that were replaced are read again.
@@ -188,37 +194,37 @@ class _Connection(pymysql.Connection):
         written = [Path(name).stat().st_mtime_ns for name in files]
         key = (*sorted(sslp.items()), *written)
         if key not in self._contexts:
-            self._contexts[key] = cast("_Connection", super())._create_ssl_ctx(sslp)  # noqa: SLF001 - missing from the stubs
+            self._contexts[key] = cast("_SharedTlsConnection", super())._create_ssl_ctx(sslp)  # noqa: SLF001 - missing from the stubs
         return self._contexts[key]
 
 
-def _query(connection: pymysql.Connection[Any], statement: str) -> int:
+def _execute_without_cursor(connection: pymysql.Connection[Any], statement: str) -> int:
     """Execute a statement without a cursor, and return the number of affected rows."""
     return cast("Callable[[str], int]", connection.query)(statement)
 
 
-class DbSession(SqlSession[MySQLError]):
+class MySQLSession(SqlSession[MySQLError]):
     """A connection to MySQL or MariaDB."""
 
     def __init__(self, parameters: dict[str, Any], lock_wait_s: int) -> None:
         where = f"{parameters['host']}:{parameters['port']}/{parameters['database']}"
-        super().__init__("MySQL", where, parameters["database"], _MEANINGS)
+        super().__init__("MySQL", where, parameters["database"], _ERROR_CLASSIFIER)
         self._parameters = parameters
         self._settings = (*_SETTINGS, f"SET SESSION innodb_lock_wait_timeout = {lock_wait_s}")
         self._connection: pymysql.Connection[Any] | None = None
-        self._held = ""
+        self._held_lock = ""
 
-    def connection(self) -> pymysql.Connection[Any]:
+    def get_connection(self) -> pymysql.Connection[Any]:
         if self._connection is None or not self._connection.open:
-            self._held = ""
+            self._held_lock = ""
             try:
-                self._connection = _Connection(
+                self._connection = _SharedTlsConnection(
                     charset="utf8mb4",
                     autocommit=True,
                     connect_timeout=limits.CONNECT_S_MAX,
-                    read_timeout=limits.MYSQL_ANSWER_S_MAX,
-                    write_timeout=limits.MYSQL_ANSWER_S_MAX,
-                    # By itself PyMySQL checks nothing, whatever authority it is given.
+                    read_timeout=limits.MYSQL_RESPONSE_S_MAX,
+                    write_timeout=limits.MYSQL_RESPONSE_S_MAX,
+                    # By default PyMySQL verifies nothing, even if it is given a CA.
                     ssl_verify_cert="ssl_ca" in self._parameters,
                     **self._parameters,
                 )
@@ -228,52 +234,52 @@ class DbSession(SqlSession[MySQLError]):
                     "install PyMySQL's extra: pip install 'pymysql[rsa]'."
                 ) from error
             for statement in self._settings:
-                _query(self._connection, statement)
+                _execute_without_cursor(self._connection, statement)
         return self._connection
 
     def execute(self, statement: str) -> list[tuple[Any, ...]]:
-        cursor = self.connection().cursor()
+        cursor = self.get_connection().cursor()
         cursor.execute(statement)
         return [*cursor.fetchall()] if cursor.description else []
 
-    def change(self, statement: str) -> int:
-        """Run a statement and give the number of rows that it changed, as the server counts."""
-        return _query(self.connection(), statement)
+    def execute_update(self, statement: str) -> int:
+        """Run a statement and return the server's count of affected rows."""
+        return _execute_without_cursor(self.get_connection(), statement)
 
-    def holds(self, lock: str) -> bool:
-        """Whether this connection has the named lock, as far as we know."""
-        return self._held == lock and not self.is_lost()
+    def holds_lock(self, lock: str) -> bool:
+        """Return whether this connection holds the named lock, without asking the server."""
+        return self._held_lock == lock and not self.is_lost()
 
     def is_lost(self) -> bool:
         return self._connection is None or not self._connection.open
 
-    def drop(self) -> None:
-        connection, self._connection, self._held = self._connection, None, ""
+    def disconnect(self) -> None:
+        connection, self._connection, self._held_lock = self._connection, None, ""
         if connection is not None and connection.open:
             try:
                 connection.close()
             except MySQLError:
                 return  # it was lost already
 
-    def hold(self, lock: str) -> None:
-        """Hold a named lock on this connection, ending another connection that holds it."""
-        while not self.holds(lock):
+    def acquire_named_lock(self, lock: str) -> None:
+        """Acquire a named lock on this connection, killing any other connection that holds it."""
+        while not self.holds_lock(lock):
             [(taken,)] = self.execute(f"SELECT GET_LOCK('{lock}', 0)")
             if taken == 1:
-                self._held = lock
+                self._held_lock = lock
             elif self.remaining_s < 0:
                 raise pymysql.OperationalError(
                     0, "a lost connection of this worker is still open on the server"
                 )
             else:
-                self.end_holder(lock)
-                env.sleep(limits.PARTICIPANT_AGAIN_S)
+                self.kill_lock_holder(lock)
+                env.sleep(limits.PARTICIPANT_CALL_RETRY_S)
 
-    def end_holder(self, lock: str) -> bool:
-        """End the connection that holds a named lock, unless it is this one.
+    def kill_lock_holder(self, lock: str) -> bool:
+        """Kill the connection that holds a named lock, unless it is this one.
 
         Returns:
-            whether there was one; it may take a moment to go.
+            whether there was such a connection; it may take a moment to close.
         """
         [(holder, own)] = self.execute(f"SELECT IS_USED_LOCK('{lock}'), CONNECTION_ID()")
         if holder is None or holder == own:
@@ -281,6 +287,6 @@ class DbSession(SqlSession[MySQLError]):
         try:
             self.execute(f"KILL {int(holder)}")
         except MySQLError as error:
-            if code_of(error) != NO_SUCH_THREAD:
+            if get_error_code(error) != NO_SUCH_THREAD:
                 raise
         return True

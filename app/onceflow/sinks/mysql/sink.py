@@ -1,13 +1,14 @@
 """MySQL and MariaDB as a two-phase sink: rows and marker row in one XA branch per commit epoch.
 
-Decided here: what an epoch does in the database, and what each answer means for the protocol.
+These rules map the server's responses to the participant protocol:
 
 - A prepared branch of MariaDB stays with its connection until the connection ends. Before that,
   other connections get the error that the branch does not exist (XAER_NOTA), though XA RECOVER
   lists it. So this error never counts as done: if the branch is listed, its connection must be
   ended first; if not, the marker row decides.
 - A worker prepares and commits on one connection, which holds a named lock of its incarnation.
-  Through the lock other workers find that connection and end it, so that nothing of it comes late.
+  Through the lock other workers find that connection and end it, so that none of its requests can
+  arrive late.
 - A second connection does everything else.
 """
 
@@ -20,29 +21,36 @@ from typing import Final, TypeVar
 from onceflow.errors import ParticipantUnavailable, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import FINISH_S_MAX, PARTICIPANT_LOCK_S_MAX, PREPARE_S_MAX
-from onceflow.name_suffix import named
-from onceflow.sinks.gid import Scope, branch_of, checked_name, derived_name, gid_of
-from onceflow.sinks.mysql.rows import RowWriter
+from onceflow.name_suffix import add_name_suffix
+from onceflow.sinks.gid import Scope, derive_sink_name, format_gid, parse_gid, validate_sink_name
+from onceflow.sinks.mysql.rows import MySQLRowEncoder
 from onceflow.sinks.mysql.session import (
     LOCK_WAIT_TIMEOUT,
     XAER_NOTA,
-    DbSession,
     MySQLError,
-    blames_data,
-    code_of,
-    parameters_of,
+    MySQLSession,
+    get_error_code,
+    is_data_error,
+    parse_dsn,
 )
-from onceflow.sinks.mysql.table_checks import TableCheck, check_server, create
+from onceflow.sinks.mysql.table_checks import (
+    MySQLTableValidator,
+    check_server_supports_xa,
+    create_sink_table,
+)
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
-from onceflow.sinks.rows import key_columns, not_open
+from onceflow.sinks.rows import resolve_key_columns, sink_not_open_error
 
 _T = TypeVar("_T")
 
 _FORMAT_ID: Final = 0x6F66
-"""The XA format of our branches: "of". Those of another one are never touched."""
+"""The XA format id of onceflow's transactions: "of" in ASCII.
+
+Prepared transactions with another format id are never touched.
+"""
 
 _PACKET_RESERVE_BYTES: Final = 65_536
-"""Of ``max_allowed_packet``, for what surrounds a row in its statement."""
+"""The part of ``max_allowed_packet`` that is reserved for the statement around a row."""
 
 
 class MySQL(Participant):
@@ -85,170 +93,182 @@ class MySQL(Participant):
         create_table: Mapping[str, str] | None = None,
         name: str | None = None,
     ) -> None:
-        self.name = derived_name("my", table) if name is None else checked_name(name)
-        self.label = self._table = named(table)
-        self._key = key_columns(key, table, create_table)
+        self.name = derive_sink_name("my", table) if name is None else validate_sink_name(name)
+        self.label = self._table = add_name_suffix(table)
+        self._key = resolve_key_columns(key, table, create_table)
         self._create_table = create_table
-        parameters = parameters_of(dsn)
-        self._work = DbSession(parameters, round(PARTICIPANT_LOCK_S_MAX))
-        self._side = DbSession(parameters, 1)
-        self.system = self._side.system
-        self._attached: BranchId | None = None
-        self._opened: tuple[Scope, RowWriter, str] | None = None
+        parameters = parse_dsn(dsn)
+        self._write_session = MySQLSession(parameters, round(PARTICIPANT_LOCK_S_MAX))
+        self._control_session = MySQLSession(parameters, 1)
+        self.system = self._control_session.system
+        self._attached_branch: BranchId | None = None
+        self._opened: tuple[Scope, MySQLRowEncoder, str] | None = None
 
     def encode(self, value: object) -> EncodedRows:
-        return self._now_open()[1].encode(value)
+        return self._require_open()[1].encode(value)
 
     def open(self, scope: Scope) -> None:
-        side = self._side
-        with side.opening(self._table):
-            check_server(side)
+        session = self._control_session
+        with session.connect_for_checks(self._table):
+            check_server_supports_xa(session)
             if self._create_table is not None:
-                create(side, self._table, self._create_table, self._key)
-            check = TableCheck(side, self._table, self._key)
-            columns = check.columns(self._create_table)
-            check.open_markers()
-            [(packet_bytes,)] = side.execute("SELECT @@max_allowed_packet")
+                create_sink_table(session, self._table, self._create_table, self._key)
+            validator = MySQLTableValidator(session, self._table, self._key)
+            columns = validator.check_and_get_columns(self._create_table)
+            validator.ensure_marker_table()
+            [(packet_bytes,)] = session.execute("SELECT @@max_allowed_packet")
         row_bytes_max = int(packet_bytes) - _PACKET_RESERVE_BYTES
-        writer = RowWriter(self._table, columns, self._key, row_bytes_max)
-        self._opened = (scope, writer, check.markers)
+        encoder = MySQLRowEncoder(self._table, columns, self._key, row_bytes_max)
+        self._opened = (scope, encoder, validator.markers)
 
     def prepare(self, branch: BranchId, rows: Sequence[EncodedRows]) -> None:
-        work, xid = self._work, self._xid(branch)
-        if self._attached is not None:
-            # Its connection can do nothing else; others can finish the branch once it has ended.
-            work.drop()
-            self._attached = None
-        with work.bounded(PREPARE_S_MAX):
+        session, xid = self._write_session, self._format_xid(branch)
+        if self._attached_branch is not None:
+            # The prepared branch blocks this connection; disconnecting lets others finish it.
+            session.disconnect()
+            self._attached_branch = None
+        with session.time_limit(PREPARE_S_MAX):
             try:
-                self._begin(branch, xid)
-                self._write(rows)
-                if work.change(self._marking(branch)) == 0:
-                    self._abandon(xid)
-                    raise self._superseded(branch)
-                work.execute(f"XA END {xid}")
-                work.execute(f"XA PREPARE {xid}")
+                self._start_xa_transaction(branch, xid)
+                self._write_rows(rows)
+                if session.execute_update(self._build_marker_update(branch)) == 0:
+                    self._roll_back_open_xa_transaction(xid)
+                    raise self._superseded_error(branch)
+                session.execute(f"XA END {xid}")
+                session.execute(f"XA PREPARE {xid}")
             except MySQLError as error:
-                self._abandon(xid)
-                if blames_data(error):
-                    found = work.find_refused("START TRANSACTION", rows, self._refusal)
-                    raise work.refused(self._table, found or {None: error}) from error
-                raise work.unavailable(error) from error
-        self._attached = branch
+                self._roll_back_open_xa_transaction(xid)
+                if is_data_error(error):
+                    found = session.find_rejected_rows(
+                        "START TRANSACTION", rows, self._try_write_rows
+                    )
+                    raise session.rejected_error(self._table, found or {None: error}) from error
+                raise session.unavailable_error(error) from error
+        self._attached_branch = branch
 
     def commit(self, branch: BranchId) -> FinishOutcome:
         def attempt() -> FinishOutcome:
-            error = self._finish("COMMIT", branch)
+            error = self._finish_xa_transaction("COMMIT", branch)
             if error is None:
                 return FinishOutcome.DONE
-            if branch in self._listed():
+            if branch in self._list_prepared():
                 raise error
             # A locking read waits for a session that is just committing this branch.
-            shown = self._read_marker(branch.incarnation, " LOCK IN SHARE MODE")
-            if shown is not None and shown.commit_epoch == branch.commit_epoch:
+            marker = self._read_marker(branch.incarnation, " LOCK IN SHARE MODE")
+            if marker is not None and marker.commit_epoch == branch.commit_epoch:
                 return FinishOutcome.DONE
-            if branch in self._listed():
+            if branch in self._list_prepared():
                 raise error
             return FinishOutcome.MISSING
 
-        return self._persist(attempt, branch.incarnation)
+        return self._call_with_retries(attempt, branch.incarnation)
 
     def roll_back(self, branch: BranchId) -> None:
         def attempt() -> None:
-            error = self._finish("ROLLBACK", branch)
+            error = self._finish_xa_transaction("ROLLBACK", branch)
             if error is None:
                 return
-            # A PREPARE whose connection was lost may still be on its way; it is ended first.
-            lock = self._lock(branch.incarnation)
-            is_coming = not self._work.holds(lock) and self._side.end_holder(lock)
-            if is_coming or branch in self._listed():
+            # A PREPARE whose connection was lost may still be in flight; kill that connection
+            # first.
+            lock = self._format_lock_name(branch.incarnation)
+            is_coming = not self._write_session.holds_lock(
+                lock
+            ) and self._control_session.kill_lock_holder(lock)
+            if is_coming or branch in self._list_prepared():
                 raise error
 
-        self._persist(attempt, branch.incarnation)
+        self._call_with_retries(attempt, branch.incarnation)
 
     def branches(self) -> list[BranchId]:
-        return self._persist(self._listed)
+        return self._call_with_retries(self._list_prepared)
 
     def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
-        return self._persist(lambda: self._read_marker(incarnation, ""))
+        return self._call_with_retries(lambda: self._read_marker(incarnation, ""))
 
     def raise_marker(self, incarnation: Incarnation) -> None:
-        scope, _, markers = self._now_open()
+        scope, _, markers = self._require_open()
 
         def attempt() -> None:
             try:
-                self._side.change(
+                self._control_session.execute_update(
                     f"INSERT INTO {markers} (scope, participant, incarnation, commit_epoch,"
                     f" standing) VALUES ('{scope.scope}', '{self.name}', '{incarnation}', 0,"
                     " 'raised') ON DUPLICATE KEY UPDATE standing = 'raised'"
                 )
             except MySQLError as error:
-                held = code_of(error) == LOCK_WAIT_TIMEOUT and any(
-                    each.incarnation == incarnation for each in self._listed()
+                held = get_error_code(error) == LOCK_WAIT_TIMEOUT and any(
+                    each.incarnation == incarnation for each in self._list_prepared()
                 )
                 if held:
                     raise ParticipantUnavailable(
                         f"the marker row of worker instance {incarnation} in MySQL "
-                        f"({self._side.where}) is locked by a prepared transaction, which must be "
-                        "committed or rolled back first. The operation will be retried. See "
-                        "app/docs/in-doubt.md."
+                        f"({self._control_session.where}) is locked by a prepared transaction, "
+                        "which must be committed or rolled back first. The operation will be "
+                        "retried. See app/docs/in-doubt.md."
                     ) from error
                 raise
-            # What that incarnation has begun holds locks, and can never be prepared.
-            self._side.end_holder(self._lock(incarnation))
+            # An open transaction of that incarnation holds locks, and can never be prepared.
+            self._control_session.kill_lock_holder(self._format_lock_name(incarnation))
 
-        self._persist(attempt, incarnation)
+        self._call_with_retries(attempt, incarnation)
 
     def delete_bookkeeping(self) -> bool:
-        scope, _, markers = self._now_open()
+        scope, _, markers = self._require_open()
         ours = f"scope = '{scope.scope}' AND participant = '{self.name}' AND standing = 'active'"
-        self._persist(lambda: self._side.change(f"DELETE FROM {markers} WHERE {ours}"))
+        self._call_with_retries(
+            lambda: self._control_session.execute_update(f"DELETE FROM {markers} WHERE {ours}")
+        )
         return True
 
     def close(self) -> None:
-        self._work.drop()
-        self._side.drop()
-        self._attached = None
+        self._write_session.disconnect()
+        self._control_session.disconnect()
+        self._attached_branch = None
 
-    def _now_open(self) -> tuple[Scope, RowWriter, str]:
+    def _require_open(self) -> tuple[Scope, MySQLRowEncoder, str]:
         if self._opened is None:
-            raise not_open(f"sink of table {self._table}")
+            raise sink_not_open_error(f"sink of table {self._table}")
         return self._opened
 
-    def _xid(self, branch: BranchId) -> str:
-        return f"'{gid_of(self._now_open()[0], branch, self.name)}','',{_FORMAT_ID}"
+    def _format_xid(self, branch: BranchId) -> str:
+        return f"'{format_gid(self._require_open()[0], branch, self.name)}','',{_FORMAT_ID}"
 
-    def _lock(self, incarnation: Incarnation) -> str:
-        return f"{self._now_open()[0].gid_prefix}{incarnation}.{self.name}"
+    def _format_lock_name(self, incarnation: Incarnation) -> str:
+        return f"{self._require_open()[0].gid_prefix}{incarnation}.{self.name}"
 
-    def _begin(self, branch: BranchId, xid: str) -> None:
-        """Begin a branch; a connection that ended since the last one is replaced."""
-        lock = self._lock(branch.incarnation)
-        if not self._work.holds(lock):
-            self._work.drop()  # It may hold the lock of a former incarnation, which others end.
-        self._work.hold(lock)
+    def _start_xa_transaction(self, branch: BranchId, xid: str) -> None:
+        """Start an XA transaction, reconnecting if the connection has been lost."""
+        lock = self._format_lock_name(branch.incarnation)
+        if not self._write_session.holds_lock(lock):
+            # It may hold an earlier incarnation's lock, and other workers would then kill it.
+            self._write_session.disconnect()
+        self._write_session.acquire_named_lock(lock)
         try:
-            self._work.execute(f"XA START {xid}")
+            self._write_session.execute(f"XA START {xid}")
         except MySQLError:
-            if not self._work.is_lost():
+            if not self._write_session.is_lost():
                 raise
-            self._work.hold(lock)
-            self._work.execute(f"XA START {xid}")
+            self._write_session.acquire_named_lock(lock)
+            self._write_session.execute(f"XA START {xid}")
 
-    def _write(self, rows: Sequence[EncodedRows]) -> None:
-        for statement in self._now_open()[1].statements(rows):
-            if self._work.remaining_s < 0:
-                self._work.drop()
+    def _write_rows(self, rows: Sequence[EncodedRows]) -> None:
+        for statement in self._require_open()[1].build_statements(rows):
+            if self._write_session.remaining_s < 0:
+                self._write_session.disconnect()
                 raise ParticipantUnavailable(
-                    f"MySQL ({self._work.where}) took longer than {PREPARE_S_MAX} s to write the "
-                    "rows of one transaction. The transaction is aborted and will be retried. "
-                    "Commit more often, or find out what slows the server down."
+                    f"MySQL ({self._write_session.where}) took longer than {PREPARE_S_MAX} s to "
+                    "write the rows of one transaction. The transaction is aborted and will be "
+                    "retried. Commit more often, or find out what slows the server down."
                 )
-            self._work.change(statement)
+            self._write_session.execute_update(statement)
 
-    def _marking(self, branch: BranchId) -> str:
-        """The compare-and-set of the marker row, which changes nothing if the row forbids it."""
-        scope, _, markers = self._now_open()
+    def _build_marker_update(self, branch: BranchId) -> str:
+        """Return the SQL statement that records this epoch in the worker's marker row.
+
+        The statement changes nothing if the worker is fenced. It also changes nothing if the row
+        already has this epoch or a later one.
+        """
+        scope, _, markers = self._require_open()
         passes = "standing = 'active' AND commit_epoch < VALUES(commit_epoch)"
         return (
             f"INSERT INTO {markers} (scope, participant, incarnation, commit_epoch, standing)"
@@ -257,78 +277,86 @@ class MySQL(Participant):
             f" commit_epoch = IF({passes}, VALUES(commit_epoch), commit_epoch)"
         )
 
-    def _superseded(self, branch: BranchId) -> Superseded:
+    def _superseded_error(self, branch: BranchId) -> Superseded:
         return Superseded(
-            f"MySQL ({self._work.where}) no longer accepts epoch {branch.commit_epoch} from this "
-            "worker: another worker has taken over its partitions, or the epoch is out of date. "
-            "Nothing was prepared; the worker starts again as a new instance."
+            f"MySQL ({self._write_session.where}) no longer accepts epoch {branch.commit_epoch} "
+            "from this worker: another worker has taken over its partitions, or the epoch is out "
+            "of date. Nothing was prepared; the worker starts again as a new instance."
         )
 
-    def _abandon(self, xid: str) -> None:
-        """Roll back the open branch; drop the connection if it does not do so."""
-        if self._work.is_lost():
+    def _roll_back_open_xa_transaction(self, xid: str) -> None:
+        """Roll back the XA transaction that is in progress, or disconnect if that fails."""
+        if self._write_session.is_lost():
             return
-        with suppress(MySQLError):  # it may have ended; what the rollback says counts
-            self._work.execute(f"XA END {xid}")
+        with suppress(MySQLError):  # it may have ended already; only the rollback matters
+            self._write_session.execute(f"XA END {xid}")
         try:
-            self._work.execute(f"XA ROLLBACK {xid}")
+            self._write_session.execute(f"XA ROLLBACK {xid}")
         except MySQLError:
-            self._work.drop()
+            self._write_session.disconnect()
 
-    def _refusal(self, rows: Sequence[EncodedRows]) -> MySQLError | None:
-        """Write rows, and return the error if they are refused for their data."""
+    def _try_write_rows(self, rows: Sequence[EncodedRows]) -> MySQLError | None:
+        """Write rows; return the error if the server rejects their data."""
         try:
-            self._write(rows)
-        except MySQLError as refused:
-            if not blames_data(refused):
-                raise
-            return refused
-        return None
-
-    def _finish(self, verb: str, branch: BranchId) -> MySQLError | None:
-        """Commit or roll back a branch; gives the error if it is not known here."""
-        statement = f"XA {verb} {self._xid(branch)}"
-        try:
-            if branch == self._attached:
-                self._attached = None
-                with suppress(MySQLError):
-                    self._work.execute(statement)
-                    return None
-                # Whatever it was, the branch is free once this connection has ended.
-                self._work.drop()
-            self._side.execute(statement)
+            self._write_rows(rows)
         except MySQLError as error:
-            if code_of(error) != XAER_NOTA:
+            if not is_data_error(error):
                 raise
             return error
         return None
 
-    def _listed(self) -> list[BranchId]:
-        scope = self._now_open()[0]
+    def _finish_xa_transaction(self, verb: str, branch: BranchId) -> MySQLError | None:
+        """Commit or roll back a prepared XA transaction.
+
+        If the server does not know the transaction, return its error instead of raising it.
+        """
+        statement = f"XA {verb} {self._format_xid(branch)}"
+        try:
+            if branch == self._attached_branch:
+                self._attached_branch = None
+                with suppress(MySQLError):
+                    self._write_session.execute(statement)
+                    return None
+                # After any error, disconnecting releases the branch to other connections.
+                self._write_session.disconnect()
+            self._control_session.execute(statement)
+        except MySQLError as error:
+            if get_error_code(error) != XAER_NOTA:
+                raise
+            return error
+        return None
+
+    def _list_prepared(self) -> list[BranchId]:
+        scope = self._require_open()[0]
         found: list[BranchId] = []
-        for format_id, length, rest, data in self._side.execute("XA RECOVER"):
+        for format_id, length, rest, data in self._control_session.execute("XA RECOVER"):
             gid = data if isinstance(data, str) else bytes(data).decode("latin-1")
-            branch = branch_of(gid, scope, self.name)
+            branch = parse_gid(gid, scope, self.name)
             if branch is not None and (format_id, length, rest) == (_FORMAT_ID, len(gid), 0):
                 found.append(branch)
         return sorted(found)
 
     def _read_marker(self, incarnation: Incarnation, locking: str) -> MarkerRow | None:
-        scope, _, markers = self._now_open()
-        found = self._side.execute(
+        scope, _, markers = self._require_open()
+        found = self._control_session.execute(
             f"SELECT commit_epoch, standing FROM {markers} WHERE scope = '{scope.scope}' AND"
             f" participant = '{self.name}' AND incarnation = '{incarnation}'{locking}"
         )
         return MarkerRow(CommitEpoch(found[0][0]), Standing(found[0][1])) if found else None
 
-    def _persist(self, attempt: Callable[[], _T], incarnation: Incarnation | None = None) -> _T:
-        """Repeat a call; end the connection that holds the incarnation's lock, if one is given."""
+    def _call_with_retries(
+        self, attempt: Callable[[], _T], incarnation: Incarnation | None = None
+    ) -> _T:
+        """Retry a call until it times out.
 
-        def again(error: MySQLError) -> bool:
-            if incarnation is None or code_of(error) not in {XAER_NOTA, LOCK_WAIT_TIMEOUT}:
+        If ``incarnation`` is given, its connection is killed when it blocks the call.
+        """
+
+        def should_retry(error: MySQLError) -> bool:
+            if incarnation is None or get_error_code(error) not in {XAER_NOTA, LOCK_WAIT_TIMEOUT}:
                 return False
-            self._side.end_holder(self._lock(incarnation))
+            self._control_session.kill_lock_holder(self._format_lock_name(incarnation))
             return True
 
-        with self._side.bounded(FINISH_S_MAX):
-            return self._side.persist(attempt, again)
+        with self._control_session.time_limit(FINISH_S_MAX):
+            return self._control_session.call_with_retries(attempt, should_retry)

@@ -1,7 +1,7 @@
-"""What a MySQL sink needs of the server, checked before any record is taken.
+"""Checks the server and the table of a MySQL sink before any record is processed.
 
-Decided here: every condition under which a later prepare would fail, or a prepared branch could be
-lost, for a reason that only a person can remove, each with the remedy; and the marker table.
+It checks every condition that would make a later prepare fail, or lose a prepared branch, and that
+only an operator can fix. Each error states the remedy. It also creates the marker table.
 """
 
 from __future__ import annotations
@@ -10,20 +10,31 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from onceflow.errors import ConfigError, Unreachable
-from onceflow.sinks.mysql.rows import Column, identifier, qualified, quoted, writer_of
-from onceflow.sinks.mysql.session import DbSession, MySQLError, plain
-from onceflow.sinks.rows import definitions
+from onceflow.sinks.mysql.rows import (
+    MySQLColumn,
+    get_literal_formatter,
+    quote_identifier,
+    quote_string,
+    quote_table_name,
+)
+from onceflow.sinks.mysql.session import MySQLError, MySQLSession, format_error
+from onceflow.sinks.rows import format_column_definitions
 
 MARKERS: Final = "onceflow_markers"
 """The table of marker rows, in the database of the sink's table."""
 
 _MARIADB_MIN: Final = (10, 5)
-"""From here on a prepared branch outlives its connection. Source:
+"""The oldest supported MariaDB version.
+
+Older versions roll back a prepared transaction when its connection closes. Source:
 https://jira.mariadb.org/browse/MDEV-742
 """
 
 _MYSQL_MIN: Final = (8, 0)
-"""Older ones get no corrections any more, and lose prepared branches from their binary log."""
+"""The oldest supported MySQL version.
+
+Older versions lose prepared transactions from the binary log.
+"""
 
 _SYNONYMS: Final = {
     **dict.fromkeys(("bool", "boolean"), "tinyint"),
@@ -36,22 +47,24 @@ _SYNONYMS: Final = {
 _SETTINGS: Final = (
     *("read_only", "innodb_flush_log_at_trx_commit", "log_bin", "binlog_format", "sync_binlog"),
 )
-"""Settings of the server on which prepared branches depend."""
+"""The server settings that are checked because prepared transactions depend on them."""
 
 _GENERATED: Final = ("STORED GENERATED", "VIRTUAL GENERATED")
 
 
-def check_server(session: DbSession) -> None:
-    """Check the version and the settings of the server, and that branches can be prepared."""
+def check_server_supports_xa(session: MySQLSession) -> None:
+    """Check that the server's version, settings and privileges allow XA transactions."""
     [(version,)] = session.execute("SELECT VERSION()")
-    listed = ", ".join(map(quoted, _SETTINGS))
-    # As texts these are alike in all versions; as values read_only is a number or a word.
+    listed = ", ".join(map(quote_string, _SETTINGS))
+    # SHOW returns strings in all versions, whereas @@read_only is a number or a word.
     found = session.execute(f"SHOW GLOBAL VARIABLES WHERE Variable_name IN ({listed})")
-    check_settings(session.where, _text(version), {_text(n): _text(value) for n, value in found})
-    _check_branches(session)
+    check_server_settings(
+        session.where, _to_str(version), {_to_str(n): _to_str(value) for n, value in found}
+    )
+    _check_xa_support(session)
 
 
-def check_settings(where: str, version: str, settings: Mapping[str, str]) -> None:
+def check_server_settings(where: str, version: str, settings: Mapping[str, str]) -> None:
     """Check the version and the settings that a server reports."""
     is_mariadb = "mariadb" in version.lower()
     least = _MARIADB_MIN if is_mariadb else _MYSQL_MIN
@@ -61,7 +74,7 @@ def check_settings(where: str, version: str, settings: Mapping[str, str]) -> Non
             "MySQL 8.0 or later. Older servers roll back a prepared transaction when its "
             "connection closes. No records were processed. Upgrade the server."
         )
-    # MariaDB 12 has further words for kinds of read-only.
+    # MariaDB 12 has additional read-only modes besides ON.
     if settings["read_only"].upper() not in {"OFF", "0"}:
         raise Unreachable(
             f"MySQL ({where}) is read-only and may be a replica. Point the dsn at the primary "
@@ -81,7 +94,7 @@ def check_settings(where: str, version: str, settings: Mapping[str, str]) -> Non
             f"MySQL ({where}) uses statement-based binary logging, which is incompatible with the "
             "sink's isolation level. Set binlog_format to ROW or MIXED. No records were processed."
         )
-    # After a crash MySQL rolls back what is prepared and not in its binary log; MariaDB keeps it.
+    # After a crash MySQL rolls back prepared branches missing from its binlog; MariaDB keeps them.
     if not is_mariadb and settings["sync_binlog"] != "1":
         raise ConfigError(
             f"MySQL ({where}) may lose a prepared transaction in a power failure, because the "
@@ -90,7 +103,7 @@ def check_settings(where: str, version: str, settings: Mapping[str, str]) -> Non
         )
 
 
-def _check_branches(session: DbSession) -> None:
+def _check_xa_support(session: MySQLSession) -> None:
     if ("wsrep_on", "ON") in session.execute("SHOW VARIABLES LIKE 'wsrep_on'"):
         raise ConfigError(
             f"MySQL ({session.where}) is a Galera cluster, which does not support XA "
@@ -104,51 +117,59 @@ def _check_branches(session: DbSession) -> None:
     except MySQLError as error:
         raise ConfigError(
             f"MySQL ({session.where}) does not allow this user to prepare and list XA "
-            f"transactions: {plain(error)}. On MySQL 8, run GRANT XA_RECOVER_ADMIN ON *.* TO the "
-            "sink's user. No records were processed."
+            f"transactions: {format_error(error)}. On MySQL 8, run GRANT XA_RECOVER_ADMIN ON *.* "
+            "TO the sink's user. No records were processed."
         ) from error
 
 
-def create(session: DbSession, table: str, columns: Mapping[str, str], key: Sequence[str]) -> None:
-    """Make the sink's table if it does not exist."""
-    listed = definitions(columns, key, identifier)
-    _make_table(session, f"CREATE TABLE IF NOT EXISTS {qualified(table)} ({listed}) ENGINE=InnoDB")
+def create_sink_table(
+    session: MySQLSession, table: str, columns: Mapping[str, str], key: Sequence[str]
+) -> None:
+    """Create the sink's table if it does not exist."""
+    listed = format_column_definitions(columns, key, quote_identifier)
+    _run_create_table(
+        session, f"CREATE TABLE IF NOT EXISTS {quote_table_name(table)} ({listed}) ENGINE=InnoDB"
+    )
 
 
-def _make_table(session: DbSession, statement: str) -> None:
+def _run_create_table(session: MySQLSession, statement: str) -> None:
     try:
         session.execute(statement)
     except MySQLError as error:
         if session.is_lost():
             raise
         raise ConfigError(
-            f"cannot create a table in MySQL ({session.where}): {plain(error)}. Ask an "
+            f"cannot create a table in MySQL ({session.where}): {format_error(error)}. Ask an "
             "administrator to give this user read and write access to the table after creating it "
             f"with: {statement}"
         ) from error
 
 
-class TableCheck:
-    """Checks one table for a sink."""
+class MySQLTableValidator:
+    """Checks that a MySQL table is suitable for a sink."""
 
-    def __init__(self, session: DbSession, table: str, key: Sequence[str]) -> None:
+    def __init__(self, session: MySQLSession, table: str, key: Sequence[str]) -> None:
         self._session = session
         self._table = table
         self._key = tuple(key)
         database, dot, name = table.partition(".")
-        schema = quoted(database) if dot else "DATABASE()"
-        self._where = f"TABLE_SCHEMA = {schema} AND TABLE_NAME = {quoted(name if dot else table)}"
-        self.markers = qualified(f"{database}.{MARKERS}") if dot else qualified(MARKERS)
+        schema = quote_string(database) if dot else "DATABASE()"
+        self._where = (
+            f"TABLE_SCHEMA = {schema} AND TABLE_NAME = {quote_string(name if dot else table)}"
+        )
+        self.markers = (
+            quote_table_name(f"{database}.{MARKERS}") if dot else quote_table_name(MARKERS)
+        )
 
-    def _wrong(self, what: str) -> ConfigError:
+    def _table_error(self, problem: str) -> ConfigError:
         return ConfigError(
-            f"table {self._table} in MySQL ({self._session.where}) {what} No records were "
+            f"table {self._table} in MySQL ({self._session.where}) {problem} No records were "
             "processed."
         )
 
-    def columns(self, wanted: Mapping[str, str] | None) -> list[Column]:
-        """Check table, rights and key; give the columns that rows may have."""
-        self._check_kind()
+    def check_and_get_columns(self, wanted: Mapping[str, str] | None) -> list[MySQLColumn]:
+        """Check the table, privileges and key; return the columns that rows may have."""
+        self._check_table_is_innodb()
         found = self._session.execute(
             "SELECT COLUMN_NAME, DATA_TYPE, COLUMN_TYPE, IS_NULLABLE, COLUMN_DEFAULT, EXTRA,"
             " COALESCE(DATETIME_PRECISION, NUMERIC_SCALE, 0), PRIVILEGES,"
@@ -156,71 +177,80 @@ class TableCheck:
             f" FROM information_schema.COLUMNS WHERE {self._where} ORDER BY ORDINAL_POSITION"
         )
         found = [each for each in found if not any(word in each[5].upper() for word in _GENERATED)]
-        self._check_rights(found)
-        numbered = {name for name, *_, extra, _, _, _ in found if "auto_increment" in extra.lower()}
-        barred = self._check_key({each[0] for each in found}, numbered)
+        self._check_privileges(found)
+        auto_increment = {
+            name for name, *_, extra, _, _, _ in found if "auto_increment" in extra.lower()
+        }
+        excluded = self._check_upsert_key({each[0] for each in found}, auto_increment)
         if wanted is not None:
-            self._check_types({each[0]: (each[1], each[2]) for each in found}, wanted)
-        columns: list[Column] = []
+            self._check_declared_column_types(
+                {each[0]: (each[1], each[2]) for each in found}, wanted
+            )
+        columns: list[MySQLColumn] = []
         for name, data_type, type_name, nullable, default, _, decimals, _, padded_to in found:
-            is_required = nullable == "NO" and default is None and name not in numbered
-            write = writer_of(data_type)
-            if write is not None and name not in barred:
+            is_required = nullable == "NO" and default is None and name not in auto_increment
+            write = get_literal_formatter(data_type)
+            if write is not None and name not in excluded:
                 columns.append(
-                    Column(
-                        name, _text(type_name), write, int(decimals), is_required, int(padded_to)
+                    MySQLColumn(
+                        name, _to_str(type_name), write, int(decimals), is_required, int(padded_to)
                     )
                 )
             elif is_required:
-                raise self._wrong(
-                    f"has a required column {name!r} of type {_text(type_name)}, which the sink "
+                raise self._table_error(
+                    f"has a required column {name!r} of type {_to_str(type_name)}, which the sink "
                     "cannot write. Give the column a default, or allow NULL."
                 )
         return columns
 
-    def _check_kind(self) -> None:
+    def _check_table_is_innodb(self) -> None:
         found = self._session.execute(
             f"SELECT TABLE_TYPE, ENGINE FROM information_schema.TABLES WHERE {self._where}"
         )
         if not found:
-            raise self._wrong(
+            raise self._table_error(
                 "does not exist, or this user has no access to it. Create the table, or let the "
                 "sink create it with create_table={column: type, ...}."
             )
         [(table_type, engine)] = found
         if table_type != "BASE TABLE" or engine != "InnoDB":
-            raise self._wrong(
+            raise self._table_error(
                 f"is a {table_type} with the engine {engine}, but only ordinary InnoDB tables "
-                f"support two-phase commit. Run ALTER TABLE {qualified(self._table)} "
+                f"support two-phase commit. Run ALTER TABLE {quote_table_name(self._table)} "
                 "ENGINE=InnoDB, or use another table."
             )
 
-    def _check_rights(self, columns: Sequence[tuple[Any, ...]]) -> None:
+    def _check_privileges(self, columns: Sequence[tuple[Any, ...]]) -> None:
         wanted = {"insert", "select", "update"} if self._key else {"insert"}
         missing = {
-            right.upper() for each in columns for right in wanted - set(_text(each[7]).split(","))
+            privilege.upper()
+            for each in columns
+            for privilege in wanted - set(_to_str(each[7]).split(","))
         }
         if self._key:
             try:
-                self._session.execute(f"DELETE FROM {qualified(self._table)} WHERE FALSE")
+                self._session.execute(f"DELETE FROM {quote_table_name(self._table)} WHERE FALSE")
             except MySQLError:
                 if self._session.is_lost():
                     raise
                 missing.add("DELETE")
         if missing:
-            rights = ", ".join(sorted(missing))
-            raise self._wrong(
-                f"is not writable by this user. Run GRANT {rights} ON {qualified(self._table)} TO "
-                "the sink's user."
+            privileges = ", ".join(sorted(missing))
+            raise self._table_error(
+                f"is not writable by this user. Run GRANT {privileges} ON "
+                f"{quote_table_name(self._table)} TO the sink's user."
             )
 
-    def _check_key(self, names: set[str], numbered: set[str]) -> set[str]:
-        """Check that only the key can replace rows; return the columns that rows must not have."""
+    def _check_upsert_key(self, names: set[str], auto_increment: set[str]) -> set[str]:
+        """Check that an upsert can conflict only on the sink's key.
+
+        Return the auto-increment columns that rows must omit.
+        """
         if not self._key:
             return set()
         absent = sorted(set(self._key) - names)
         if absent:
-            raise self._wrong(
+            raise self._table_error(
                 f"lacks {', '.join(absent)}, which the sink's key= refers to. Its columns are "
                 f"{', '.join(sorted(names))}."
             )
@@ -231,42 +261,45 @@ class TableCheck:
         ):
             whole = column if part is None and column is not None else f"{column}({part})"
             indexes.setdefault(index, set()).add(whole)
-        key, listed = set(self._key), ", ".join(map(identifier, self._key))
+        key, listed = set(self._key), ", ".join(map(quote_identifier, self._key))
         if key not in indexes.values():
-            raise self._wrong(
+            raise self._table_error(
                 f"has no primary key or unique index on exactly ({listed}), which upserts "
-                f"require. Run ALTER TABLE {qualified(self._table)} ADD PRIMARY KEY ({listed})."
+                f"require. Run ALTER TABLE {quote_table_name(self._table)} ADD PRIMARY KEY "
+                f"({listed})."
             )
         for index, columns in indexes.items():
-            if columns != key and not columns & numbered:
-                raise self._wrong(
+            if columns != key and not columns & auto_increment:
+                raise self._table_error(
                     f"has another unique index, {index}. A MySQL upsert updates the row that "
                     "conflicts in any unique index, so it could overwrite a row with a different "
                     "key. Drop the index, or use a table without it."
                 )
-        return numbered - key
+        return auto_increment - key
 
-    def _check_types(self, have: Mapping[str, tuple[str, Any]], wanted: Mapping[str, str]) -> None:
+    def _check_declared_column_types(
+        self, have: Mapping[str, tuple[str, Any]], wanted: Mapping[str, str]
+    ) -> None:
         for name, definition in wanted.items():
             if name not in have:
-                raise self._wrong(
+                raise self._table_error(
                     f"exists, but lacks the column {name!r} that create_table declares. Add the "
                     "column, or change create_table."
                 )
             word = definition.replace("(", " ").split()[0].lower()
             data_type, type_name = have[name]
-            if _SYNONYMS.get(word, word) not in {data_type.lower(), _json_type(data_type)}:
-                raise self._wrong(
-                    f"exists, but its column {name!r} is {_text(type_name)}, whereas create_table "
-                    f"declares {definition}. Alter the table, or change create_table."
+            if _SYNONYMS.get(word, word) not in {data_type.lower(), _longtext_as_json(data_type)}:
+                raise self._table_error(
+                    f"exists, but its column {name!r} is {_to_str(type_name)}, whereas "
+                    f"create_table declares {definition}. Alter the table, or change create_table."
                 )
 
-    def open_markers(self) -> None:
-        """Make the marker table if it does not exist, and check it."""
+    def ensure_marker_table(self) -> None:
+        """Create the marker table if it does not exist, and check it."""
         where = f"{self._where.partition(' AND ')[0]} AND TABLE_NAME = '{MARKERS}'"
-        seen = f"SELECT ENGINE FROM information_schema.TABLES WHERE {where}"
-        if not self._session.execute(seen):
-            _make_table(
+        engine_query = f"SELECT ENGINE FROM information_schema.TABLES WHERE {where}"
+        if not self._session.execute(engine_query):
+            _run_create_table(
                 self._session,
                 f"CREATE TABLE IF NOT EXISTS {self.markers} (scope VARCHAR(16), participant "
                 f"VARCHAR(16), incarnation VARCHAR(64), commit_epoch BIGINT NOT NULL, standing "
@@ -274,12 +307,12 @@ class TableCheck:
                 f"ON UPDATE CURRENT_TIMESTAMP(6), PRIMARY KEY (scope, participant, incarnation)) "
                 f"ENGINE=InnoDB CHARACTER SET ascii COLLATE ascii_bin",
             )
-        rights = self._session.execute(
+        privileges = self._session.execute(
             f"SELECT PRIVILEGES FROM information_schema.COLUMNS WHERE {where}"
         )
         wanted = {"select", "insert", "update"}
-        is_writable = all(wanted <= set(_text(held).split(",")) for (held,) in rights)
-        if not is_writable or self._session.execute(seen) != [("InnoDB",)]:
+        is_writable = all(wanted <= set(_to_str(held).split(",")) for (held,) in privileges)
+        if not is_writable or self._session.execute(engine_query) != [("InnoDB",)]:
             raise ConfigError(
                 f"the marker table {self.markers} in MySQL ({self._session.where}) must be an "
                 "InnoDB table that this user can write to. Run GRANT SELECT, INSERT, UPDATE ON "
@@ -287,10 +320,10 @@ class TableCheck:
             )
 
 
-def _json_type(data_type: str) -> str:
+def _longtext_as_json(data_type: str) -> str:
     return "json" if data_type == "longtext" else data_type
 
 
-def _text(value: Any) -> str:
-    """Some servers give texts of information_schema as bytes."""
+def _to_str(value: Any) -> str:
+    """Convert a value to str; some servers return information_schema strings as bytes."""
     return value.decode() if isinstance(value, bytes) else str(value)

@@ -1,9 +1,9 @@
-"""PostgreSQL as an outbox sink: for servers on which nothing may be prepared.
+"""PostgreSQL as an outbox sink, for servers that do not allow prepared transactions.
 
-Decided here: rows are encoded and written as by the two-phase sink, and travel as the texts that it
-would write. The progress rows are changed first, in the order of their partitions, so that of two
-appliers one waits for the other and then finds them changed. An applier that stands still between a
-write and its commit loses its session, so that its successor does not wait for ever.
+Rows are encoded and written as by the two-phase sink, and the outbox carries the text that this
+sink would write. The progress rows are updated first, in partition order, so that a concurrent
+applier waits and then finds them changed. An applier that stalls between a write and its commit
+loses its session, so that its successor does not wait forever.
 """
 
 from __future__ import annotations
@@ -19,13 +19,19 @@ from onceflow.limits import FINISH_S_MAX, PREPARE_S_MAX
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxRun
 from onceflow.sinks.participant import EncodedRows
-from onceflow.sinks.postgresql.rows import ArrowRows, RowEncoder, ShapedRow, text_row, text_rows
-from onceflow.sinks.postgresql.session import DbSession, blames_data, plain
-from onceflow.sinks.postgresql.table_checks import checked_table, own_table
-from onceflow.sinks.postgresql.type_encoding import Column
-from onceflow.sinks.postgresql.writer import BEGIN, RowsBlamed, TableWriter
-from onceflow.sinks.rows import not_open
-from onceflow.sinks.sql_outbox import SqlOutbox, decode_message, encode_rows
+from onceflow.sinks.postgresql.rows import (
+    ArrowRows,
+    PostgreSQLRowEncoder,
+    ShapedRow,
+    arrow_to_text_rows,
+    build_text_row,
+)
+from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error, is_data_error
+from onceflow.sinks.postgresql.table_checks import ensure_internal_table, validate_sink_table
+from onceflow.sinks.postgresql.type_encoding import PostgreSQLColumn
+from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, TableWriter
+from onceflow.sinks.rows import sink_not_open_error
+from onceflow.sinks.sql_outbox import SqlOutbox, decode_outbox_message, encode_outbox_messages
 
 _TABLES: Final = {
     "onceflow_target": "only_row int PRIMARY KEY CHECK (only_row = 1), identity text NOT NULL",
@@ -40,7 +46,7 @@ _BEGIN: Final = f"{BEGIN}; SET LOCAL synchronous_commit = on"
 
 
 class PostgreSQLOutbox(SqlOutbox):
-    """What ``PostgreSQL(..., delivery="outbox")`` makes; its arguments are described there."""
+    """The sink that ``PostgreSQL(..., delivery="outbox")`` creates; see there for its arguments."""
 
     def __init__(
         self,
@@ -52,7 +58,7 @@ class PostgreSQLOutbox(SqlOutbox):
         name: str | None = None,
         on_error: str | None = None,
     ) -> None:
-        self._session = DbSession(dsn)
+        self._session = PostgreSQLSession(dsn)
         super().__init__(
             "pg",
             f"PostgreSQL {self._session.where}",
@@ -63,7 +69,7 @@ class PostgreSQLOutbox(SqlOutbox):
             on_error=OnRefused.DEAD_LETTER if on_error is None else on_error,
         )
         self.system = self._session.system
-        self._encoder: RowEncoder | None = None
+        self._encoder: PostgreSQLRowEncoder | None = None
         self._writer: TableWriter | None = None
         self._is_writing = False
 
@@ -72,20 +78,24 @@ class PostgreSQLOutbox(SqlOutbox):
     def encode(self, value: object) -> EncodedRows:
         encoder = self._encoder
         if encoder is None:
-            raise not_open(f"outbox sink of table {self._table}")
+            raise sink_not_open_error(f"outbox sink of table {self._table}")
         payload = encoder.encode(value).payload
         if isinstance(payload, ArrowRows):
-            payload = text_rows(payload.columns, payload.table)
-        return encode_rows(_texts(cast("list[ShapedRow]", payload)))
+            payload = arrow_to_text_rows(payload.columns, payload.table)
+        return encode_outbox_messages(_to_text_rows(cast("list[ShapedRow]", payload)))
 
-    def _decoded(self, place: int, message: bytes) -> EncodedRows:
-        """Decode the message at this place of its run into the rows that the writer takes."""
+    def _decode_message(self, index: int, message: bytes) -> EncodedRows:
+        """Decode an outbox message into rows for the table writer.
+
+        ``index`` is the message's position in its batch. It identifies the message if decoding
+        fails.
+        """
         try:
-            pieces = decode_message(message)
+            pieces = decode_outbox_message(message)
         except SerializationError as error:
-            raise self._blamed(error, place) from error
+            raise self._roll_back_and_reject_rows(error, index) from error
         rows = [
-            text_row(piece.columns, tuple(values), is_delete=piece.is_delete)
+            build_text_row(piece.columns, tuple(values), is_delete=piece.is_delete)
             for piece in pieces
             for values in piece.rows
         ]
@@ -95,24 +105,25 @@ class PostgreSQLOutbox(SqlOutbox):
 
     def open(self, scope: Scope) -> str:
         session = self._session
-        with session.opening(self._table):
-            columns, identity = self._checked(), self._identity()
-        self._encoder = RowEncoder(self._table, columns, self._key)
+        with session.connect_for_checks(self._table):
+            columns, identity = self._check_and_create_tables(), self._get_or_create_database_id()
+        self._encoder = PostgreSQLRowEncoder(self._table, columns, self._key)
         self._writer = TableWriter(session, self._table, columns, self._key)
         self._scope = scope.scope
         return identity
 
-    def _checked(self) -> list[Column]:
+    def _check_and_create_tables(self) -> list[PostgreSQLColumn]:
         session = self._session
-        columns, schema = checked_table(session, self._table, self._key, self._create_table)
-        self._target_table, self._progress_table, self._refused_table = [
-            own_table(session, schema, name, definition) for name, definition in _TABLES.items()
+        columns, schema = validate_sink_table(session, self._table, self._key, self._create_table)
+        self._target_table, self._progress_table, self._rejected_table = [
+            ensure_internal_table(session, schema, name, definition)
+            for name, definition in _TABLES.items()
         ]
         return columns
 
-    def _identity(self) -> str:
+    def _get_or_create_database_id(self) -> str:
         target = self._target_table
-        self._session.change(
+        self._session.execute_update(
             f"INSERT INTO {target} VALUES (1, %s) ON CONFLICT DO NOTHING", [token_hex(8)]
         )
         [(identity,)] = self._session.execute(
@@ -122,79 +133,86 @@ class PostgreSQLOutbox(SqlOutbox):
 
     # -- applying --
 
-    def _answer(self, statement: str, values: Sequence[object]) -> list[tuple[Any, ...]]:
-        with self._session.bounded(FINISH_S_MAX):
-            self._abandon()
-            return self._session.persist(
-                lambda: self._session.execute(_marked(statement), values), lambda _: False
+    def _execute_standalone(
+        self, statement: str, values: Sequence[object]
+    ) -> list[tuple[Any, ...]]:
+        with self._session.time_limit(FINISH_S_MAX):
+            self._roll_back_write()
+            return self._session.call_with_retries(
+                lambda: self._session.execute(_convert_placeholders(statement), values),
+                lambda _: False,
             )
 
-    def _change(self, statement: str, values: Sequence[object]) -> int:
-        return self._session.change(_marked(statement), values)
+    def _execute_update(self, statement: str, values: Sequence[object]) -> int:
+        return self._session.execute_update(_convert_placeholders(statement), values)
 
     def write(self, runs: Sequence[OutboxRun]) -> None:
-        with self._session.bounded(PREPARE_S_MAX):
+        with self._session.time_limit(PREPARE_S_MAX):
             try:
-                self._abandon()
+                self._roll_back_write()
                 self._is_writing = True
                 self._session.execute(_BEGIN)
                 self._write_runs(runs)
                 self._session.execute("SET CONSTRAINTS ALL IMMEDIATE")
             except LaterVersion:
-                self._abandon()
+                self._roll_back_write()
                 raise
-            except RowsBlamed as blamed:
-                raise self._blamed(blamed.error, blamed.culprit) from blamed
+            except RowDataError as row_error:
+                raise self._roll_back_and_reject_rows(
+                    row_error.error, row_error.culprit
+                ) from row_error
             except psycopg.Error as error:
-                raise self._failed(error) from error
+                raise self._roll_back_and_translate_error(error) from error
 
-    def _apply(self, run: OutboxRun) -> None:
+    def _apply_run(self, run: OutboxRun) -> None:
         if self._writer is None:
-            raise not_open(f"outbox sink of table {self._table}")
-        self._writer.write([self._decoded(*each) for each in enumerate(run.messages)])
+            raise sink_not_open_error(f"outbox sink of table {self._table}")
+        self._writer.write([self._decode_message(*each) for each in enumerate(run.messages)])
 
     def commit(self) -> None:
-        with self._session.bounded(PREPARE_S_MAX):
+        with self._session.time_limit(PREPARE_S_MAX):
             try:
                 if self._session.is_lost():
-                    raise self._unavailable("the connection was lost before the commit")
+                    raise self._unavailable_error("the connection was lost before the commit")
                 self._session.execute("COMMIT")
             except psycopg.Error as error:
-                raise self._failed(error) from error
+                raise self._roll_back_and_translate_error(error) from error
             self._is_writing = False
 
-    def _failed(self, error: psycopg.Error) -> RowsRefused | ParticipantUnavailable:
-        if blames_data(error) and not self._session.is_lost():
-            return self._blamed(error, None)
-        self._abandon()
-        return self._unavailable(plain(error))
+    def _roll_back_and_translate_error(
+        self, error: psycopg.Error
+    ) -> RowsRefused | ParticipantUnavailable:
+        if is_data_error(error) and not self._session.is_lost():
+            return self._roll_back_and_reject_rows(error, None)
+        self._roll_back_write()
+        return self._unavailable_error(format_error(error))
 
-    def _blamed(
+    def _roll_back_and_reject_rows(
         self, error: psycopg.Error | SerializationError, culprit: int | None
     ) -> RowsRefused:
-        self._abandon()
-        said = plain(error) if isinstance(error, psycopg.Error) else str(error)
-        return self._refused(said, culprit)
+        self._roll_back_write()
+        reason = format_error(error) if isinstance(error, psycopg.Error) else str(error)
+        return self._rejected_error(reason, culprit)
 
-    def _abandon(self) -> None:
+    def _roll_back_write(self) -> None:
         if self._is_writing:
             self._is_writing = False
             self._session.roll_back()
 
     def close(self) -> None:
         self._is_writing = False
-        self._session.drop()
+        self._session.disconnect()
 
 
-def _marked(statement: str) -> str:
-    """Return a statement with psycopg's marks for values in place of ours."""
+def _convert_placeholders(statement: str) -> str:
+    """Replace our ``?`` placeholders with psycopg's ``%s``."""
     return statement.replace("?", "%s")
 
 
-def _texts(
+def _to_text_rows(
     rows: Sequence[ShapedRow],
 ) -> Iterator[tuple[tuple[str, ...], bool, tuple[str | None, ...]]]:
-    """Return rows with their values as the texts that would be written."""
+    """Yield (columns, is_delete, values) for each row, with the values as strings."""
     for shape, values in rows:
         texts = tuple([None if value is None else str(value) for value in values])
         yield shape.columns, shape.is_delete, texts

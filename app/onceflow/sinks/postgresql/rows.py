@@ -1,9 +1,8 @@
-"""Rows on their way to PostgreSQL: checked when an agent yields them, written when the epoch seals.
+"""Encodes rows for PostgreSQL: validated when yielded, formatted when the epoch is sealed.
 
-Decided here: how a yield becomes rows of a table, and how rows become the text that PostgreSQL
-loads. A yielded dict is checked through its *shape*, the names and types of its values, which is
-worked out once; after that a row costs two look-ups. Formatting is put off to the seal, where one
-pass over the joined text shows whether anything in it needs escaping.
+A yielded dict is checked through its *shape*, the names and types of its values, which is computed
+once; after that a row costs two lookups. Formatting is deferred to the seal, where one pass over
+the joined text shows whether anything in it needs escaping.
 
 Must never import psycopg, and does no I/O.
 """
@@ -24,21 +23,26 @@ from onceflow.errors import SerializationError
 from onceflow.limits import COLUMNAR_ROWS_MIN, ROW_SHAPES_MAX
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.postgresql.type_encoding import (
-    BARE,
-    Column,
-    Kind,
-    array_text,
-    converter,
-    is_plain,
-    quoted,
-    written,
+    UNQUOTED_KINDS,
+    ColumnKind,
+    PostgreSQLColumn,
+    find_text_converter,
+    format_array,
+    format_column_value,
+    is_str_formatted,
+    quote_array_element,
 )
-from onceflow.sinks.rows import Delete, Row, TableRows, items_of
+from onceflow.sinks.rows import Delete, Row, RowValidator, to_row_items
 
 BATCH_COLUMNS: Final = frozenset({KEY_COLUMN, OFFSET_COLUMN, TIMESTAMP_COLUMN})
-"""What ``RecordBatch.to_arrow`` adds; left out unless the table has columns of these names."""
+"""The metadata columns that ``RecordBatch.to_arrow`` adds.
 
-_TOLD_BY_ARROW: Final = frozenset({(Kind.LOCAL_TIMESTAMP, datetime), (Kind.TIME, time)})
+They are written only if the sink's table has columns with these names.
+"""
+
+_FORMATTED_BY_ARROW: Final = frozenset(
+    {(ColumnKind.LOCAL_TIMESTAMP, datetime), (ColumnKind.TIME, time)}
+)
 
 _ESCAPES: Final = str.maketrans(
     {"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r", "\b": "\\b", "\f": "\\f", "\v": "\\v"}
@@ -46,34 +50,37 @@ _ESCAPES: Final = str.maketrans(
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Shape:
-    """What rows with the same columns and the same types of values have in common."""
+class RowEncodingPlan:
+    """The encoding plan for rows with the same columns and the same value types."""
 
     columns: tuple[str, ...]
     is_delete: bool
-    """The values are those of a key, whose row is to be deleted."""
+    """Whether the values are the key of a row to delete."""
     template: str
-    """Makes a line of COPY's text format, but for escapes, out of a row by ``%``."""
+    """A ``%`` template that formats a row as a line of COPY's text format, without escaping."""
     nulls: int
-    """How many values are None: so many backslashes the line must have."""
+    """The number of None values in the row.
+
+    Each is written with one backslash, so any further backslash in a line needs escaping.
+    """
     conversions: tuple[tuple[int, Callable[[Any], str]], ...]
-    """Places of the values that need another function than ``str()``, with that function."""
-    texts: tuple[int, ...]
-    """Which values are texts, for their size."""
+    """(index, converter) for each value that ``str()`` cannot format."""
+    string_indexes: tuple[int, ...]
+    """The indexes of the string values, whose lengths count towards the row's size."""
 
-    def size_bytes(self, values: tuple[Any, ...]) -> int:
+    def estimate_bytes(self, values: tuple[Any, ...]) -> int:
         """Return the approximate size of a row."""
-        return 8 * len(values) + sum([len(values[index]) for index in self.texts])
+        return 8 * len(values) + sum([len(values[index]) for index in self.string_indexes])
 
-    def values_of(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Return the row with values that ``str()`` can write and nobody can change any more."""
+    def convert_values(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Apply the conversions, so that all values are immutable and ``str()`` formats them."""
         changed = list(values)
         for index, convert in self.conversions:
             changed[index] = convert(changed[index])
         return tuple(changed)
 
 
-ShapedRow: TypeAlias = tuple[Shape, tuple[Any, ...]]
+ShapedRow: TypeAlias = tuple[RowEncodingPlan, tuple[Any, ...]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -84,98 +91,103 @@ class ArrowRows:
     table: ArrowTable
 
 
-def remember(shapes: dict[Any, Shape], what: Any, shape: Shape) -> None:
-    """Store a shape; the number of stored shapes is bounded."""
+def cache_encoding_plan(
+    shapes: dict[Any, RowEncodingPlan], cache_key: Any, shape: RowEncodingPlan
+) -> None:
+    """Add a row encoding plan to a cache. A full cache is cleared first."""
     if len(shapes) >= ROW_SHAPES_MAX:
         shapes.clear()
-    shapes[what] = shape
+    shapes[cache_key] = shape
 
 
-class RowEncoder:
-    """Turns what an agent yields into rows of one table."""
+class PostgreSQLRowEncoder:
+    """Converts yielded values to rows of one table."""
 
-    def __init__(self, table: str, columns: Sequence[Column], key: Sequence[str]) -> None:
+    def __init__(self, table: str, columns: Sequence[PostgreSQLColumn], key: Sequence[str]) -> None:
         self._columns = {column.name: column for column in columns}
         required = [column.name for column in columns if column.is_required]
-        self._rows = TableRows(table, self._columns, required, key)
-        self._shapes: dict[tuple[tuple[str, ...], tuple[type, ...]], Shape] = {}
-        self._delete_shapes: dict[tuple[type, ...], Shape] = {}
+        self._validator = RowValidator(table, self._columns, required, key)
+        self._shapes: dict[tuple[tuple[str, ...], tuple[type, ...]], RowEncodingPlan] = {}
+        self._delete_shapes: dict[tuple[type, ...], RowEncodingPlan] = {}
 
     def encode(self, value: object) -> EncodedRows:
         if type(value) is dict:
-            shape, row = shaped = self._shaped(cast("Row", value))
-            return EncodedRows(1, shape.size_bytes(row), [shaped])
+            shape, row = shaped = self._encode_item(cast("Row", value))
+            return EncodedRows(1, shape.estimate_bytes(row), [shaped])
         table = csv_encoding.as_arrow_table(value)
         if table is not None:
             return self._encode_arrow(table)
-        items = items_of(value)
+        items = to_row_items(value)
         if len(items) >= COLUMNAR_ROWS_MIN:
-            table = csv_encoding.simple_table(items)
-            if table is not None and self._takes(table):
+            table = csv_encoding.try_rows_to_table(items)
+            if table is not None and self._accepts_columns(table):
                 return self._encode_arrow(table)
         return self.encode_rows(items)
 
     def encode_rows(self, items: Sequence[Row | Delete]) -> EncodedRows:
-        """Encode rows and deletions one by one, whatever their number."""
-        rows = list(map(self._shaped, items))
-        return EncodedRows(len(rows), sum([shape.size_bytes(row) for shape, row in rows]), rows)
+        """Encode rows and deletions one by one, without the columnar fast path."""
+        rows = list(map(self._encode_item, items))
+        return EncodedRows(len(rows), sum([shape.estimate_bytes(row) for shape, row in rows]), rows)
 
-    def _shaped(self, item: Row | Delete) -> ShapedRow:
+    def _encode_item(self, item: Row | Delete) -> ShapedRow:
         if isinstance(item, Delete):
-            shape, values = self._delete_row(item)
+            shape, values = self._encode_deletion(item)
         else:
             names, values = tuple(item), tuple(item.values())
             found = self._shapes.get((names, tuple(map(type, values))))
-            shape = self._shape(names, values) if found is None else found
+            shape = self._check_row_and_cache_plan(names, values) if found is None else found
         if not shape.conversions:
             return shape, values
         try:
-            return shape, shape.values_of(values)
+            return shape, shape.convert_values(values)
         except (ValueError, TypeError, OverflowError, SerializationError) as error:
-            raise self._unwritable(error) from error
+            raise self._unwritable_error(error) from error
 
-    def _unwritable(self, error: Exception) -> SerializationError:
+    def _unwritable_error(self, error: Exception) -> SerializationError:
         return SerializationError(
-            f"a row for table {self._rows.table} contains a value that cannot be written: {error}"
+            f"a row for table {self._validator.table} contains a value that cannot be written: "
+            f"{error}"
         )
 
-    def _takes(self, table: ArrowTable) -> bool:
-        """Whether the table takes these columns from plain rows; if not, each row gets an error."""
+    def _accepts_columns(self, table: ArrowTable) -> bool:
+        """Return whether the sink's table accepts these Arrow columns."""
         return all(
             name in self._columns
             and (
                 python is type(None)
-                or is_plain(self._columns[name].kind, python)
-                or converter(self._columns[name].kind, python) is not None
+                or is_str_formatted(self._columns[name].kind, python)
+                or find_text_converter(self._columns[name].kind, python) is not None
             )
-            for name, python in csv_encoding.value_types(table).items()
+            for name, python in csv_encoding.get_column_types(table).items()
         )
 
-    def _is_told(self, name: str, python: type) -> bool:
-        """Whether Arrow writes values of this type in the form that the column reads."""
+    def _is_formatted_by_arrow(self, name: str, python: type) -> bool:
+        """Return whether Arrow formats values of this type as the column expects."""
         kind = self._columns[name].kind
         # Arrow's instants are in UTC already, and its times have no zone.
-        return is_plain(kind, python) or (kind, python) in _TOLD_BY_ARROW
+        return is_str_formatted(kind, python) or (kind, python) in _FORMATTED_BY_ARROW
 
-    def _delete_row(self, delete: Delete) -> tuple[Shape, tuple[Any, ...]]:
-        values = self._rows.key_of(delete)
+    def _encode_deletion(self, delete: Delete) -> tuple[RowEncodingPlan, tuple[Any, ...]]:
+        values = self._validator.extract_delete_key(delete)
         types = tuple(map(type, values))
         shape = self._delete_shapes.get(types)
         if shape is None:
-            shape = self._make_shape(self._rows.key, values, is_delete=True)
-            remember(self._delete_shapes, types, shape)
+            shape = self._create_encoding_plan(self._validator.key, values, is_delete=True)
+            cache_encoding_plan(self._delete_shapes, types, shape)
         return shape, values
 
-    def _shape(self, names: tuple[str, ...], values: tuple[Any, ...]) -> Shape:
-        self._rows.check_names(names)
-        self._rows.check_values(dict(zip(names, values, strict=True)))
-        shape = self._make_shape(names, values, is_delete=False)
-        remember(self._shapes, (names, tuple(map(type, values))), shape)
+    def _check_row_and_cache_plan(
+        self, names: tuple[str, ...], values: tuple[Any, ...]
+    ) -> RowEncodingPlan:
+        self._validator.check_column_names(names)
+        self._validator.check_required_values(dict(zip(names, values, strict=True)))
+        shape = self._create_encoding_plan(names, values, is_delete=False)
+        cache_encoding_plan(self._shapes, (names, tuple(map(type, values))), shape)
         return shape
 
-    def _make_shape(
+    def _create_encoding_plan(
         self, names: tuple[str, ...], values: tuple[Any, ...], *, is_delete: bool
-    ) -> Shape:
+    ) -> RowEncodingPlan:
         parts: list[str] = []
         conversions: list[tuple[int, Callable[[Any], str]]] = []
         texts: list[int] = []
@@ -185,12 +197,12 @@ class RowEncoder:
                 continue
             kind = self._columns[name].kind
             python = cast("type[object]", type(value))
-            if not is_plain(kind, python):
-                conversions.append((index, self._converter(name, python)))
+            if not is_str_formatted(kind, python):
+                conversions.append((index, self._require_converter(name, python)))
                 texts.append(index)
             elif python is str:
                 texts.append(index)
-        return Shape(
+        return RowEncodingPlan(
             names,
             is_delete,
             "\t".join(parts),
@@ -199,16 +211,18 @@ class RowEncoder:
             tuple(texts),
         )
 
-    def _converter(self, name: str, python: type) -> Callable[[Any], str]:
+    def _require_converter(self, name: str, python: type) -> Callable[[Any], str]:
         column = self._columns[name]
         convert = (
-            partial(written, column.kind) if python is object else converter(column.kind, python)
+            partial(format_column_value, column.kind)
+            if python is object
+            else find_text_converter(column.kind, python)
         )
-        if convert is array_text:
-            return partial(array_text, element=column.element)
+        if convert is format_array:
+            return partial(format_array, element=column.element)
         if convert is None:
             raise SerializationError(
-                f"column {name!r} of table {self._rows.table} has type {column.type_name} and "
+                f"column {name!r} of table {self._validator.table} has type {column.type_name} and "
                 f"does not accept {python.__name__} values. Convert the value before you yield it."
             )
         return convert
@@ -217,45 +231,55 @@ class RowEncoder:
         own = [n for n in table.column_names if n in self._columns or n not in BATCH_COLUMNS]
         if len(own) < len(table.column_names):
             table = table.select(own)
-        types = csv_encoding.value_types(table)
+        types = csv_encoding.get_column_types(table)
         names = tuple(types)
-        self._rows.check_names(names)
-        absent = csv_encoding.null_columns(table)
-        self._rows.check_values({name: name for name in names if name not in absent})
+        self._validator.check_column_names(names)
+        absent = csv_encoding.find_columns_with_nulls(table)
+        self._validator.check_required_values({name: name for name in names if name not in absent})
         converters = {
-            name: self._converter(name, python)
+            name: self._require_converter(name, python)
             for name, python in types.items()
-            if python is not type(None) and not self._is_told(name, python)
+            if python is not type(None) and not self._is_formatted_by_arrow(name, python)
         }
         try:
-            fitted = csv_encoding.with_texts(table, converters)
+            fitted = csv_encoding.convert_columns_to_text(table, converters)
         except (ValueError, TypeError, OverflowError, SerializationError) as error:
-            raise self._unwritable(error) from error
+            raise self._unwritable_error(error) from error
         return EncodedRows(len(table), int(fitted.nbytes), ArrowRows(names, fitted))
 
 
-def text_row(
+def build_text_row(
     columns: tuple[str, ...], texts: tuple[str | None, ...], *, is_delete: bool
 ) -> ShapedRow:
-    """Return a row whose values are texts already, with its shape; None stands for NULL."""
-    return _text_shape(columns, tuple([text is None for text in texts]), is_delete), texts
+    """Pair a row of already formatted strings with its encoding plan.
+
+    A value of None means NULL.
+    """
+    return _get_text_row_plan(columns, tuple([text is None for text in texts]), is_delete), texts
 
 
 @lru_cache(maxsize=ROW_SHAPES_MAX)
-def _text_shape(columns: tuple[str, ...], nulls: tuple[bool, ...], is_delete: bool) -> Shape:  # noqa: FBT001
+def _get_text_row_plan(
+    columns: tuple[str, ...],
+    nulls: tuple[bool, ...],
+    is_delete: bool,  # noqa: FBT001 - a fact, and part of the cache key
+) -> RowEncodingPlan:
     template = "\t".join(["\\N%.0s" if is_null else "%s" for is_null in nulls])
-    return Shape(columns, is_delete, template, sum(nulls), (), ())
+    return RowEncodingPlan(columns, is_delete, template, sum(nulls), (), ())
 
 
-def text_rows(columns: tuple[str, ...], table: ArrowTable) -> list[ShapedRow]:
-    """Return the rows of an ``ArrowRows`` one by one, each value as a text."""
-    return [text_row(columns, texts, is_delete=False) for texts in csv_encoding.texts_of(table)]
+def arrow_to_text_rows(columns: tuple[str, ...], table: ArrowTable) -> list[ShapedRow]:
+    """Convert an Arrow table to rows of strings, each paired with its encoding plan."""
+    return [
+        build_text_row(columns, texts, is_delete=False)
+        for texts in csv_encoding.table_to_text_rows(table)
+    ]
 
 
-def copy_text(rows: Sequence[ShapedRow]) -> str:
-    """Lines in COPY's text format, of rows with the same columns.
+def format_copy_text(rows: Sequence[ShapedRow]) -> str:
+    """Format rows with the same columns in COPY's text format.
 
-    Every line has its end: without it an empty last line would be no row, and not an empty text.
+    Every line ends with a newline. Otherwise a last row that is one empty string would be lost.
     """
     lines = [shape.template % row for shape, row in rows]
     text = "\n".join([*lines, ""])
@@ -277,69 +301,77 @@ def copy_text(rows: Sequence[ShapedRow]) -> str:
     )
 
 
-def array_literal(kind: Kind, values: Sequence[Any]) -> str:
-    """Values of one column as the text of an array."""
+def format_array_literal(kind: ColumnKind, values: Sequence[Any]) -> str:
+    """Format the values of one column as an array literal."""
     if None in values:
         texts = [
-            "NULL" if v is None else str(v) if kind in BARE else quoted(str(v)) for v in values
+            "NULL"
+            if v is None
+            else str(v)
+            if kind in UNQUOTED_KINDS
+            else quote_array_element(str(v))
+            for v in values
         ]
         return "{" + ",".join(texts) + "}"
-    if kind in BARE:
+    if kind in UNQUOTED_KINDS:
         return "{" + ",".join(map(str, values)) + "}"
     joined = '","'.join(map(str, values))
     if "\\" in joined or joined.count('"') != 2 * (len(values) - 1):
-        return "{" + ",".join([quoted(str(value)) for value in values]) + "}"
+        return "{" + ",".join([quote_array_element(str(value)) for value in values]) + "}"
     return '{"' + joined + '"}' if values else "{}"
 
 
 @dataclass(slots=True, eq=False)
-class Piece:
+class StatementBatch:
     """Rows of one epoch that one statement can write."""
 
     columns: tuple[str, ...]
-    """Empty while there are only deletions."""
+    """The names of the columns; empty while the batch has only deletions."""
     rows: list[ShapedRow]
     tables: list[ArrowTable]
-    """Instead of ``rows``, one per yield."""
+    """One Arrow table per yield; a batch has either these or ``rows``."""
     starts: list[int]
-    """Number of the first row, from 0, of each yield in it."""
+    """The 0-based number of the first row of each yielded value in the batch."""
     yields: list[int]
-    """Which yields these are."""
+    """The index of each yielded value in the batch, among all values of the transaction."""
 
-    def culprit(self, row: int) -> int:
-        """Which yield brought the row with this number, from 0."""
+    def find_yield_of_row(self, row: int) -> int:
+        """Return the index of the yield that produced the row with this 0-based number."""
         return self.yields[bisect_right(self.starts, row) - 1]
 
 
-def pieces_of(yields: Sequence[EncodedRows]) -> list[Piece]:
-    """Cut an epoch's yields into pieces that give, in order, the same result as row after row."""
-    pieces: list[Piece] = []
-    piece: Piece | None = None
+def split_into_statements(yields: Sequence[EncodedRows]) -> list[StatementBatch]:
+    """Group the rows of one transaction into batches, one per SQL statement.
+
+    Writing the batches in order has the same result as writing the rows one by one.
+    """
+    batches: list[StatementBatch] = []
+    batch: StatementBatch | None = None
     for index, encoded in enumerate(yields):
         if isinstance(encoded.payload, ArrowRows):
             arrow = encoded.payload
-            if piece is None or not piece.tables or piece.columns != arrow.columns:
-                piece = Piece(arrow.columns, [], [], [], [])
-                pieces.append(piece)
-            piece.starts.append(sum(map(len, piece.tables)))
-            piece.tables.append(arrow.table)
-            piece.yields.append(index)
+            if batch is None or not batch.tables or batch.columns != arrow.columns:
+                batch = StatementBatch(arrow.columns, [], [], [], [])
+                batches.append(batch)
+            batch.starts.append(sum(map(len, batch.tables)))
+            batch.tables.append(arrow.table)
+            batch.yields.append(index)
             continue
         for shaped in cast("list[ShapedRow]", encoded.payload):
             shape = shaped[0]
-            if piece is None or not _joins(piece, shape):
-                piece = Piece((), [], [], [], [])
-                pieces.append(piece)
-            if not shape.is_delete and not piece.columns:
-                piece.columns = shape.columns
-            if not piece.yields or piece.yields[-1] != index:
-                piece.starts.append(len(piece.rows))
-                piece.yields.append(index)
-            piece.rows.append(shaped)
-    return pieces
+            if batch is None or not _can_append_to_statement(batch, shape):
+                batch = StatementBatch((), [], [], [], [])
+                batches.append(batch)
+            if not shape.is_delete and not batch.columns:
+                batch.columns = shape.columns
+            if not batch.yields or batch.yields[-1] != index:
+                batch.starts.append(len(batch.rows))
+                batch.yields.append(index)
+            batch.rows.append(shaped)
+    return batches
 
 
-def _joins(piece: Piece, shape: Shape) -> bool:
-    if piece.tables:
+def _can_append_to_statement(batch: StatementBatch, shape: RowEncodingPlan) -> bool:
+    if batch.tables:
         return False
-    return shape.is_delete or not piece.columns or shape.columns == piece.columns
+    return shape.is_delete or not batch.columns or shape.columns == batch.columns

@@ -1,10 +1,9 @@
 """PostgreSQL as a two-phase sink: rows and marker row in one prepared transaction per commit epoch.
 
-Decided here: what an epoch does in the database, and in which order; what each answer of the server
-means for the protocol. The marker row's compare-and-set is the last statement before PREPARE, so
-that a process whose incarnation was raised meanwhile can prepare nothing, however late it comes.
+The marker row's compare-and-set is the last statement before PREPARE, so
+that a process whose incarnation was fenced meanwhile can prepare nothing, however late it comes.
 Every transaction carries its branch's name as ``application_name``: ``pg_stat_activity`` shows it,
-and by it other workers can end the transaction. All settings are local to the transaction.
+so other workers can find and terminate the transaction. All settings are local to the transaction.
 """
 
 from __future__ import annotations
@@ -17,22 +16,22 @@ from psycopg import errors as pg_errors
 
 from onceflow.errors import ConfigError, ParticipantUnavailable, RowsRefused, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
-from onceflow.limits import FINISH_S_MAX, PREPARE_S_MAX, RAISE_LOCK_S
-from onceflow.name_suffix import named
-from onceflow.sinks.gid import Scope, branch_of, checked_name, derived_name, gid_of
+from onceflow.limits import FENCE_ROW_LOCK_S, FINISH_S_MAX, PREPARE_S_MAX
+from onceflow.name_suffix import add_name_suffix
+from onceflow.sinks.gid import Scope, derive_sink_name, format_gid, parse_gid, validate_sink_name
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
 from onceflow.sinks.postgresql.outbox import PostgreSQLOutbox
-from onceflow.sinks.postgresql.rows import RowEncoder
-from onceflow.sinks.postgresql.session import DbSession, blames_data, plain
+from onceflow.sinks.postgresql.rows import PostgreSQLRowEncoder
+from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error, is_data_error
 from onceflow.sinks.postgresql.table_checks import (
     MARKER_COLUMNS,
     MARKERS,
-    check_slots,
-    checked_table,
-    own_table,
+    check_prepared_transaction_slots,
+    ensure_internal_table,
+    validate_sink_table,
 )
-from onceflow.sinks.postgresql.writer import BEGIN, RowsBlamed, TableWriter, find_refused
-from onceflow.sinks.rows import key_columns, not_open
+from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, TableWriter, find_rejected_rows
+from onceflow.sinks.rows import resolve_key_columns, sink_not_open_error
 
 _T = TypeVar("_T")
 
@@ -89,12 +88,12 @@ class PostgreSQL(Participant):
         delivery: str = "two_phase",
         on_error: str | None = None,
     ) -> Self:
-        """Make the sink for the kind of delivery, which is an `OutboxSink` for ``"outbox"``."""
+        """Create the sink for the kind of delivery, which is an `OutboxSink` for ``"outbox"``."""
         if delivery == "outbox":
-            made = PostgreSQLOutbox(
+            outbox = PostgreSQLOutbox(
                 dsn, table=table, key=key, create_table=create_table, name=name, on_error=on_error
             )
-            return cast("Self", made)
+            return cast("Self", outbox)
         if delivery != "two_phase":
             raise ConfigError(
                 f"delivery={delivery!r} is not valid for a PostgreSQL sink. No records were "
@@ -119,95 +118,104 @@ class PostgreSQL(Participant):
                 f"delivery={delivery!r}, a rejected row fails the record that produced it, and "
                 "the agent's on_error applies."
             )
-        self.name = derived_name("pg", table) if name is None else checked_name(name)
-        self.label = self._table = named(table)
-        self._key = key_columns(key, table, create_table)
+        self.name = derive_sink_name("pg", table) if name is None else validate_sink_name(name)
+        self.label = self._table = add_name_suffix(table)
+        self._key = resolve_key_columns(key, table, create_table)
         self._create_table = create_table
-        self._session = DbSession(dsn)
+        self._session = PostgreSQLSession(dsn)
         self.system = self._session.system
         self._markers = ""
-        self._opened: tuple[Scope, RowEncoder, TableWriter] | None = None
+        self._opened: tuple[Scope, PostgreSQLRowEncoder, TableWriter] | None = None
 
     def encode(self, value: object) -> EncodedRows:
-        return self._now_open()[1].encode(value)
+        return self._require_open()[1].encode(value)
 
     def open(self, scope: Scope) -> None:
         session = self._session
-        with session.opening(self._table):
-            check_slots(session, scope)
-            columns, schema = checked_table(session, self._table, self._key, self._create_table)
-            self._markers = own_table(session, schema, MARKERS, MARKER_COLUMNS)
-        encoder = RowEncoder(self._table, columns, self._key)
+        with session.connect_for_checks(self._table):
+            check_prepared_transaction_slots(session, scope)
+            columns, schema = validate_sink_table(
+                session, self._table, self._key, self._create_table
+            )
+            self._markers = ensure_internal_table(session, schema, MARKERS, MARKER_COLUMNS)
+        encoder = PostgreSQLRowEncoder(self._table, columns, self._key)
         writer = TableWriter(session, self._table, columns, self._key)
         self._opened = (scope, encoder, writer)
 
     def prepare(self, branch: BranchId, rows: Sequence[EncodedRows]) -> None:
-        session, writer, gid = self._session, self._now_open()[2], self._gid(branch)
-        with session.bounded(PREPARE_S_MAX):
+        session, writer, gid = self._session, self._require_open()[2], self._format_gid(branch)
+        with session.time_limit(PREPARE_S_MAX):
             try:
-                self._begin(gid)
+                self._begin_transaction(gid)
                 writer.write(rows)
-                self._mark(branch)
+                self._advance_marker_row(branch)
                 self._prepare_transaction(gid)
-            except RowsBlamed as blamed:
-                raise self._refused(blamed.error, blamed.culprit, rows) from blamed
+            except RowDataError as row_error:
+                raise self._roll_back_and_reject_rows(
+                    row_error.error, row_error.culprit, rows
+                ) from row_error
             except pg_errors.LockNotAvailable as error:
                 self._session.roll_back()
                 raise ParticipantUnavailable(
                     f"transaction {gid} in PostgreSQL ({session.where}) needs a lock that is held "
-                    f"by another transaction, possibly a prepared one: {plain(error)}. The "
+                    f"by another transaction, possibly a prepared one: {format_error(error)}. The "
                     "transaction will be retried. If this persists, check pg_locks and "
                     "pg_prepared_xacts."
                 ) from error
             except psycopg.Error as error:
                 # Deferred constraints are checked by PREPARE itself.
-                if blames_data(error) and not session.is_lost():
-                    raise self._refused(error, None, rows) from error
+                if is_data_error(error) and not session.is_lost():
+                    raise self._roll_back_and_reject_rows(error, None, rows) from error
                 self._session.roll_back()
-                raise session.unavailable(error) from error
+                raise session.unavailable_error(error) from error
 
     def commit(self, branch: BranchId) -> FinishOutcome:
-        gid = self._gid(branch)
+        gid = self._format_gid(branch)
 
         def attempt() -> FinishOutcome:
             try:
                 self._session.execute(f"COMMIT PREPARED '{gid}'")
             except pg_errors.UndefinedObject:
-                row = self._marker(branch.incarnation)
-                shown = row is not None and row.commit_epoch == branch.commit_epoch
-                return FinishOutcome.DONE if shown else FinishOutcome.MISSING
+                row = self._read_marker(branch.incarnation)
+                is_recorded = row is not None and row.commit_epoch == branch.commit_epoch
+                return FinishOutcome.DONE if is_recorded else FinishOutcome.MISSING
             return FinishOutcome.DONE
 
-        return self._persist(attempt, lambda error: self._frees(gid, error))
+        return self._call_with_retries(
+            attempt, lambda error: self._should_retry_busy_transaction(gid, error)
+        )
 
     def roll_back(self, branch: BranchId) -> None:
-        gid = self._gid(branch)
+        gid = self._format_gid(branch)
 
         def attempt() -> None:
-            # A PREPARE whose connection was lost may still be on its way; it is ended first.
-            self._end_sessions("application_name = %s", gid)
+            # A PREPARE whose connection was lost may still be in flight; terminate its session
+            # first.
+            self._terminate_sessions("application_name = %s", gid)
             try:
                 self._session.execute(f"ROLLBACK PREPARED '{gid}'")
             except pg_errors.UndefinedObject:
                 return
 
-        self._persist(attempt, lambda error: self._frees(gid, error))
+        self._call_with_retries(
+            attempt, lambda error: self._should_retry_busy_transaction(gid, error)
+        )
 
     def branches(self) -> list[BranchId]:
-        return self._persist(self._listed)
+        return self._call_with_retries(self._list_prepared)
 
     def marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
-        return self._persist(lambda: self._marker(incarnation))
+        return self._call_with_retries(lambda: self._read_marker(incarnation))
 
     def raise_marker(self, incarnation: Incarnation) -> None:
-        scope = self._now_open()[0]
+        scope = self._require_open()[0]
 
         def attempt() -> None:
             self._session.execute(
-                f"BEGIN; SET LOCAL lock_timeout = {round(1000 * RAISE_LOCK_S)};"
+                f"BEGIN; SET LOCAL lock_timeout = {round(1000 * FENCE_ROW_LOCK_S)};"
                 " SET LOCAL synchronous_commit = on"
             )
-            self._session.change(
+            self._session.execute_update(
                 f"INSERT INTO {self._markers} AS m"
                 " (scope, participant, incarnation, commit_epoch, standing)"
                 " VALUES (%s, %s, %s, 0, 'raised')"
@@ -217,44 +225,46 @@ class PostgreSQL(Participant):
             )
             self._session.execute("COMMIT")
 
-        def again(error: psycopg.Error) -> bool:
+        def should_retry(error: psycopg.Error) -> bool:
             self._session.roll_back()
             if not isinstance(error, pg_errors.LockNotAvailable):
                 return False
-            self._end_sessions(
+            self._terminate_sessions(
                 "starts_with(application_name, %s)", f"{scope.gid_prefix}{incarnation}."
             )
             # A prepared branch holds the row until the caller has finished the branch.
-            return all(each.incarnation != incarnation for each in self._listed())
+            return all(each.incarnation != incarnation for each in self._list_prepared())
 
-        self._persist(attempt, again)
+        self._call_with_retries(attempt, should_retry)
 
     def delete_bookkeeping(self) -> bool:
         own = "scope = %s AND participant = %s"
         statement = f"DELETE FROM {self._markers} WHERE {own} AND standing = 'active'"
-        values = [self._now_open()[0].scope, self.name]
-        self._persist(lambda: self._session.change(statement, values))
+        values = [self._require_open()[0].scope, self.name]
+        self._call_with_retries(lambda: self._session.execute_update(statement, values))
         return True
 
     def close(self) -> None:
-        self._session.drop()
+        self._session.disconnect()
 
-    def _persist(
-        self, attempt: Callable[[], _T], again: Callable[[psycopg.Error], bool] = lambda _: False
+    def _call_with_retries(
+        self,
+        attempt: Callable[[], _T],
+        should_retry: Callable[[psycopg.Error], bool] = lambda _: False,
     ) -> _T:
-        with self._session.bounded(FINISH_S_MAX):
-            return self._session.persist(attempt, again)
+        with self._session.time_limit(FINISH_S_MAX):
+            return self._session.call_with_retries(attempt, should_retry)
 
-    def _now_open(self) -> tuple[Scope, RowEncoder, TableWriter]:
+    def _require_open(self) -> tuple[Scope, PostgreSQLRowEncoder, TableWriter]:
         if self._opened is None:
-            raise not_open(f"sink of table {self._table}")
+            raise sink_not_open_error(f"sink of table {self._table}")
         return self._opened
 
-    def _gid(self, branch: BranchId) -> str:
-        return gid_of(self._now_open()[0], branch, self.name)
+    def _format_gid(self, branch: BranchId) -> str:
+        return format_gid(self._require_open()[0], branch, self.name)
 
-    def _begin(self, gid: str) -> None:
-        """Begin the branch's transaction; a connection that was lost since then is replaced."""
+    def _begin_transaction(self, gid: str) -> None:
+        """Begin the transaction that will be prepared, reconnecting if necessary."""
         statement = f"{BEGIN}; SET LOCAL application_name = '{gid}'"
         was_connected = not self._session.is_lost()
         try:
@@ -262,13 +272,17 @@ class PostgreSQL(Participant):
         except psycopg.OperationalError:
             if not (was_connected and self._session.is_lost()):
                 raise
-            self._session.drop()
+            self._session.disconnect()
             self._session.execute(statement)
 
-    def _mark(self, branch: BranchId) -> None:
-        """The compare-and-set of the marker row."""
-        scope = self._now_open()[0]
-        changed = self._session.change(
+    def _advance_marker_row(self, branch: BranchId) -> None:
+        """Record this epoch in the worker's marker row, within the open transaction.
+
+        Raise `Superseded` if the worker is fenced, or if the row already has this epoch or a later
+        one.
+        """
+        scope = self._require_open()[0]
+        changed = self._session.execute_update(
             f"INSERT INTO {self._markers} AS m"
             " (scope, participant, incarnation, commit_epoch, standing)"
             " VALUES (%s, %s, %s, %s, 'active')"
@@ -281,13 +295,13 @@ class PostgreSQL(Participant):
             self._session.roll_back()
             raise Superseded(
                 f"PostgreSQL ({self._session.where}) no longer accepts transaction "
-                f"{self._gid(branch)} from this worker: another worker has taken over its "
+                f"{self._format_gid(branch)} from this worker: another worker has taken over its "
                 "partitions, or the epoch is out of date. Nothing was prepared; the worker starts "
                 "again as a new instance."
             )
 
     def _prepare_transaction(self, gid: str) -> None:
-        status = self._session.status_of(f"PREPARE TRANSACTION '{gid}'")
+        status = self._session.execute_for_status(f"PREPARE TRANSACTION '{gid}'")
         if status != "PREPARE TRANSACTION":
             # If the transaction failed before, PREPARE rolls it back without an error.
             raise ParticipantUnavailable(
@@ -296,49 +310,50 @@ class PostgreSQL(Participant):
                 "transaction will be retried."
             )
 
-    def _refused(
+    def _roll_back_and_reject_rows(
         self, error: psycopg.Error, culprit: int | None, rows: Sequence[EncodedRows]
     ) -> RowsRefused:
         self._session.roll_back()
-        found = find_refused(self._now_open()[2], rows, self._session)
-        return self._session.refused(self._table, found or {culprit: error})
+        found = find_rejected_rows(self._require_open()[2], rows, self._session)
+        return self._session.rejected_error(self._table, found or {culprit: error})
 
-    def _listed(self) -> list[BranchId]:
-        scope = self._now_open()[0]
+    def _list_prepared(self) -> list[BranchId]:
+        scope = self._require_open()[0]
         found = self._session.execute(
             "SELECT gid FROM pg_prepared_xacts"
             " WHERE database = current_database() AND starts_with(gid, %s)",
             [scope.gid_prefix],
         )
-        branches = (branch_of(gid, scope, self.name) for (gid,) in found)
+        branches = (parse_gid(gid, scope, self.name) for (gid,) in found)
         return sorted(branch for branch in branches if branch is not None)
 
-    def _marker(self, incarnation: Incarnation) -> MarkerRow | None:
+    def _read_marker(self, incarnation: Incarnation) -> MarkerRow | None:
         found = self._session.execute(
             f"SELECT commit_epoch, standing FROM {self._markers}"
             " WHERE scope = %s AND participant = %s AND incarnation = %s",
-            [self._now_open()[0].scope, self.name, incarnation],
+            [self._require_open()[0].scope, self.name, incarnation],
         )
         return MarkerRow(CommitEpoch(found[0][0]), Standing(found[0][1])) if found else None
 
-    def _frees(self, gid: str, error: psycopg.Error) -> bool:
-        """Return whether a branch may be finished soon, though another session is using it.
+    def _should_retry_busy_transaction(self, gid: str, error: psycopg.Error) -> bool:
+        """Return whether a commit or rollback failed because another session is using the prepared
+        transaction.
 
-        After half of the bound that session is ended, because its client is likely to be gone.
+        After half of the timeout that session is terminated, because its client is probably gone.
         """
         if not isinstance(error, pg_errors.ObjectNotInPrerequisiteState):
             return False
         if self._session.remaining_s < FINISH_S_MAX / 2:
-            self._end_sessions("strpos(query, %s) > 0", gid)
+            self._terminate_sessions("strpos(query, %s) > 0", gid)
         return True
 
-    def _end_sessions(self, condition: str, value: str) -> None:
-        """End the other sessions on this database that match the condition, and their work."""
+    def _terminate_sessions(self, condition: str, value: str) -> None:
+        """Terminate the other sessions that match a condition, and wait until they are gone."""
         statement = (
             "SELECT pg_terminate_backend(pid), pg_sleep(0.02) FROM pg_stat_activity"
             " WHERE datname = current_database() AND pid <> pg_backend_pid()"
             f" AND backend_type = 'client backend' AND {condition}"
         )
-        # The signal is asynchronous; the session's work must have ended before we go on.
+        # The signal is asynchronous; the session's work must have ended before we continue.
         while self._session.execute(statement, [value]):
             continue

@@ -1,7 +1,7 @@
-"""What a PostgreSQL sink needs of the server, checked before any record is taken.
+"""Checks the server and the table of a PostgreSQL sink before any record is processed.
 
-Decided here: every condition under which a later prepare would fail for a reason that only a person
-can remove, each with the command for it; and the marker table.
+It checks every condition that would make a later prepare fail and that only an operator can fix.
+Each error gives the command for the fix. It also creates the marker table.
 """
 
 from __future__ import annotations
@@ -13,9 +13,13 @@ import psycopg
 
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.sinks.gid import Scope
-from onceflow.sinks.postgresql.session import DbSession, plain
-from onceflow.sinks.postgresql.type_encoding import ROUNDED, Column, kind_of
-from onceflow.sinks.rows import definitions, identifier
+from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error
+from onceflow.sinks.postgresql.type_encoding import (
+    ROUNDING_KINDS,
+    PostgreSQLColumn,
+    classify_column_type,
+)
+from onceflow.sinks.rows import format_column_definitions, quote_identifier
 
 MARKERS: Final = "onceflow_markers"
 """The table of marker rows, in the schema of the sink's table."""
@@ -27,7 +31,7 @@ MARKER_COLUMNS: Final = (
 )
 
 _SERVER_VERSION_MIN: Final = 120_000
-"""PostgreSQL 12: everything used here exists, and older ones get no corrections any more."""
+"""The oldest supported server, PostgreSQL 12; older versions no longer get fixes."""
 
 # With -1, format_type names a type without a length; "character" alone would mean one character.
 _COLUMNS: Final = """
@@ -61,12 +65,12 @@ _UNIQUE_KEYS: Final = """
     GROUP BY i.indexrelid"""
 
 
-def qualified(table: str) -> str:
-    """``schema.table`` or ``table`` in an SQL statement; a name with a dot has a schema."""
-    return ".".join(identifier(part) for part in table.split(".", 1))
+def quote_table_name(table: str) -> str:
+    """Quote ``schema.table`` or ``table`` for an SQL statement."""
+    return ".".join(quote_identifier(part) for part in table.split(".", 1))
 
 
-def _check_version(session: DbSession) -> None:
+def _check_server_version_and_role(session: PostgreSQLSession) -> None:
     [(version, in_recovery)] = session.execute(
         "SELECT current_setting('server_version_num')::int, pg_is_in_recovery()"
     )
@@ -82,8 +86,8 @@ def _check_version(session: DbSession) -> None:
         )
 
 
-def check_slots(session: DbSession, scope: Scope) -> None:
-    """Check that transactions can be prepared."""
+def check_prepared_transaction_slots(session: PostgreSQLSession, scope: Scope) -> None:
+    """Check that the server allows prepared transactions and has a usable slot."""
     [(slots,)] = session.execute("SELECT current_setting('max_prepared_transactions')::int")
     if slots == 0:
         raise ConfigError(
@@ -111,17 +115,22 @@ def check_slots(session: DbSession, scope: Scope) -> None:
         )
 
 
-def _create(session: DbSession, table: str, columns: Mapping[str, str], key: Sequence[str]) -> None:
-    [(exists,)] = session.execute("SELECT to_regclass(%s) IS NOT NULL", [qualified(table)])
+def _create_sink_table(
+    session: PostgreSQLSession, table: str, columns: Mapping[str, str], key: Sequence[str]
+) -> None:
+    [(exists,)] = session.execute("SELECT to_regclass(%s) IS NOT NULL", [quote_table_name(table)])
     if exists:
-        # Even IF NOT EXISTS needs the right to create, which few users have.
+        # Even IF NOT EXISTS needs the CREATE privilege, which few users have.
         return
-    listed = definitions(columns, key)
-    _make_table(session, f"CREATE TABLE IF NOT EXISTS {qualified(table)} ({listed})")
+    listed = format_column_definitions(columns, key)
+    _run_create_table(session, f"CREATE TABLE IF NOT EXISTS {quote_table_name(table)} ({listed})")
 
 
-def _make_table(session: DbSession, statement: str) -> None:
-    """Run a CREATE TABLE IF NOT EXISTS, which fails if another worker does so at the same time."""
+def _run_create_table(session: PostgreSQLSession, statement: str) -> None:
+    """Run a CREATE TABLE IF NOT EXISTS statement.
+
+    The statement is retried once, because it can fail if another worker runs it at the same time.
+    """
     try:
         try:
             session.execute(statement)
@@ -133,59 +142,66 @@ def _make_table(session: DbSession, statement: str) -> None:
             session.execute(statement)
     except (psycopg.ProgrammingError, psycopg.NotSupportedError) as error:
         raise ConfigError(
-            f"cannot create a table in PostgreSQL ({session.where}): {plain(error)}. Ask an "
+            f"cannot create a table in PostgreSQL ({session.where}): {format_error(error)}. Ask an "
             f"administrator to run: {statement}"
         ) from error
 
 
-def checked_table(
-    session: DbSession, table: str, key: Sequence[str], create_table: Mapping[str, str] | None
-) -> tuple[list[Column], str]:
-    """Check the server and a sink's table, which is made if ``create_table`` describes it.
+def validate_sink_table(
+    session: PostgreSQLSession,
+    table: str,
+    key: Sequence[str],
+    create_table: Mapping[str, str] | None,
+) -> tuple[list[PostgreSQLColumn], str]:
+    """Check the server and a sink's table, which is created if ``create_table`` describes it.
 
     Returns:
         The columns that rows may have, and the name of the table's schema.
     """
-    _check_version(session)
+    _check_server_version_and_role(session)
     if create_table is not None:
-        _create(session, table, create_table, key)
-    check = _TableCheck(session, table, key)
-    return check.columns(create_table), check.schema()
+        _create_sink_table(session, table, create_table, key)
+    check = _TableValidator(session, table, key)
+    return check.check_and_get_columns(create_table), check.fetch_schema_name()
 
 
-class _TableCheck:
-    """Checks one table for a sink."""
+class _TableValidator:
+    """Checks that a PostgreSQL table is suitable for a sink."""
 
-    def __init__(self, session: DbSession, table: str, key: Sequence[str]) -> None:
+    def __init__(self, session: PostgreSQLSession, table: str, key: Sequence[str]) -> None:
         self._session = session
         self._table = table
         self._key = tuple(key)
 
-    def _wrong(self, what: str) -> ConfigError:
+    def _table_error(self, problem: str) -> ConfigError:
         return ConfigError(
-            f"table {self._table} in PostgreSQL ({self._session.where}) {what} No records were "
+            f"table {self._table} in PostgreSQL ({self._session.where}) {problem} No records were "
             "processed."
         )
 
-    def columns(self, wanted: Mapping[str, str] | None) -> list[Column]:
-        """Check table, rights and key; give the columns that rows may have."""
-        oid = self._oid()
-        self._check_kind(oid)
+    def check_and_get_columns(self, wanted: Mapping[str, str] | None) -> list[PostgreSQLColumn]:
+        """Check the table, privileges and key; return the columns that rows may have."""
+        oid = self._fetch_oid()
+        self._check_table_kind(oid)
         found = self._session.execute(_COLUMNS, [oid])
-        self._check_rights(oid, found)
+        self._check_privileges(oid, found)
         if wanted is not None:
-            self._check_types({name: type_name for name, type_name, *_ in found}, wanted)
+            self._check_declared_column_types(
+                {name: type_name for name, type_name, *_ in found}, wanted
+            )
         if self._key:
-            found = self._replaceable(found)
+            found = self._drop_identity_columns(found)
         columns = [
-            Column(
+            PostgreSQLColumn(
                 name=name,
                 type_name=type_name,
-                value_type=whole_type if kind_of(base, category) in ROUNDED else bare_type,
-                kind=kind_of(base, category),
+                value_type=whole_type
+                if classify_column_type(base, category) in ROUNDING_KINDS
+                else bare_type,
+                kind=classify_column_type(base, category),
                 is_required=bool(not_null and not defaulted),
                 collation=collation,
-                element=kind_of(element, ""),
+                element=classify_column_type(element, ""),
             )
             for (
                 name,
@@ -201,55 +217,59 @@ class _TableCheck:
                 element,
             ) in found
         ]
-        self._check_key(oid, {column.name for column in columns})
+        self._check_upsert_key(oid, {column.name for column in columns})
         return columns
 
-    def schema(self) -> str:
+    def fetch_schema_name(self) -> str:
         [(name,)] = self._session.execute(
             "SELECT n.nspname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace"
             " WHERE c.oid = %s",
-            [self._oid()],
+            [self._fetch_oid()],
         )
         return str(name)
 
-    def _oid(self) -> int:
-        [(oid,)] = self._session.execute("SELECT to_regclass(%s)::oid", [qualified(self._table)])
+    def _fetch_oid(self) -> int:
+        [(oid,)] = self._session.execute(
+            "SELECT to_regclass(%s)::oid", [quote_table_name(self._table)]
+        )
         if oid is None:
-            raise self._wrong(
+            raise self._table_error(
                 "does not exist, or this user has no access to its schema. Create the table, or "
                 "let the sink create it with create_table={column: type, ...}."
             )
         return int(oid)
 
-    def _check_kind(self, oid: int) -> None:
+    def _check_table_kind(self, oid: int) -> None:
         [(kind, persistence, is_secured)] = self._session.execute(
             "SELECT relkind::text, relpersistence::text, row_security_active(oid)"
             " FROM pg_class WHERE oid = %s",
             [oid],
         )
         if kind not in {"r", "p"}:
-            raise self._wrong(
+            raise self._table_error(
                 "is not an ordinary or partitioned table, so it cannot be written with COPY in a "
                 "prepared transaction. Use an ordinary or partitioned table."
             )
         if persistence == "u":
-            raise self._wrong(
+            raise self._table_error(
                 "is unlogged: PostgreSQL empties it after a crash, and committed rows would be "
                 "lost. Run ALTER TABLE ... SET LOGGED."
             )
         if is_secured:
-            raise self._wrong(
+            raise self._table_error(
                 "has row-level security enabled for this user, which COPY does not support. "
                 "Connect as a user with BYPASSRLS, or as the table's owner."
             )
 
-    def _check_rights(self, oid: int, columns: Sequence[tuple[Any, ...]]) -> None:
-        [rights] = self._session.execute(
+    def _check_privileges(self, oid: int, columns: Sequence[tuple[Any, ...]]) -> None:
+        [granted] = self._session.execute(
             "SELECT has_table_privilege(%s, 'SELECT'), has_table_privilege(%s, 'DELETE')",
             [oid, oid],
         )
         missing = [
-            right for right, held in zip(("SELECT", "DELETE"), rights, strict=True) if not held
+            privilege
+            for privilege, held in zip(("SELECT", "DELETE"), granted, strict=True)
+            if not held
         ]
         missing = missing if self._key else []
         if not all(column[8] for column in columns):
@@ -257,58 +277,60 @@ class _TableCheck:
         if self._key and not all(column[9] for column in columns):
             missing.append("UPDATE")
         if missing:
-            raise self._wrong(
+            raise self._table_error(
                 f"is not writable by this user. Run GRANT {', '.join(sorted(missing))} ON "
-                f"{qualified(self._table)} TO the sink's user."
+                f"{quote_table_name(self._table)} TO the sink's user."
             )
 
-    def _replaceable(self, found: Sequence[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-        """Return the columns without those that only COPY may give a value."""
-        made = {column[0] for column in found if column[10]}
+    def _drop_identity_columns(self, found: Sequence[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+        """Return the columns without GENERATED ALWAYS identity columns, which only COPY can set."""
+        generated = {column[0] for column in found if column[10]}
         for name in self._key:
-            if name in made:
-                raise self._wrong(
+            if name in generated:
+                raise self._table_error(
                     f"generates the values of {name!r} itself (GENERATED ALWAYS AS IDENTITY), so "
                     "that column cannot be the sink's key. Run ALTER TABLE "
-                    f"{qualified(self._table)} ALTER COLUMN {identifier(name)} SET GENERATED BY "
-                    "DEFAULT, or use another key."
+                    f"{quote_table_name(self._table)} ALTER COLUMN {quote_identifier(name)} SET "
+                    "GENERATED BY DEFAULT, or use another key."
                 )
-        return [column for column in found if column[0] not in made]
+        return [column for column in found if column[0] not in generated]
 
-    def _check_key(self, oid: int, names: set[str]) -> None:
+    def _check_upsert_key(self, oid: int, names: set[str]) -> None:
         if not self._key:
             return
         unknown = [name for name in self._key if name not in names]
         if unknown:
-            raise self._wrong(
+            raise self._table_error(
                 f"has no column {unknown[0]!r}, which the sink's key= refers to. Its columns are "
                 f"{sorted(names)}."
             )
         keys = [set(found) for (found,) in self._session.execute(_UNIQUE_KEYS, [oid])]
         if set(self._key) not in keys:
-            listed = ", ".join(map(identifier, self._key))
-            raise self._wrong(
+            listed = ", ".join(map(quote_identifier, self._key))
+            raise self._table_error(
                 f"has no primary key or unique constraint on exactly ({listed}), which upserts "
-                f"require. Run ALTER TABLE {qualified(self._table)} ADD PRIMARY KEY ({listed}). A "
-                "partial, deferrable or expression index is not sufficient."
+                f"require. Run ALTER TABLE {quote_table_name(self._table)} ADD PRIMARY KEY "
+                f"({listed}). A partial, deferrable or expression index is not sufficient."
             )
 
-    def _check_types(self, have: Mapping[str, str], wanted: Mapping[str, str]) -> None:
+    def _check_declared_column_types(
+        self, have: Mapping[str, str], wanted: Mapping[str, str]
+    ) -> None:
         absent = [name for name in wanted if name not in have]
         if absent:
-            raise self._wrong(
+            raise self._table_error(
                 f"exists, but lacks columns that create_table declares: {absent}. Add them, or "
                 "change create_table."
             )
         for name, definition in wanted.items():
-            # The definition may go on with NOT NULL or DEFAULT; the server knows all spellings.
-            if not self._is_type(definition, have[name]):
-                raise self._wrong(
+            # The definition may continue with NOT NULL or DEFAULT; the server knows all spellings.
+            if not self._is_same_type(definition, have[name]):
+                raise self._table_error(
                     f"exists, but its column {name!r} is {have[name]}, whereas create_table "
                     f"declares {definition}. Alter the table, or change create_table."
                 )
 
-    def _is_type(self, definition: str, type_name: str) -> bool:
+    def _is_same_type(self, definition: str, type_name: str) -> bool:
         words = definition.split()
         for end in range(len(words), 0, -1):
             try:
@@ -322,22 +344,24 @@ class _TableCheck:
         return True
 
 
-def own_table(session: DbSession, schema: str, name: str, definition: str) -> str:
-    """Make a table of ours if it does not exist, and check the rights on it.
+def ensure_internal_table(
+    session: PostgreSQLSession, schema: str, name: str, definition: str
+) -> str:
+    """Create one of onceflow's own tables if it does not exist, and check the privileges on it.
 
     Returns:
-        Its qualified name, for statements with values.
+        The qualified table name, with percent signs escaped for parameterized statements.
     """
-    table = f"{identifier(schema)}.{identifier(name)}"
+    table = f"{quote_identifier(schema)}.{quote_identifier(name)}"
     [(exists,)] = session.execute("SELECT to_regclass(%s) IS NOT NULL", [table])
     if not exists:
-        _make_table(session, f"CREATE TABLE IF NOT EXISTS {table} ({definition})")
-    [(may,)] = session.execute(
+        _run_create_table(session, f"CREATE TABLE IF NOT EXISTS {table} ({definition})")
+    [(is_writable,)] = session.execute(
         "SELECT has_table_privilege(%s, 'SELECT') AND has_table_privilege(%s, 'INSERT')"
         " AND has_table_privilege(%s, 'UPDATE')",
         [table, table, table],
     )
-    if not may:
+    if not is_writable:
         raise ConfigError(
             f"the table {table} in PostgreSQL ({session.where}) is not writable by this user. Run "
             f"GRANT SELECT, INSERT, UPDATE ON {table} TO the sink's user. No records were "

@@ -1,14 +1,15 @@
-"""How Python values become values of PostgreSQL's types, as text.
+"""Converts Python values to the text form of PostgreSQL's types.
 
-Decided here: which Python types a column takes, by a table, and how each is written. Values that
-PostgreSQL would silently change are refused (a text into a number, a datetime into a date); what
-only the server can check (overflow, length, constraints) is left to it.
+A table defines which Python types each column accepts, and how each is written. Values that
+PostgreSQL would silently change are rejected (a string into a number, a datetime into a date). The
+checks that only the server can make (overflow, length, constraints) are left to it.
 
-A text for a time is checked like a value of the column's own type. PostgreSQL ignores the parts of
-a text that a column has no room for (the zone for a ``timestamp``, the time for a ``date``). Such a
-part is removed here if that changes nothing; otherwise the text is refused. Texts in the forms of
-ISO 8601 and RFC 3339 are read here. Other spellings are left to the server, with a second zone or
-time added where a first one would be lost: it refuses a text that has two.
+A string for a time column is checked like a value of the column's own type. PostgreSQL ignores the
+parts of a string that a column cannot store (the zone for a ``timestamp``, the time for a
+``date``). Such a part is removed here if that changes nothing; otherwise the string is rejected.
+Strings in ISO 8601 and RFC 3339 form are parsed here. Other spellings are left to the server, with
+a second zone or time appended where a first one would be lost: the server rejects a string that has
+two.
 
 Must never import psycopg, and does no I/O.
 """
@@ -28,10 +29,10 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from onceflow.columns.external_form import json_part
-from onceflow.columns.scalar_conversion import may_be_scalar, plain_scalar
+from onceflow.columns.external_form import json_default
+from onceflow.columns.scalar_conversion import may_convert_to_builtin_scalar, to_builtin_scalar
 from onceflow.errors import SerializationError
-from onceflow.sinks.rows import exact_json, for_msgspec
+from onceflow.sinks.rows import prepare_for_msgspec, to_checked_json
 
 _DAY: Final = r"\d{4}-\d\d-\d\d"
 _CLOCK: Final = r"\d\d:\d\d(?::\d\d(?:\.\d+)?)?"
@@ -48,30 +49,30 @@ _MIDNIGHT: Final = re.compile(
 )
 _DATED: Final = re.compile(r"\s*\d+[-/.]\d+[-/.]\d+[\sT]", re.ASCII | re.IGNORECASE)
 
-_WORDS: Final = frozenset({"now", "allballs"})
-"""Complete times by themselves, which PostgreSQL accepts only without a further part."""
+_SPECIAL_TIME_WORDS: Final = frozenset({"now", "allballs"})
+"""PostgreSQL's special time values, which are invalid with an appended suffix."""
 
 
-def local_timestamp_text(value: Any) -> str:
-    """Return a text for a column without a zone; an instant is written in UTC."""
+def format_local_timestamp(value: Any) -> str:
+    """Format a string for a ``timestamp`` column, converting a zoned time to UTC."""
     text = str.__str__(value)
     in_utc = text.removesuffix("Z").removesuffix("+00:00")
     if _LOCAL.fullmatch(in_utc):
         return in_utc
     found = _INSTANT.fullmatch(text)
     if found is None:
-        return _refusing(text, " UTC")
+        return _append_zone_or_time_guard(text, " UTC")
     day, clock, fraction, sign, *parts = found.groups(default="")
     hours, minutes, seconds = [int(part or 0) for part in parts]
-    ahead = timedelta(hours=hours, minutes=minutes, seconds=seconds)
+    utc_offset = timedelta(hours=hours, minutes=minutes, seconds=seconds)
     try:
         local = datetime.fromisoformat(f"{day} {clock}")
-        return f"{local + ahead if sign == '-' else local - ahead}{fraction}"
+        return f"{local + utc_offset if sign == '-' else local - utc_offset}{fraction}"
     except (ValueError, OverflowError) as error:
         raise SerializationError(f"{text!r} cannot be converted to UTC: {error}") from error
 
 
-def date_text(value: Any) -> str:
+def format_date_string(value: Any) -> str:
     text = str.__str__(value)
     if _DATE.fullmatch(text):
         return text
@@ -80,48 +81,52 @@ def date_text(value: Any) -> str:
         return midnight[1]
     if _LOCAL.fullmatch(text) or _INSTANT.fullmatch(text):
         raise SerializationError(f"{text!r} includes a time, which a date column would discard")
-    return _refusing(text, " 00:00")
+    return _append_zone_or_time_guard(text, " 00:00")
 
 
-def time_text(value: Any) -> str:
-    """Return a text for a time without a zone."""
-    text = zoned_time_text(value)
-    return text if _TIME.fullmatch(text) else _refusing(text, " UTC")
+def format_time_string(value: Any) -> str:
+    """Format a string for a ``time`` column, which stores no zone."""
+    text = format_zoned_time_string(value)
+    return text if _TIME.fullmatch(text) else _append_zone_or_time_guard(text, " UTC")
 
 
-def zoned_time_text(value: Any) -> str:
+def format_zoned_time_string(value: Any) -> str:
     text = str.__str__(value)
     if _DATED.match(text):
         raise SerializationError(f"{text!r} includes a date, which a time column would discard")
     return text
 
 
-def clock_text(value: Any) -> str:
-    """Return a ``datetime.time`` as text for a column without a zone."""
+def format_naive_time(value: Any) -> str:
+    """Format a ``datetime.time`` for a ``time`` column; reject it if it has a zone."""
     if value.tzinfo is not None:
         raise SerializationError(f"{value} has a time zone, which this column would discard")
     return value.isoformat()
 
 
-def _refusing(text: str, what: str) -> str:
-    """Add a zone or time, so that the server refuses a text that has one already."""
-    return text if text.strip().lower() in _WORDS else text + what
+def _append_zone_or_time_guard(text: str, suffix: str) -> str:
+    """Append a time zone or a time of day to a string that the server will parse.
+
+    If the string already has that part, the server then rejects it instead of silently dropping the
+    part.
+    """
+    return text if text.strip().lower() in _SPECIAL_TIME_WORDS else text + suffix
 
 
-class Kind(StrEnum):
-    """What a column holds, as far as it matters for writing it."""
+class ColumnKind(StrEnum):
+    """The category of a column's type, which determines how values are written."""
 
     INTEGER = "integer"
     FLOAT = "float"
     SINGLE = "single float"
-    """Of 32 bits."""
+    """A 32-bit float (``real``)."""
     NUMERIC = "numeric"
     BOOLEAN = "boolean"
     TEXT = "text"
     BYTES = "bytes"
     TIMESTAMP = "timestamp"
     LOCAL_TIMESTAMP = "local timestamp"
-    """Without a zone."""
+    """A timestamp without a time zone."""
     DATE = "date"
     TIME = "time"
     ZONED_TIME = "zoned time"
@@ -130,114 +135,129 @@ class Kind(StrEnum):
     JSON = "json"
     ARRAY = "array"
     OTHER = "other"
-    """Any further type: written as the text that PostgreSQL reads."""
+    """Any other type; its values must be strings in PostgreSQL's input format."""
 
 
-BARE: Final = frozenset({Kind.INTEGER, Kind.FLOAT, Kind.SINGLE, Kind.NUMERIC, Kind.BOOLEAN})
-"""Kinds whose texts need no quotes inside an array literal."""
+UNQUOTED_KINDS: Final = frozenset(
+    {
+        ColumnKind.INTEGER,
+        ColumnKind.FLOAT,
+        ColumnKind.SINGLE,
+        ColumnKind.NUMERIC,
+        ColumnKind.BOOLEAN,
+    }
+)
+"""The column kinds whose values need no quotes inside an array literal."""
 
 _KINDS: Final = {
-    **dict.fromkeys(("int2", "int4", "int8", "oid"), Kind.INTEGER),
-    "float4": Kind.SINGLE,
-    "float8": Kind.FLOAT,
-    "numeric": Kind.NUMERIC,
-    "bool": Kind.BOOLEAN,
-    **dict.fromkeys(("text", "varchar", "bpchar", "name", "citext"), Kind.TEXT),
-    "bytea": Kind.BYTES,
-    "timestamp": Kind.LOCAL_TIMESTAMP,
-    "timestamptz": Kind.TIMESTAMP,
-    "date": Kind.DATE,
-    "time": Kind.TIME,
-    "timetz": Kind.ZONED_TIME,
-    "interval": Kind.INTERVAL,
-    "uuid": Kind.UUID,
-    **dict.fromkeys(("json", "jsonb"), Kind.JSON),
+    **dict.fromkeys(("int2", "int4", "int8", "oid"), ColumnKind.INTEGER),
+    "float4": ColumnKind.SINGLE,
+    "float8": ColumnKind.FLOAT,
+    "numeric": ColumnKind.NUMERIC,
+    "bool": ColumnKind.BOOLEAN,
+    **dict.fromkeys(("text", "varchar", "bpchar", "name", "citext"), ColumnKind.TEXT),
+    "bytea": ColumnKind.BYTES,
+    "timestamp": ColumnKind.LOCAL_TIMESTAMP,
+    "timestamptz": ColumnKind.TIMESTAMP,
+    "date": ColumnKind.DATE,
+    "time": ColumnKind.TIME,
+    "timetz": ColumnKind.ZONED_TIME,
+    "interval": ColumnKind.INTERVAL,
+    "uuid": ColumnKind.UUID,
+    **dict.fromkeys(("json", "jsonb"), ColumnKind.JSON),
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Column:
+class PostgreSQLColumn:
     """One column of a table, as the catalogue describes it."""
 
     name: str
     type_name: str
-    """With its length or precision, as a person writes it: ``character varying(10)``."""
+    """The column's type, with its length or precision: ``character varying(10)``."""
     value_type: str
-    """The type to which statements cast values, never a domain. It rounds as the column does, so
-    that keys are compared as they are stored; and like the column it cuts nothing."""
-    kind: Kind
+    """The SQL type to which statements cast the column's values.
+
+    It is never a domain type. It rounds values as the column does, so keys are compared in their
+    stored form. It never truncates a value.
+    """
+    kind: ColumnKind
     is_required: bool
-    """NOT NULL without a default: each row must bring it."""
+    """Whether rows must provide the column, because it is NOT NULL without a default."""
     collation: str = ""
-    """Its name in SQL, if it is another than the database's default."""
-    element: Kind = Kind.OTHER
-    """What an array holds."""
+    """The SQL name of the column's collation; empty for the database's default."""
+    element: ColumnKind = ColumnKind.OTHER
+    """The kind of the elements of an array column."""
 
 
-ROUNDED: Final = frozenset(
+ROUNDING_KINDS: Final = frozenset(
     {
-        *(Kind.NUMERIC, Kind.TIMESTAMP, Kind.LOCAL_TIMESTAMP),
-        *(Kind.TIME, Kind.ZONED_TIME, Kind.INTERVAL),
+        *(ColumnKind.NUMERIC, ColumnKind.TIMESTAMP, ColumnKind.LOCAL_TIMESTAMP),
+        *(ColumnKind.TIME, ColumnKind.ZONED_TIME, ColumnKind.INTERVAL),
     }
 )
-"""Kinds of columns whose precision rounds values; one with a length refuses them instead."""
+"""The column kinds that round values to their precision instead of rejecting them."""
 
 
-def kind_of(base_type: str, category: str) -> Kind:
+def classify_column_type(base_type: str, category: str) -> ColumnKind:
     """Return the kind of a type.
 
     Args:
-        base_type: ``pg_type.typname``, of the type under a domain.
-        category: ``pg_type.typcategory``; ``A`` are arrays.
+        base_type: ``pg_type.typname``; for a domain, that of its base type.
+        category: ``pg_type.typcategory``; ``A`` means an array.
     """
     if category == "A":
-        return Kind.ARRAY
-    return _KINDS.get(base_type, Kind.OTHER)
+        return ColumnKind.ARRAY
+    return _KINDS.get(base_type, ColumnKind.OTHER)
 
 
 _DOUBLE_MAX: Final = 2**53
 _SINGLE_MAX: Final = 2**24
-"""Floats of 64 and of 32 bits hold every whole number up to these."""
+"""The largest magnitudes up to which 64-bit and 32-bit floats hold every integer."""
 
 _DOUBLE: Final = struct.Struct("<d")
 _SINGLE: Final = struct.Struct("<f")
 
 
-def _bytes_text(value: Any) -> str:
+def _format_bytes(value: Any) -> str:
     return f"\\x{value.hex()}"
 
 
-def _interval_text(value: Any) -> str:
+def _format_interval(value: Any) -> str:
     span = cast("timedelta", value)
     return f"{span.days} days {span.seconds} seconds {span.microseconds} microseconds"
 
 
-def _json_text(value: Any) -> str:
-    value = for_msgspec(value)
-    return exact_json(value, _JSON(value))
+def _format_json(value: Any) -> str:
+    value = prepare_for_msgspec(value)
+    return to_checked_json(value, _JSON(value))
 
 
-_JSON: Final = msgspec.json.Encoder(enc_hook=json_part).encode
+_JSON: Final = msgspec.json.Encoder(enc_hook=json_default).encode
 
 
-def _time_text(value: Any) -> str:
+def _format_iso(value: Any) -> str:
     return value.isoformat()
 
 
-def _instant_text(value: Any) -> str:
+def _format_as_utc(value: Any) -> str:
     instant = cast("datetime", value)
     return str(instant if instant.tzinfo is None else instant.astimezone(UTC))
 
 
-def _whole_float_text(value: Any) -> str:
-    return str(value) if -_DOUBLE_MAX <= value <= _DOUBLE_MAX else _exact_text(value, _DOUBLE)
+def _format_int_as_float64(value: Any) -> str:
+    return (
+        str(value) if -_DOUBLE_MAX <= value <= _DOUBLE_MAX else _format_int_if_exact(value, _DOUBLE)
+    )
 
 
-def _whole_single_text(value: Any) -> str:
-    return str(value) if -_SINGLE_MAX <= value <= _SINGLE_MAX else _exact_text(value, _SINGLE)
+def _format_int_as_float32(value: Any) -> str:
+    return (
+        str(value) if -_SINGLE_MAX <= value <= _SINGLE_MAX else _format_int_if_exact(value, _SINGLE)
+    )
 
 
-def _exact_text(number: int, form: struct.Struct) -> str:
+def _format_int_if_exact(number: int, form: struct.Struct) -> str:
     try:
         if form.unpack(form.pack(float(number)))[0] == number:
             return str(number)
@@ -249,88 +269,88 @@ def _exact_text(number: int, form: struct.Struct) -> str:
     )
 
 
-def array_text(value: Any, element: Kind = Kind.OTHER) -> str:
-    """Return a list as the text of an array, which takes what a column of its elements takes.
+def format_array(value: Any, element: ColumnKind = ColumnKind.OTHER) -> str:
+    """Format a list as an array literal; its elements follow the rules for a column of their kind.
 
-    Nested lists are its further dimensions, unless its elements are JSON.
+    Nested lists become further dimensions, unless the elements are JSON.
     """
     parts: list[str] = []
     for each in cast("list[Any]", value):
         if each is None:
             parts.append("NULL")
-        elif isinstance(each, list | tuple) and element is not Kind.JSON:
-            parts.append(array_text(each, element))
+        elif isinstance(each, list | tuple) and element is not ColumnKind.JSON:
+            parts.append(format_array(each, element))
         else:
-            parts.append(quoted(written(element, each)))
+            parts.append(quote_array_element(format_column_value(element, each)))
     return "{" + ",".join(parts) + "}"
 
 
-def written(kind: Kind, value: Any) -> str:
-    """Return a value as the text of a column."""
+def format_column_value(kind: ColumnKind, value: Any) -> str:
+    """Format a value for a column of this kind; raise if the column does not accept its type."""
     python = cast("type[object]", type(value))
-    convert = str if is_plain(kind, python) else converter(kind, python)
+    convert = str if is_str_formatted(kind, python) else find_text_converter(kind, python)
     if convert is None:
         raise SerializationError(f"{kind} columns do not accept {python.__name__} values")
     return convert(value)
 
 
-def quoted(text: str) -> str:
-    """Quote a text inside an array literal."""
+def quote_array_element(text: str) -> str:
+    """Quote a string as an element of an array literal."""
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-_PLAIN: Final[dict[Kind, set[type]]] = {
-    Kind.INTEGER: {int},
-    Kind.FLOAT: {float},
-    Kind.SINGLE: {float},
-    Kind.NUMERIC: {Decimal, int, float},
-    Kind.BOOLEAN: {bool},
-    Kind.TEXT: {str},
-    Kind.TIMESTAMP: {datetime, str},
-    Kind.DATE: {date},
-    Kind.ZONED_TIME: {time},
-    Kind.INTERVAL: {str},
-    Kind.UUID: {uuid.UUID, str},
-    Kind.OTHER: {str},
+_STR_FORMATTED_TYPES: Final[dict[ColumnKind, set[type]]] = {
+    ColumnKind.INTEGER: {int},
+    ColumnKind.FLOAT: {float},
+    ColumnKind.SINGLE: {float},
+    ColumnKind.NUMERIC: {Decimal, int, float},
+    ColumnKind.BOOLEAN: {bool},
+    ColumnKind.TEXT: {str},
+    ColumnKind.TIMESTAMP: {datetime, str},
+    ColumnKind.DATE: {date},
+    ColumnKind.ZONED_TIME: {time},
+    ColumnKind.INTERVAL: {str},
+    ColumnKind.UUID: {uuid.UUID, str},
+    ColumnKind.OTHER: {str},
 }
-"""Types whose ``str()`` PostgreSQL reads as the same value."""
+"""For each column kind, the types whose ``str()`` PostgreSQL reads as the same value."""
 
-_CONVERTED: Final[dict[Kind, tuple[tuple[type, Callable[[Any], str]], ...]]] = {
-    Kind.FLOAT: ((int, _whole_float_text),),
-    Kind.SINGLE: ((int, _whole_single_text),),
-    Kind.NUMERIC: ((Decimal, str),),
-    Kind.BYTES: ((bytes, _bytes_text),),
-    Kind.TIMESTAMP: ((datetime, _time_text),),
-    Kind.LOCAL_TIMESTAMP: ((datetime, _instant_text), (str, local_timestamp_text)),
-    Kind.DATE: ((str, date_text),),
-    Kind.TIME: ((time, clock_text), (str, time_text)),
-    Kind.ZONED_TIME: ((time, _time_text), (str, zoned_time_text)),
-    Kind.INTERVAL: ((timedelta, _interval_text),),
-    Kind.JSON: ((object, _json_text),),
-    Kind.ARRAY: ((list, array_text), (tuple, array_text)),
+_CONVERTERS: Final[dict[ColumnKind, tuple[tuple[type, Callable[[Any], str]], ...]]] = {
+    ColumnKind.FLOAT: ((int, _format_int_as_float64),),
+    ColumnKind.SINGLE: ((int, _format_int_as_float32),),
+    ColumnKind.NUMERIC: ((Decimal, str),),
+    ColumnKind.BYTES: ((bytes, _format_bytes),),
+    ColumnKind.TIMESTAMP: ((datetime, _format_iso),),
+    ColumnKind.LOCAL_TIMESTAMP: ((datetime, _format_as_utc), (str, format_local_timestamp)),
+    ColumnKind.DATE: ((str, format_date_string),),
+    ColumnKind.TIME: ((time, format_naive_time), (str, format_time_string)),
+    ColumnKind.ZONED_TIME: ((time, _format_iso), (str, format_zoned_time_string)),
+    ColumnKind.INTERVAL: ((timedelta, _format_interval),),
+    ColumnKind.JSON: ((object, _format_json),),
+    ColumnKind.ARRAY: ((list, format_array), (tuple, format_array)),
 }
-"""Further types, subclasses included, and the functions that write them; the first match counts."""
+"""For each column kind, the converters for other types and their subclasses, in order."""
 
 
-def is_plain(kind: Kind, python: type) -> bool:
+def is_str_formatted(kind: ColumnKind, python: type) -> bool:
     """Whether values of exactly this type are written by ``str()``."""
-    return python in _PLAIN.get(kind, ())
+    return python in _STR_FORMATTED_TYPES.get(kind, ())
 
 
-def converter(kind: Kind, python: type) -> Callable[[Any], str] | None:
-    """Return the function that writes values of this type; None if the column takes none."""
-    if may_be_scalar(python):
-        return partial(_written_plainly, kind)
-    if python is bool and kind is not Kind.JSON:
+def find_text_converter(kind: ColumnKind, python: type) -> Callable[[Any], str] | None:
+    """Return the converter for a Python type, or None if the column does not accept it."""
+    if may_convert_to_builtin_scalar(python):
+        return partial(_format_as_builtin, kind)
+    if python is bool and kind is not ColumnKind.JSON:
         return None
-    for accepted, convert in _CONVERTED.get(kind, ()):
+    for accepted, convert in _CONVERTERS.get(kind, ()):
         if issubclass(python, accepted):
             return convert
     return None
 
 
-def _written_plainly(kind: Kind, value: Any) -> str:
-    plain = plain_scalar(value)
+def _format_as_builtin(kind: ColumnKind, value: Any) -> str:
+    plain = to_builtin_scalar(value)
     if plain is value:
         raise SerializationError(f"{kind} columns do not accept {type(value).__name__} values")
-    return written(kind, plain)
+    return format_column_value(kind, plain)

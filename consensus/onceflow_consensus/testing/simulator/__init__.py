@@ -1,8 +1,8 @@
-"""Whole groups in one thread on virtual time, decided by one seed: the simulator of both engines.
+"""A deterministic simulator for both engines: whole clusters in one thread, on virtual time.
 
-Modules: ``plan`` draws what a run is made of; ``world`` keeps time and lets things happen;
-``surroundings`` has the network, ``disks`` and ``replica`` the parts of a process, ``faults`` what
-is done to them; ``ledger`` knows what must hold; ``engines`` is the door to what is tested.
-``running`` plays a plan or many seeds, asks for progress at the end, finds the smallest failing
-plan, and prints reports. ``mutations`` and ``known_bugs`` prove that bugs are found.
+One seed determines a run. ``plan`` draws its setup and actions, and ``world`` runs the event queue.
+``environment`` has the network; ``disks``, ``process`` and ``replica`` model a node; ``faults`` and
+``requests`` implement the actions. ``safety_checker`` checks the properties, and ``engines`` adapts
+the engines under test. ``runner`` runs one plan or many seeds, checks liveness at the end, shrinks
+failing plans and formats reports. ``mutations`` and ``known_bugs`` prove that bugs are found.
 """

@@ -1,7 +1,7 @@
-"""``python -m onceflow_consensus.testing.simulator``: play seeds, and shrink what fails.
+"""``python -m onceflow_consensus.testing.simulator``: run seeds, and shrink failing plans.
 
-Exit status: 0 nothing was violated (and every known bug was found), 1 otherwise, 2 for arguments
-that make no sense.
+The exit status is 0 if no property was violated (and every known bug was found), 1 otherwise, and 2
+for invalid arguments.
 """
 
 from __future__ import annotations
@@ -13,29 +13,29 @@ from pathlib import Path
 
 from onceflow_consensus.testing.simulator.engines import ENGINES
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
-from onceflow_consensus.testing.simulator.mutations import put_in
-from onceflow_consensus.testing.simulator.plan import Plan, draw_plan
+from onceflow_consensus.testing.simulator.mutations import install_mutation
+from onceflow_consensus.testing.simulator.plan import SimulationPlan, draw_plan
 from onceflow_consensus.testing.simulator.runner import (
-    Sweep,
-    command,
-    numbers_of,
-    play,
-    seed_that_kills,
-    shrink,
-    story,
-    sweep,
-    table,
+    SeedSweepResult,
+    find_seed_that_detects_bug,
+    format_repro_command,
+    format_sweep_table,
+    format_timeline,
+    parse_number_ranges,
+    run_plan,
+    run_seeds_in_parallel,
+    shrink_plan,
 )
 
 _ALL = "all"
 _STEPS = 500
 _SEEDS = 20_000
 _MUTATION_SEEDS = 2000
-_TELL_EVERY_SEEDS = 2000
+_PROGRESS_EVERY_SEEDS = 2000
 
 
-class Arguments(argparse.Namespace):
-    """What the command line asks for; ``--help`` says what each means."""
+class SimulatorArguments(argparse.Namespace):
+    """The parsed command line; ``--help`` describes each option."""
 
     engine: str
     seed: int | None
@@ -48,7 +48,7 @@ class Arguments(argparse.Namespace):
     is_for_mutations: bool
 
 
-def _arguments(argv: list[str]) -> Arguments:
+def _parse_arguments(argv: list[str]) -> SimulatorArguments:
     parser = argparse.ArgumentParser(
         prog="python -m onceflow_consensus.testing.simulator",
         description="Play whole groups on virtual time, each decided by one seed.",
@@ -69,92 +69,95 @@ def _arguments(argv: list[str]) -> Arguments:
         dest="is_for_mutations",
         help=f"put every known bug in and look for a seed that finds it; {_MUTATION_SEEDS} seeds",
     )
-    return parser.parse_args(argv, Arguments())
+    return parser.parse_args(argv, SimulatorArguments())
 
 
 def main(argv: list[str]) -> int:
-    """Do what the arguments ask for; return the exit status."""
-    wanted = _arguments(argv)
-    engines = list(ENGINES) if wanted.engine == _ALL else [wanted.engine]
-    if wanted.is_for_mutations:
-        return _find_known_bugs(engines, wanted)
-    if wanted.trace is not None:
-        wanted.trace.write_text("", encoding="utf-8")
-    if wanted.seed is not None:
-        if wanted.mutation is not None:
-            put_in(KNOWN_BUGS[wanted.mutation])
-        statuses = [_play_one(engine, wanted.seed, wanted) for engine in engines]
+    """Run the simulator command and return its exit status."""
+    args = _parse_arguments(argv)
+    engines = list(ENGINES) if args.engine == _ALL else [args.engine]
+    if args.is_for_mutations:
+        return _check_known_bugs_are_found(engines, args)
+    if args.trace is not None:
+        args.trace.write_text("", encoding="utf-8")
+    if args.seed is not None:
+        if args.mutation is not None:
+            install_mutation(KNOWN_BUGS[args.mutation])
+        statuses = [_run_one_seed(engine, args.seed, args) for engine in engines]
     else:
-        statuses = [_play_many(engine, wanted) for engine in engines]
+        statuses = [_run_many_seeds(engine, args) for engine in engines]
     return max(statuses)
 
 
-def _tell(text: str) -> None:
+def _print_line(text: str) -> None:
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 
 
-def _play_one(engine: str, seed: int, wanted: Arguments) -> int:
-    plan = draw_plan(engine, seed, wanted.steps)
-    if wanted.only is not None:
-        plan = plan.only(numbers_of(wanted.only))
-    if wanted.trace is None:
-        outcome = play(plan)
+def _run_one_seed(engine: str, seed: int, args: SimulatorArguments) -> int:
+    plan = draw_plan(engine, seed, args.steps)
+    if args.only is not None:
+        plan = plan.select_actions(parse_number_ranges(args.only))
+    if args.trace is None:
+        outcome = run_plan(plan)
     else:
-        with wanted.trace.open("a", encoding="utf-8") as lines:
-            outcome = play(plan, write_trace=lines.write)
+        with args.trace.open("a", encoding="utf-8") as lines:
+            outcome = run_plan(plan, write_trace=lines.write)
     if outcome.violation is None:
-        result = Sweep(1, outcome.steps, outcome.counts, outcome.counts)
-        _tell(table(engine, result, 0.0))
+        result = SeedSweepResult(1, outcome.steps, outcome.counts, outcome.counts)
+        _print_line(format_sweep_table(engine, result, 0.0))
         return 0
-    _tell(f"{engine} seed {seed}: {outcome.violation}")
-    smallest = plan if wanted.only is not None else _shrunk(plan)
-    _tell(story(smallest))
-    _tell(command(smallest, wanted.steps, wanted.mutation))
+    _print_line(f"{engine} seed {seed}: {outcome.violation}")
+    smallest = plan if args.only is not None else _announce_and_shrink_plan(plan)
+    _print_line(format_timeline(smallest))
+    _print_line(format_repro_command(smallest, args.steps, args.mutation))
     return 1
 
 
-def _shrunk(plan: Plan) -> Plan:
-    _tell("shrinking; this takes up to a few minutes")
-    return shrink(plan, play(plan))
+def _announce_and_shrink_plan(plan: SimulationPlan) -> SimulationPlan:
+    _print_line("shrinking; this takes up to a few minutes")
+    return shrink_plan(plan, run_plan(plan))
 
 
-def _play_many(engine: str, wanted: Arguments) -> int:
+def _run_many_seeds(engine: str, args: SimulatorArguments) -> int:
     begun = time.monotonic()
-    seeds = range(wanted.first, wanted.first + (wanted.seeds or _SEEDS))
+    seeds = range(args.first, args.first + (args.seeds or _SEEDS))
 
-    def tell(so_far: Sweep) -> None:
-        if so_far.seeds % _TELL_EVERY_SEEDS == 0:
+    def print_progress(so_far: SeedSweepResult) -> None:
+        if so_far.seeds % _PROGRESS_EVERY_SEEDS == 0:
             seconds = time.monotonic() - begun
-            _tell(f"{engine}: {so_far.seeds} of {len(seeds)} seeds, {seconds:.0f} s")
+            _print_line(f"{engine}: {so_far.seeds} of {len(seeds)} seeds, {seconds:.0f} s")
 
-    result = sweep(engine, wanted.steps, seeds, mutation=wanted.mutation, tell=tell)
-    _tell(table(engine, result, time.monotonic() - begun))
+    result = run_seeds_in_parallel(
+        engine, args.steps, seeds, mutation=args.mutation, on_progress=print_progress
+    )
+    _print_line(format_sweep_table(engine, result, time.monotonic() - begun))
     for seed, violated in result.failures:
-        _tell(f"FAILED seed {seed}: {violated}")
-        _tell(f"  {command(draw_plan(engine, seed, wanted.steps), wanted.steps, wanted.mutation)}")
+        _print_line(f"FAILED seed {seed}: {violated}")
+        plan = draw_plan(engine, seed, args.steps)
+        _print_line(f"  {format_repro_command(plan, args.steps, args.mutation)}")
     if result.failures:
-        if wanted.mutation is not None:
-            put_in(KNOWN_BUGS[wanted.mutation])
-        _play_one(engine, result.failures[0][0], wanted)
+        if args.mutation is not None:
+            install_mutation(KNOWN_BUGS[args.mutation])
+        _run_one_seed(engine, result.failures[0][0], args)
         return 1
     return 0
 
 
-def _find_known_bugs(engines: list[str], wanted: Arguments) -> int:
-    seeds = range(wanted.first, wanted.first + (wanted.seeds or _MUTATION_SEEDS))
+def _check_known_bugs_are_found(engines: list[str], args: SimulatorArguments) -> int:
+    seeds = range(args.first, args.first + (args.seeds or _MUTATION_SEEDS))
     survivors = 0
     for bug in KNOWN_BUGS.values():
         engine = bug.engine if bug.engine in ENGINES else engines[0]
         if engine not in engines:
             continue
         begun = time.monotonic()
-        found = seed_that_kills(bug.name, engine, wanted.steps, seeds)
+        found = find_seed_that_detects_bug(bug.name, engine, args.steps, seeds)
         seconds = time.monotonic() - begun
         survivors += found is None
         verdict = "SURVIVES" if found is None else f"dies at seed {found[0]}: {found[1]}"
-        _tell(f"{engine:<8} {bug.name:<52} {seconds:>6.1f} s  {verdict[:120]}")
-    _tell(f"{survivors} known bugs survive {len(seeds)} seeds")
+        _print_line(f"{engine:<8} {bug.name:<52} {seconds:>6.1f} s  {verdict[:120]}")
+    _print_line(f"{survivors} known bugs survive {len(seeds)} seeds")
     return 1 if survivors else 0
 
 

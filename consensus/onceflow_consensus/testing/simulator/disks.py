@@ -1,8 +1,8 @@
-"""What a simulated replica writes to, and what a crash leaves of it.
+"""Simulated disks, and their content after a crash.
 
-``PlainDisk`` is quick: a batch is there or it is not. ``SegmentedDisk`` is the real log code over
-a disk of sectors, so that torn tails, lost syncs and damage are met by the code that must bear
-them. Both take the requests of ``DurableLog`` and offer what the engine reads.
+``AtomicWriteDisk`` is fast and writes each request atomically. ``SegmentedDisk`` runs the real log
+code on simulated sectors, which exposes that code to torn tails, lost syncs and corruption. Both
+accept the requests of ``DurableLog`` and provide the log that the engine reads.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from random import Random
 
 from onceflow_consensus.errors import StorageFailed
 from onceflow_consensus.raft.confchange import Configuration
-from onceflow_consensus.raft.log import HeldEntries
+from onceflow_consensus.raft.log import InMemoryEntries
 from onceflow_consensus.raft.messages import (
     EMPTY_HARD_STATE,
     EntryId,
@@ -23,23 +23,25 @@ from onceflow_consensus.raft.messages import (
     RaftSnapshot,
 )
 from onceflow_consensus.storage.durable_log import DurableLog, WriteRequest
-from onceflow_consensus.storage.records import BATCH_MAGIC, Base
-from onceflow_consensus.storage.segments import segment_names
+from onceflow_consensus.storage.records import BATCH_MAGIC, LogBase
+from onceflow_consensus.storage.segments import list_segments
 from onceflow_consensus.testing.memory_disk import MemoryDisk, PowerCutError
 from onceflow_consensus.testing.simulator.plan import DiskKind
 
 SEGMENT_BYTES = 1536
-"""Small, so that a run begins and drops several segments."""
+"""The segment size. It is small, so that a run creates and deletes several segments."""
 
 SECTOR_BYTES = 32
-"""What such a disk writes at once: smaller than most batches, so that they tear."""
+"""The unit of atomic writes. It is smaller than most batches, so that they can be torn."""
 
 _CUTS = (0, 1, 1, 1, 2, 3, 4, 5, 6, 7)
-"""After how many operations of a write the power is cut; most writes are one, and a sync."""
+"""A simulated power cut happens after a number of disk operations drawn from these. Most write
+requests need two operations.
+"""
 
 
-class PlainLog(HeldEntries):
-    """A log in memory with hard state and newest snapshot, written by whole requests."""
+class AtomicMemoryLog(InMemoryEntries):
+    """An in-memory log with hard state and newest snapshot. Each request is atomic."""
 
     def __init__(self) -> None:
         super().__init__(EntryId())
@@ -56,49 +58,49 @@ class PlainLog(HeldEntries):
         bound = min(self.newest_snapshot.index, self.last_index, index)
         term = self.term_at(bound)
         is_held = term is not None and bound >= self.first_index
-        return WriteRequest(compacted=Base(bound, term or 0) if is_held else None)
+        return WriteRequest(compacted=LogBase(bound, term or 0) if is_held else None)
 
-    def take(self, request: WriteRequest) -> None:
+    def apply_request(self, request: WriteRequest) -> None:
         received, own = request.raft_snapshot, request.own_snapshot
         if received is not None and received.index > self.newest_snapshot.index:
             self.newest_snapshot = received
-            self.begin_at(EntryId(received.term, received.index))
+            self.reset_to(EntryId(received.term, received.index))
         if own is not None and own.index > self.newest_snapshot.index:
             self.newest_snapshot = own
         self.hard_state = request.hard_state or self.hard_state
         self.put(request.entries)
         if request.compacted is not None:
-            self.drop_to(EntryId(request.compacted.term, request.compacted.index))
+            self.compact_to(EntryId(request.compacted.term, request.compacted.index))
 
 
-class PlainDisk:
+class AtomicWriteDisk:
     """A disk on which a request is written whole or not at all."""
 
     torn_bytes = 0
 
     def __init__(self) -> None:
-        self.log = PlainLog()
+        self.log = AtomicMemoryLog()
 
     def persist(self, requests: Sequence[WriteRequest]) -> None:
         """Make requests durable."""
         for request in requests:
-            self.log.take(request)
+            self.log.apply_request(request)
 
-    def crash(self, requests: Sequence[WriteRequest], choice: Random) -> None:
-        """Lose the power while requests are written: any number of the first is kept."""
-        self.persist(requests[: choice.randint(0, len(requests))])
+    def crash(self, requests: Sequence[WriteRequest], rng: Random) -> None:
+        """Simulate a power cut during the requests: a random prefix of them is persisted."""
+        self.persist(requests[: rng.randint(0, len(requests))])
 
-    def fail(self, requests: Sequence[WriteRequest], choice: Random) -> None:
-        """Let a write fail, with what the crash that must follow leaves."""
-        self.crash(requests, choice)
+    def fail(self, requests: Sequence[WriteRequest], rng: Random) -> None:
+        """Simulate a failed write: persist a random prefix of the requests, then raise."""
+        self.crash(requests, rng)
         raise StorageFailed("the disk fails; this disk keeps nothing of the request")
 
     def recover(self) -> None:
-        """Read again what is there."""
+        """Do nothing: this disk needs no recovery."""
 
 
 class SegmentedDisk:
-    """The real log on a disk of sectors."""
+    """The real ``DurableLog`` on a simulated disk with sectors."""
 
     def __init__(self, device: MemoryDisk) -> None:
         self.device = device
@@ -106,7 +108,7 @@ class SegmentedDisk:
 
     @property
     def torn_bytes(self) -> int:
-        """Return what the last recovery cut off."""
+        """The number of bytes that the last recovery truncated."""
         return self.log.torn_bytes
 
     def persist(self, requests: Sequence[WriteRequest]) -> None:
@@ -115,19 +117,19 @@ class SegmentedDisk:
         for request in requests:
             self.log.taken(request)
 
-    def crash(self, requests: Sequence[WriteRequest], choice: Random) -> None:
-        """Lose the power while requests are written, at any operation of the disk."""
+    def crash(self, requests: Sequence[WriteRequest], rng: Random) -> None:
+        """Simulate a power cut at a random disk operation of the requests, then recover."""
         if requests:
-            self.device.cut_power_after = choice.choice(_CUTS)
+            self.device.cut_power_after = rng.choice(_CUTS)
             with suppress(PowerCutError):
                 self.log.persist(requests)
             self.device.cut_power_after = None
-        self.device = self.device.crash(choice)
+        self.device = self.device.crash(rng)
         self.recover()
 
-    def fail(self, requests: Sequence[WriteRequest], choice: Random) -> None:
-        """Let the next sync or write fail."""
-        self.device.fail_next = choice.choice(("sync", "sync", "write"))
+    def fail(self, requests: Sequence[WriteRequest], rng: Random) -> None:
+        """Persist the requests while the disk fails its next sync or write."""
+        self.device.fail_next = rng.choice(("sync", "sync", "write"))
         try:
             self.log.persist(requests)
         finally:
@@ -136,47 +138,47 @@ class SegmentedDisk:
             self.log.taken(request)
 
     def recover(self) -> None:
-        """Read again what is there."""
+        """Reopen the log from the disk's content."""
         self.log = DurableLog(self.device, SEGMENT_BYTES)
 
-    def rot(self, choice: Random) -> str:
-        """Damage a byte of what was acknowledged before the last batch; return where.
+    def corrupt_random_byte(self, rng: Random) -> str:
+        """Corrupt a random byte of acknowledged data, and return the byte's location.
 
-        Damage to the very last batch cannot be told from a torn one, and is left out; so is the
-        space behind it, which holds nothing.
+        The last batch and the empty space after it are never chosen. Damage there would look like
+        an interrupted write.
         """
         device = self.device
-        last_segment = segment_names(device)[-1]
-        ends = {name: device.read(name).rfind(BATCH_MAGIC) for name in segment_names(device)}
+        last_segment = list_segments(device)[-1]
+        ends = {name: device.read(name).rfind(BATCH_MAGIC) for name in list_segments(device)}
         newest = self.log.newest_snapshot
         places = {name: end for name, end in ends.items() if name == last_segment or end > 0}
         if newest.index:
             name = f"snap-{newest.index:020d}-{newest.term:020d}.snap"
             places[name] = len(device.read(name))
-        name = choice.choice(sorted(places))
-        offset = choice.randrange(places[name])
-        device.damage(name, offset)
+        name = rng.choice(sorted(places))
+        offset = rng.randrange(places[name])
+        device.corrupt_byte(name, offset)
         return f"{name} at byte {offset}"
 
 
-SimulatedDisk = PlainDisk | SegmentedDisk
-"""What a replica of a simulation writes to."""
+SimulatedDisk = AtomicWriteDisk | SegmentedDisk
+"""Either kind of simulated disk."""
 
 
-def new_disk(kind: DiskKind, begun: RaftSnapshot | None) -> SimulatedDisk:
-    """Return a disk that holds nothing, or the snapshot that a group begins with."""
+def create_disk(kind: DiskKind, initial: RaftSnapshot | None) -> SimulatedDisk:
+    """Create a disk that is empty or contains the cluster's initial snapshot."""
     if kind is DiskKind.SEGMENTED:
-        return SegmentedDisk(MemoryDisk(_begun_files(begun), SECTOR_BYTES))
-    disk = PlainDisk()
-    if begun is not None:
-        disk.persist([WriteRequest(raft_snapshot=begun)])
+        return SegmentedDisk(MemoryDisk(_create_initial_files(initial), SECTOR_BYTES))
+    disk = AtomicWriteDisk()
+    if initial is not None:
+        disk.persist([WriteRequest(raft_snapshot=initial)])
     return disk
 
 
 @cache
-def _begun_files(begun: RaftSnapshot | None) -> dict[str, bytes]:
-    """Return the files of a log that holds a snapshot; made once, because many runs begin so."""
+def _create_initial_files(initial: RaftSnapshot | None) -> dict[str, bytes]:
+    """Return the files of a log with the initial snapshot. Many runs share the result."""
     disk = SegmentedDisk(MemoryDisk())
-    if begun is not None:
-        disk.persist([WriteRequest(raft_snapshot=begun)])
+    if initial is not None:
+        disk.persist([WriteRequest(raft_snapshot=initial)])
     return {name: disk.device.read(name) for name in disk.device.names()}

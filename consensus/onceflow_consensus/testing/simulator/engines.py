@@ -1,8 +1,8 @@
-"""The door to what is tested: how a replica of each engine starts, and what its insides must obey.
+"""Starts the engines under test, and checks invariants on their internal state.
 
-Everything else in the simulator speaks to replicas only as a server does. What an engine keeps
-inside, and what its messages promise, is known here alone. Both engines keep a log whose entries
-name the term (or ballot) in which they were proposed, so that most properties are the same.
+The rest of the simulator uses replicas only as a server does. This module knows their internal
+state and what their messages promise. In both engines each log entry carries the term (or ballot)
+in which it was proposed, so most properties are shared.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TypeAlias, cast
 
 from onceflow_consensus.paxos.messages import PaxosKind
 from onceflow_consensus.paxos.node import PaxosNode
-from onceflow_consensus.paxos.state import PaxosState, Phase
+from onceflow_consensus.paxos.state import PaxosState, ProposerPhase
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.confchange import Configuration
 from onceflow_consensus.raft.log import RaftLog, StableLog
@@ -23,41 +23,41 @@ from onceflow_consensus.raft.options import RaftOptions
 from onceflow_consensus.raft.state import RaftState, Role
 from onceflow_consensus.replica import Engine, PeerMessage, Replica, start_replica
 from onceflow_consensus.testing.simulator.disks import SimulatedDisk
-from onceflow_consensus.testing.simulator.plan import Setup
+from onceflow_consensus.testing.simulator.plan import SimulationSetup
 from onceflow_consensus.testing.simulator.safety_checker import (
-    Ledger,
-    Property,
-    Violation,
-    check_candidate,
-    check_counted,
-    check_own_vote,
-    check_votes,
+    CheckedProperty,
+    SafetyPropertyChecker,
+    SafetyViolation,
+    check_candidate_applied_changes,
+    check_leader_has_majority,
+    check_match_indices,
+    check_own_vote_is_durable,
 )
 from onceflow_consensus.tracing.factory import start_traced_replica
-from onceflow_consensus.tracing.lines import Trace
+from onceflow_consensus.tracing.lines import TraceWriter
 
 _MAX_INFLIGHT_BYTES = 10**7
 
 _EngineState: TypeAlias = "RaftState | PaxosState"
 
 ENGINES = tuple(engine.value for engine in Engine)
-"""The engines by their names."""
+"""The names of all engines."""
 
 _VOTES = frozenset({MessageKind.VOTE_RESP, PaxosKind.PROMISE})
 _ACKNOWLEDGEMENTS = frozenset({MessageKind.APP_RESP, PaxosKind.ACCEPTED})
 
 
-def _holds(log: RaftLog | StableLog, index: LogIndex, term: Term) -> bool:
-    """Whether a log holds an entry, or a snapshot that stands for it."""
+def _contains_entry(log: RaftLog | StableLog, index: LogIndex, term: Term) -> bool:
+    """Return whether a log contains an entry, or a snapshot that covers its index."""
     return index < log.first_index or log.term_at(index) == term
 
 
-def _rank(log: StableLog) -> tuple[Term, LogIndex]:
-    """Return what logs are compared by when a leader is elected, or a log is adopted."""
+def _get_log_rank(log: StableLog) -> tuple[Term, LogIndex]:
+    """Return a log's last term and index, which decide which log is more up to date."""
     return log.term_at(log.last_index) or 0, log.last_index
 
 
-def _options(peer_id: PeerId, setup: Setup) -> RaftOptions:
+def _build_raft_options(peer_id: PeerId, setup: SimulationSetup) -> RaftOptions:
     return RaftOptions(
         peer_id,
         election_ticks=setup.election_ticks,
@@ -72,19 +72,19 @@ def _options(peer_id: PeerId, setup: Setup) -> RaftOptions:
     )
 
 
-class EngineRules:
-    """What any engine must obey, in terms of logs, terms (numbers of ballots) and quorums.
+class EngineInvariantChecker:
+    """Starts replicas, and checks their logs, terms (ballot numbers) and quorums after each event.
 
-    ``disks`` are those of all replicas, the lost ones as they were when they were lost: what they
-    had made durable had been durable. ``trace`` is where replicas tell what they go through.
+    ``disks`` holds the disks of all replicas. A lost disk keeps its last content, because that data
+    was durable at the time. ``trace`` optionally receives the replicas' state traces.
     """
 
     def __init__(
         self,
         engine: str,
-        ledger: Ledger,
+        ledger: SafetyPropertyChecker,
         disks: Mapping[PeerId, SimulatedDisk],
-        trace: Trace | None = None,
+        trace: TraceWriter | None = None,
     ) -> None:
         self.ledger = ledger
         self._engine = Engine(engine)
@@ -98,10 +98,10 @@ class EngineRules:
         self._acknowledged: dict[PeerId, tuple[Term, LogIndex]] = {}
 
     def start(
-        self, peer_id: PeerId, setup: Setup, stable: StableLog, applied_index: LogIndex
+        self, peer_id: PeerId, setup: SimulationSetup, stable: StableLog, applied_index: LogIndex
     ) -> Replica:
-        """Start a replica from what its disk holds."""
-        options = _options(peer_id, setup)
+        """Start a replica from the content of its disk."""
+        options = _build_raft_options(peer_id, setup)
         if self._trace is None:
             node = start_replica(self._engine, options, stable, applied_index=applied_index)
         else:
@@ -109,35 +109,35 @@ class EngineRules:
                 self._engine, options, stable, self._trace, applied_index=applied_index
             )
         self._nodes[peer_id] = cast("RaftNode | PaxosNode", node)
-        state = self.state_of(peer_id)
+        state = self.get_state(peer_id)
         term, promised = state.term, self._promised_terms.get(peer_id, 0)
         if term < promised:
-            raise Violation(
-                Property.KEPT_PROMISE,
+            raise SafetyViolation(
+                CheckedProperty.KEPT_PROMISE,
                 f"{peer_id} starts again in term {term} and had promised in {promised}",
             )
         self._seen_terms[peer_id] = term
         self._seen_commits[peer_id] = applied_index
-        self._check_kept(state)
+        self._check_acked_entries_kept(state)
         return node
 
     def forget_leader(self, peer_id: PeerId) -> None:
-        """Make a replica forget who leads, if the engine can."""
+        """Make a Raft replica forget its leader. Do nothing for Paxos."""
         node = self._nodes[peer_id]
         if isinstance(node, RaftNode):
             node.forget_leader()
 
-    def adopted(self) -> set[PeerId]:
-        """Return the replicas whose logs others are adopting, if the engine does such a thing."""
+    def get_log_adoption_sources(self) -> set[PeerId]:
+        """Return the replicas whose logs a Paxos proposer is currently adopting."""
         states = [node.state for node in self._nodes.values() if isinstance(node, PaxosNode)]
-        return {state.proposal.source for state in states if state.phase is Phase.PREPARE}
+        return {state.proposal.source for state in states if state.phase is ProposerPhase.PREPARE}
 
-    def state_of(self, peer_id: PeerId) -> _EngineState:
-        """Return what a replica keeps inside."""
+    def get_state(self, peer_id: PeerId) -> _EngineState:
+        """Return a replica's internal engine state."""
         return self._nodes[peer_id].state
 
-    def promise(self, message: PeerMessage, disk: SimulatedDisk) -> None:
-        """Check a message that leaves: what it promises, if anything, has to be durable."""
+    def check_outgoing_message(self, message: PeerMessage, disk: SimulatedDisk) -> None:
+        """Check that an outgoing vote or acknowledgement is backed by durable state."""
         if message.rejected:
             return
         if message.kind in _VOTES:
@@ -147,78 +147,80 @@ class EngineRules:
 
     def is_leading(self, peer_id: PeerId) -> bool:
         """Whether a replica believes that it leads."""
-        return self.state_of(peer_id).role is Role.LEADER
+        return self.get_state(peer_id).role is Role.LEADER
 
-    def term_before(self, peer_id: PeerId, index: LogIndex) -> Term | None:
+    def get_term_before(self, peer_id: PeerId, index: LogIndex) -> Term | None:
         """Return the term of the entry below ``index``, None if it is not known any more."""
-        return self.state_of(peer_id).log.term_at(index - 1)
+        return self.get_state(peer_id).log.term_at(index - 1)
 
-    def observe(self, peer_id: PeerId) -> None:
-        """Check a replica after an event: what it leads, and what it holds committed."""
-        state = self.state_of(peer_id)
+    def check_replica(self, peer_id: PeerId) -> None:
+        """Check a replica's term, leadership and commit index after an event."""
+        state = self.get_state(peer_id)
         term, leads = state.term, state.role is Role.LEADER
         if term < self._seen_terms[peer_id]:
-            raise Violation(Property.ONE_VOTE, f"the term of {peer_id} fell to {term}")
+            raise SafetyViolation(CheckedProperty.ONE_VOTE, f"the term of {peer_id} fell to {term}")
         self._seen_terms[peer_id] = term
-        self._check_kept(state)
+        self._check_acked_entries_kept(state)
         if self._led_terms.get(peer_id) != term and leads:
             self._led_terms[peer_id] = term
-            self._check_elected(state)
+            self._check_new_leader(state)
         commit_index = state.log.commit_index
         seen = self._seen_commits[peer_id]
         if commit_index != seen:
             if commit_index < seen:
-                raise Violation(
-                    Property.COMMITTED_FOR_EVER,
+                raise SafetyViolation(
+                    CheckedProperty.COMMITTED_FOR_EVER,
                     f"{peer_id} held {seen} committed and holds {commit_index}",
                 )
             low = max(seen, self.ledger.first_index, state.log.first_index - 1) + 1
             if low <= commit_index:
-                self._observe_commits(state, low, commit_index)
+                self._record_committed_entries(state, low, commit_index)
             self._seen_commits[peer_id] = commit_index
             if leads:
-                self._check_counted(state)
+                self._check_match_indices(state)
         if isinstance(state, RaftState) and state.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
-            check_candidate(state)
+            check_candidate_applied_changes(state)
 
-    def _check_kept(self, state: _EngineState) -> None:
-        """Check that what was acknowledged in the present term is still there."""
+    def _check_acked_entries_kept(self, state: _EngineState) -> None:
+        """Check that the log still contains the entries acknowledged in the current term."""
         term, index = self._acknowledged.get(state.peer_id, (0, 0))
         if index > state.log.last_index and term == state.term:
-            raise Violation(
-                Property.KEPT_PROMISE,
+            raise SafetyViolation(
+                CheckedProperty.KEPT_PROMISE,
                 f"{state.peer_id} acknowledged {index} in term {term}, and its log ends at "
                 f"{state.log.last_index}",
             )
 
-    def _check_elected(self, state: _EngineState) -> None:
+    def _check_new_leader(self, state: _EngineState) -> None:
         peer_id, term = state.peer_id, state.term
-        self.ledger.elected(peer_id, term, partial(_holds, state.log))
-        supporters = self.ledger.supporters(peer_id, term)
-        check_votes(peer_id, term, state.tracker.configuration.voters, supporters)
-        check_own_vote(peer_id, term, self._disks[peer_id])
-        self._check_counted(state)
+        self.ledger.record_election(peer_id, term, partial(_contains_entry, state.log))
+        supporters = self.ledger.get_voters_for_candidate(peer_id, term)
+        check_leader_has_majority(peer_id, term, state.tracker.configuration.voters, supporters)
+        check_own_vote_is_durable(peer_id, term, self._disks[peer_id])
+        self._check_match_indices(state)
 
-    def _check_counted(self, state: _EngineState) -> None:
+    def _check_match_indices(self, state: _EngineState) -> None:
         counted = state.tracker.progress.keys() & self._disks.keys()
         if isinstance(state, RaftState):
-            # Only entries of its own term decide, and those it writes first.
+            # Skip the leader: only entries of its own term count, and it syncs those first.
             counted -= {state.peer_id}
-        check_counted(state, state.term, self._disks, counted)
+        check_match_indices(state, state.term, self._disks, counted)
 
-    def _observe_commits(self, state: _EngineState, low: LogIndex, high: LogIndex) -> None:
+    def _record_committed_entries(self, state: _EngineState, low: LogIndex, high: LogIndex) -> None:
         for entry in state.log.slice(low, high + 1, 2**62):
-            if self.ledger.commits(state.peer_id, state.term, entry):
-                self._check_durable(state, entry.index, entry.term)
+            if self.ledger.record_commit(state.peer_id, state.term, entry):
+                self._check_commit_is_durable(state, entry.index, entry.term)
 
-    def _check_durable(self, state: _EngineState, index: LogIndex, term: Term) -> None:
+    def _check_commit_is_durable(self, state: _EngineState, index: LogIndex, term: Term) -> None:
         holders = {
-            peer_id: index for peer_id, disk in self._disks.items() if _holds(disk.log, index, term)
+            peer_id: index
+            for peer_id, disk in self._disks.items()
+            if _contains_entry(disk.log, index, term)
         }
         configuration = state.tracker.configuration
         if configuration.voters.committed_index(holders) < index:
-            raise Violation(
-                Property.DURABLE_QUORUM,
+            raise SafetyViolation(
+                CheckedProperty.DURABLE_QUORUM,
                 f"{state.peer_id} holds {index} of term {term} committed among "
                 f"{configuration.voters}, it is durable at {sorted(holders)}",
             )
@@ -226,21 +228,21 @@ class EngineRules:
             # A replica with these members could campaign after a crash, with what its disk holds.
             log = self._disks[peer_id].log
             if log.newest_snapshot.configuration == configuration:
-                self._check_cannot_lead(peer_id, configuration, index)
+                self._check_cannot_be_elected(peer_id, configuration, index)
 
-    def _check_cannot_lead(
+    def _check_cannot_be_elected(
         self, peer_id: PeerId, configuration: Configuration, index: LogIndex
     ) -> None:
         """Check that a replica that lacks a committed entry would not be elected."""
         ranks = {
-            voter: _rank(self._disks[voter].log)
+            voter: _get_log_rank(self._disks[voter].log)
             for voter in configuration.voters.peer_ids
             if voter in self._nodes
         }
         supporters = {voter: index for voter, rank in ranks.items() if rank <= ranks[peer_id]}
         if configuration.voters.committed_index(supporters) >= index:
-            raise Violation(
-                Property.SAFE_COMMIT,
+            raise SafetyViolation(
+                CheckedProperty.SAFE_COMMIT,
                 f"{index} is committed, and {peer_id}, which lacks it, could still lead with "
                 f"{sorted(supporters)}",
             )
@@ -249,20 +251,23 @@ class EngineRules:
         """Check that a vote is durable and the only one of its term."""
         sender, to, term = message.sender, message.to, message.term
         self._promised_terms[sender] = max(term, self._promised_terms.get(sender, 0))
-        self.ledger.voted(sender, term, to)
+        self.ledger.record_vote(sender, term, to)
         durable = disk.log.hard_state
         if (durable.term, durable.vote) != (term, to) and durable.term <= term:
-            raise Violation(
-                Property.KEPT_PROMISE,
+            raise SafetyViolation(
+                CheckedProperty.KEPT_PROMISE,
                 f"{sender} votes for {to} in term {term}, its disk says {durable}",
             )
 
     def _check_acknowledgement(self, message: PeerMessage, disk: SimulatedDisk) -> None:
-        """Check that acknowledged entries are durable, unless their term is over."""
+        """Check that the entries that a replica acknowledges are on its disk.
+
+        The check is skipped if the replica's disk has another term than the acknowledgement.
+        """
         last_index = disk.log.last_index
         if disk.log.hard_state.term == message.term and last_index < message.index:
-            raise Violation(
-                Property.KEPT_PROMISE,
+            raise SafetyViolation(
+                CheckedProperty.KEPT_PROMISE,
                 f"{message.sender} acknowledges {message.index}, its disk ends at {last_index}",
             )
         before = self._acknowledged.get(message.sender, (0, 0))

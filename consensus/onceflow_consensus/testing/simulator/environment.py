@@ -1,8 +1,8 @@
-"""What every process of a simulated group shares: time, chance and the network.
+"""The environment that all simulated processes share: time, randomness and the network.
 
-The network loses, delays, duplicates, reorders and replays messages. A message is under way until
-its time comes. A cut link drops it on arrival, a clogged one holds it back. Cuts are one-way: to
-cut both ways, cut twice. Everything ever sent may come again.
+The network loses, delays, duplicates, reorders and replays messages. A cut link drops a message on
+arrival, and a clogged link delays it. Cuts are one-way, so a full cut needs two. Any recently sent
+message may be delivered again.
 """
 
 from __future__ import annotations
@@ -14,33 +14,35 @@ from random import Random
 
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.replica import PeerMessage
-from onceflow_consensus.testing.simulator.engines import EngineRules
-from onceflow_consensus.testing.simulator.plan import Setup
-from onceflow_consensus.testing.simulator.safety_checker import Ledger
+from onceflow_consensus.testing.simulator.engines import EngineInvariantChecker
+from onceflow_consensus.testing.simulator.plan import SimulationSetup
+from onceflow_consensus.testing.simulator.safety_checker import SafetyPropertyChecker
 
 _REMEMBERED_MESSAGES = 512
 
 Link = tuple["PeerId", "PeerId"]
-"""From whom, to whom."""
+"""A directed network link: (sender, receiver)."""
 
 
-class Network:
-    """Decides the fate of each message. ``arrive`` lets one arrive after some milliseconds.
+class SimulatedNetwork:
+    """Decides whether and when each message arrives. ``arrive`` schedules a delivery.
 
-    loss, duplication, extra_delay_ms: as they are at present; ``calm`` restores the setup's.
-    cuts, clogs: until when a link is cut or clogged.
-    below_share: see ``Setup``.
+    Attributes:
+        loss, duplication, extra_delay_ms: the current fault rates; ``end_lossy_period`` resets
+            them.
+        cuts, clogs: the time until which each link is cut or clogged.
+        below_share: see ``SimulationSetup``.
     """
 
     def __init__(
         self,
-        setup: Setup,
-        choice: Random,
+        setup: SimulationSetup,
+        rng: Random,
         counts: Counter[str],
         arrive: Callable[[PeerMessage, int], None],
     ) -> None:
         self._setup = setup
-        self._choice = choice
+        self._rng = rng
         self._counts = counts
         self._arrive = arrive
         self._sent: deque[PeerMessage] = deque(maxlen=_REMEMBERED_MESSAGES)
@@ -48,36 +50,36 @@ class Network:
         self.cuts: dict[Link, int] = {}
         self.clogs: dict[Link, int] = {}
         self.below_share = setup.below_share
-        self.calm()
+        self.end_lossy_period()
 
-    def calm(self) -> None:
+    def end_lossy_period(self) -> None:
         self.loss = self._setup.loss
         self.duplication = self._setup.duplication
         self.extra_delay_ms = 0
         self._has_losses = bool(self.loss or self.duplication)
 
-    def rage(self, loss: float, duplication: float, extra_delay_ms: int) -> None:
-        """Begin a storm: more is lost, doubled and delayed."""
+    def start_lossy_period(self, loss: float, duplication: float, extra_delay_ms: int) -> None:
+        """Start a period of increased message loss, duplication and delay."""
         self.loss, self.duplication, self.extra_delay_ms = loss, duplication, extra_delay_ms
         self._has_losses = True
 
     def heal(self) -> None:
-        """End all cuts, clogs and storms."""
+        """Restore all cut or delayed links, and end any period of increased message loss."""
         self.cuts.clear()
         self.clogs.clear()
-        self.calm()
+        self.end_lossy_period()
 
-    def become_perfect(self) -> None:
-        """Heal, and lose, double, delay and replace nothing more."""
+    def disable_faults(self) -> None:
+        """Heal the network, and stop losing, duplicating, delaying and replacing messages."""
         self.heal()
         self.loss = self.duplication = self.below_share = 0.0
         self._has_losses = False
         self._delays_ms = (1,)
 
     def send(self, messages: Iterable[PeerMessage]) -> list[PeerMessage]:
-        """Let messages go; return those that are lost at once."""
+        """Schedule the delivery of messages, and return those that are lost immediately."""
         lost: list[PeerMessage] = []
-        draw = self._choice.random
+        draw = self._rng.random
         delays = self._delays_ms
         for message in messages:
             self._sent.append(message)
@@ -95,38 +97,42 @@ class Network:
         return lost
 
     def replay(self, count: int) -> None:
-        """Let messages of the past arrive again."""
+        """Deliver randomly chosen earlier messages again."""
         for _ in range(min(count, len(self._sent))):
             self._counts["messages replayed"] += 1
-            self._arrive(self._choice.choice(self._sent), 1)
+            self._arrive(self._rng.choice(self._sent), 1)
 
-    def obstacle(self, link: Link, now_ms: int) -> int | None:
-        """Return how a link hinders what arrives: held back for so many ms, zero if dropped."""
+    def get_link_delay(self, link: Link, now_ms: int) -> int | None:
+        """Return for how many milliseconds a faulty link holds back a message.
+
+        Return zero if the link is cut, so that the message is lost. Return None if the link has no
+        fault.
+        """
         if self.cuts and self.cuts.get(link, 0) > now_ms:
             self._counts["messages cut off"] += 1
             return 0
         if self.clogs and (until := self.clogs.get(link, 0)) > now_ms:
             self._counts["messages held back"] += 1
-            return until - now_ms + self._choice.randrange(3)
+            return until - now_ms + self._rng.randrange(3)
         return None
 
 
 TICK_MS = 10
-"""Milliseconds between ticks of a clock that runs right."""
+"""The tick interval of a clock without drift."""
 
 
 @dataclass(slots=True)
-class Surroundings:
-    """The world as a process sees it.
+class ProcessEnvironment:
+    """The parts of the simulation that a process can access.
 
-    schedule: call something with an argument after some milliseconds; it returns the replica that
-        then has work, or None.
+    schedule: schedules a callback with an argument after a delay in milliseconds. The callback
+    returns the replica that then has work, or None.
     """
 
-    setup: Setup
+    setup: SimulationSetup
     choice: Random
     counts: Counter[str]
-    ledger: Ledger
-    rules: EngineRules
-    network: Network
+    ledger: SafetyPropertyChecker
+    rules: EngineInvariantChecker
+    network: SimulatedNetwork
     schedule: Callable[[int, Callable[..., object], object], None]

@@ -3,9 +3,8 @@
 Most bugs of Raft and of quorums were shipped by others. The bugs of storage are those of the log on
 disk, and of a program that drives an engine.
 
-Each stands here as a difference: its name, the function that has it as ``module:qualified.name``,
-the text that goes (``-``), and the text that comes in its place (``+``). If none comes, whole lines
-go.
+Each bug is written as a diff: its name, its function as ``module:qualified.name``, the text to
+remove (``-``) and its replacement (``+``). Without a replacement, whole lines are removed.
 """
 
 from __future__ import annotations
@@ -66,14 +65,14 @@ second-vote-in-a-term: raft.election:handle_vote_request
 - or (state.vote == NO_PEER and state.raft_leader == NO_PEER)
 + or state.raft_leader == NO_PEER
 
-leading-before-the-own-vote-is-durable: raft.election:handle_vote_answer
+leading-before-the-own-vote-is-durable: raft.election:handle_vote_response
 - result is VoteResult.WON and state.peer_id in state.tracker.votes
 + result is VoteResult.WON
 
 answers-of-older-terms-accepted: raft.step:_admit_term
--         _answer_lower_term(state, message)
+-         _handle_stale_term(state, message)
 -         return False
-+         _answer_lower_term(state, message)
++         _handle_stale_term(state, message)
 +         return message.kind is MessageKind.VOTE_RESP or (
 +             message.kind is MessageKind.APP_RESP and not message.rejected
 +         )
@@ -88,12 +87,12 @@ entries-of-earlier-terms-committed-by-counting: raft.replication:advance_commit
 - if index <= state.log.commit_index or not state.log.matches(EntryId(state.term, index)):
 + if index <= state.log.commit_index:
 
-rejection-counted-as-acknowledgement: raft.replication:handle_append_answer
--         _step_back(state, progress, message)
+rejection-counted-as-acknowledgement: raft.replication:handle_append_response
+-         _handle_rejection(state, progress, message)
 -         return
-+         _step_back(state, progress, message)
++         _handle_rejection(state, progress, message)
 
-more-acknowledged-than-proven: raft.following:handle_append
+more-acknowledged-than-proven: raft.follower:handle_append
 - _acknowledge(state, message.sender, proven)
 + _acknowledge(state, message.sender, state.log.last_index)
 
@@ -113,18 +112,18 @@ heartbeat-commits-what-the-follower-lacks: raft.sending:broadcast_heartbeat
 - commit_index = min(progress.match_index, state.log.commit_index)
 + commit_index = state.log.commit_index
 
-write-report-for-replaced-entries-believed: raft.proposing:handle_persisted
+write-report-for-replaced-entries-believed: raft.proposals:handle_persisted
 -     if message.index and message.term >= state.term:
 -         state.log.unstable.stable_to(EntryId(message.log_term, message.index))
 +     if message.index:
 +         held_term = state.log.term_at(message.index) or 0
 +         state.log.unstable.stable_to(EntryId(held_term, message.index))
 
-progress-kept-from-an-earlier-leadership: raft.tracker:Tracker.reset
+progress-kept-from-an-earlier-leadership: raft.tracker:ProgressTracker.reset
 - last_index if peer_id == own_id else 0
 + last_index if peer_id == own_id else min(last_index, self.progress[peer_id].match_index)
 
-read-without-a-round-of-heartbeats: raft.reading:_confirm
+read-without-a-round-of-heartbeats: raft.read_index:_confirm_read
 - if state.tracker.is_singleton or state.options.read_mode is ReadMode.LEASE:
 + if True:
 
@@ -132,22 +131,22 @@ read-confirmed-by-any-heartbeat: raft.state:ReadQueue.acknowledge
 - number = int.from_bytes(context, "big")
 + number = self._confirmed_count + len(self._unconfirmed)
 
-read-before-the-first-commit-of-a-term: raft.reading:read_as_leader
+read-before-the-first-commit-of-a-term: raft.read_index:read_as_leader
 - if _has_committed_in_term(state):
 + if True:
 
-snapshot-overwrites-a-newer-log: raft.following:_restore
+snapshot-overwrites-a-newer-log: raft.follower:_restore_snapshot
 - if state.log.matches(EntryId(received.term, received.index)):
 + if False:
 
-members-of-a-snapshot-ignored: raft.following:_restore
+members-of-a-snapshot-ignored: raft.follower:_restore_snapshot
 -     state.tracker.restore(received.configuration, state.log.last_index)
 
 applied-again-after-a-restart: raft.state:RaftState.__init__
 - self.cursor.applied_to(max(applied_index, self.cursor.applied_index), 0)
 + self.cursor.applied_to(self.cursor.applied_index, 0)
 
-change-before-the-last-one-is-applied: raft.proposing:_fits
+change-before-the-last-one-is-applied: raft.proposals:_can_accept_conf_change
 - if state.pending_conf_index > state.cursor.applied_index:
 + if False:
 
@@ -155,14 +154,14 @@ change-right-after-an-election: raft.state:RaftState.become_leader
 - self.pending_conf_index = self.log.last_index
 + self.pending_conf_index = 0
 
-campaign-with-a-change-to-apply: raft.election:hup
+campaign-with-a-change-to-apply: raft.election:maybe_campaign
 - not state.is_promotable or _has_unapplied_change(state)
 + not state.is_promotable
 
-probing-never-resumed: raft.replication:handle_heartbeat_answer
+probing-never-resumed: raft.replication:handle_heartbeat_response
 -     progress.is_flow_paused = False
 
-joint-configuration-never-left: raft.proposing:applied_to
+joint-configuration-never-left: raft.proposals:applied_to
 - propose_as_leader(state, leave)
 + return
 
@@ -171,15 +170,15 @@ transfer-never-given-up: raft.step:_tick_leader
 """
 
 _PAXOS = r"""
-replaced-log-counted-as-accepted: paxos.state:PaxosState._begin_period
+replaced-log-counted-as-accepted: paxos.state:PaxosState._reset_ballot_state
 - self.tracker.reset(self.peer_id, 0)
 + self.tracker.reset(self.peer_id, self.log.last_index)
 
-promise-of-a-lower-ballot: paxos.step:_admit
+promise-of-a-lower-ballot: paxos.step:_admit_ballot
 - elif message.ballot != state.promised:
 + elif message.ballot != state.promised and message.kind is not PaxosKind.ACCEPT:
 
-two-owners-of-a-number: paxos.step:_admit
+two-owners-of-a-number: paxos.step:_admit_ballot
 - elif message.ballot != state.promised:
 + elif message.term != state.promised.number:
 
@@ -200,30 +199,30 @@ owner-of-the-promise-not-written: paxos.state:PaxosState.hard_state
 + HardState(self.promised.number, NO_PEER, self.log.commit_index)
 
 highest-promise-not-adopted: paxos.proposer:advance_preparation
-- if is_above(proposal.promises[proposal.best()].last, state.log.last_id):
+- if is_more_up_to_date(proposal.promises[proposal.best_acceptor()].last, state.log.last_id):
 + if False:
 
-longest-instead-of-highest-promise: paxos.state:_rank
+longest-instead-of-highest-promise: paxos.state:_get_log_rank
 - return last.term, last.index
 + return last.index, last.term
 
-ballot-opened-without-the-own-promise: paxos.state:PaxosState.standing
+ballot-opened-without-the-own-promise: paxos.state:PaxosState.tally_promises
 - if result is VoteResult.WON and self.peer_id not in proposal.promises:
 + if False:
 
-entries-of-lower-ballots-decided-by-counting: paxos.synchronising:count_accepted
+entries-of-lower-ballots-decided-by-counting: paxos.log_replication:advance_decided_index
 - is_own = state.log.matches(EntryId(state.promised.number, index))
 + is_own = True
 
 answers-of-other-ballots-counted: paxos.step:step
-- is_expected = state.phase is not Phase.FOLLOW and message.term == state.promised.number
-+ is_expected = state.phase is not Phase.FOLLOW
+- is_expected = state.phase is not ProposerPhase.FOLLOW and message.term == state.promised.number
++ is_expected = state.phase is not ProposerPhase.FOLLOW
 
 more-accepted-than-proven: paxos.acceptor:handle_accept
-- _accepted(state, message, proven)
-+ _accepted(state, message, state.log.last_index)
+- _send_accepted(state, message, proven)
++ _send_accepted(state, message, state.log.last_index)
 
-seal-not-waited-for: paxos.proposer:_check_bounds
+seal-not-waited-for: paxos.proposer:_check_can_propose
 - if state.seal_index > state.cursor.applied_index:
 + if False:
 
@@ -234,7 +233,7 @@ older-snapshot-installed: paxos.acceptor:install_snapshot
 members-of-an-installed-snapshot-ignored: paxos.acceptor:install_snapshot
 -     state.tracker.restore(received.configuration, state.log.last_index)
 
-read-before-the-first-decision-of-a-ballot: paxos.reading:release_early_reads
+read-before-the-first-decision-of-a-ballot: paxos.linearizable_reads:release_early_reads
 - if not state.early_reads or state.log.term_at(index) != state.promised.number:
 + if not state.early_reads:
 
@@ -243,7 +242,7 @@ read-without-a-confirmation: raft.state:ReadQueue.take_confirmed
 + newly = len(self)
 
 ballot-given-up-never: paxos.step:_tick_proposer
-- state.give_up(Cause.STALLED)
+- state.step_down(PhaseChangeCause.STALLED)
 + pass
 """
 
@@ -258,14 +257,14 @@ failed-sync-retried: storage.durable_log:LogFiles._write_batch
 +         except StorageFailed:
 +             pass
 
-torn-tail-taken-for-damage: storage.segments:_torn_bytes
+torn-tail-taken-for-damage: storage.segments:_measure_torn_tail
 -     written = len(data[offset:].rstrip(b"\0"))
 +     written = len(data[offset:].rstrip(b"\0"))
 +     if written:
-+         raise _corrupt(name, offset, str(damage))
++         raise _corruption_error(name, offset, str(damage))
 
-damage-taken-for-a-torn-tail: storage.segments:_torn_bytes
-- raise _corrupt(name, offset, f"{damage}, but the later batch {later} is intact")
+damage-taken-for-a-torn-tail: storage.segments:_measure_torn_tail
+- raise _corruption_error(name, offset, f"{damage}, but the later batch {later} is intact")
 + return written
 
 hard-state-not-repeated-in-a-new-segment: storage.durable_log:LogFiles._write_head
@@ -280,10 +279,10 @@ snapshot-name-not-synced: storage.segments:SnapshotStore.save
 
 log-reset-before-the-snapshot-is-durable: storage.durable_log:DurableLog._install
 -         self._snapshots.save(received)
--         base = Base(received.index, received.term, BaseKind.RESET)
+-         base = LogBase(received.index, received.term, LogBaseKind.RESET)
 -         state = () if hard_state is None else (hard_state,)
 -         self._files.write((base, *request.entries, *state))
-+         base = Base(received.index, received.term, BaseKind.RESET)
++         base = LogBase(received.index, received.term, LogBaseKind.RESET)
 +         state = () if hard_state is None else (hard_state,)
 +         self._files.write((base, *request.entries, *state))
 +         self._snapshots.save(received)
@@ -292,23 +291,23 @@ log-compacted-above-the-snapshot: storage.durable_log:DurableLog.compaction_to
 - index = min(index, self.newest_snapshot.index, self.last_index)
 + index = self.last_index
 
-replaced-entries-come-back: raft.log:HeldEntries.put
--         del self._entries[kept[0].index - self.first_index :]
--         self._entries.extend(kept)
-+         position = kept[0].index - self.first_index
-+         self._entries[position : position + len(kept)] = kept
+replaced-entries-come-back: raft.log:InMemoryEntries.put
+-         del self._entries[new[0].index - self.first_index :]
+-         self._entries.extend(new)
++         position = new[0].index - self.first_index
++         self._entries[position : position + len(new)] = new
 
-promises-sent-before-the-write: testing.simulator.replica:Replica._begin
+promises-sent-before-the-write: testing.simulator.replica:SimulatedReplica._begin_ready
 -             self._crash_if_armed(CrashPoint.BEFORE_WRITE)
 +             self._send(ready.messages_after_persist)
 +             self._crash_if_armed(CrashPoint.BEFORE_WRITE)
 
-machine-behind-its-snapshot: testing.simulator.replica:Replica.persist
+machine-behind-its-snapshot: testing.simulator.replica:SimulatedReplica.persist
 -                 self.machine.restore(request.raft_snapshot)
 """
 
 
-def _read(engine: str, differences: str) -> Iterator[tuple[str, Mutation]]:
+def _parse_mutations(engine: str, differences: str) -> Iterator[tuple[str, Mutation]]:
     for difference in differences.strip().split("\n\n"):
         head, *lines = difference.split("\n")
         name, function = head.split(": ")
@@ -318,8 +317,8 @@ def _read(engine: str, differences: str) -> Iterator[tuple[str, Mutation]]:
 
 
 KNOWN_BUGS: dict[str, Mutation] = {
-    **dict(_read("raft", _RAFT)),
-    **dict(_read("paxos", _PAXOS)),
-    **dict(_read("storage", _STORAGE)),
+    **dict(_parse_mutations("raft", _RAFT)),
+    **dict(_parse_mutations("paxos", _PAXOS)),
+    **dict(_parse_mutations("storage", _STORAGE)),
 }
-"""Every bug by its name."""
+"""All known bugs, by name."""

@@ -1,8 +1,8 @@
-"""Known bugs put back one by one: the proof that the simulator would have found them.
+"""Injects known bugs one at a time, to prove that the simulator would find them.
 
-A mutation changes the text of one function, which is compiled again and put in place of the
-original, for everybody who has it imported. What it replaces must stand in the function
-exactly once: a mutation that no longer fits the code is an error, never a silent pass.
+A mutation edits the source of one function, recompiles it, and swaps its code object, so that all
+importers are affected. The text to replace must occur in the function exactly once: a stale
+mutation is an error, never a silent pass.
 """
 
 from __future__ import annotations
@@ -21,15 +21,18 @@ PACKAGE = "onceflow_consensus"
 
 
 class MutationStale(ConsensusError):  # noqa: N818 - named by what is wrong, as its siblings
-    """What a mutation replaces does not stand where it says. Reaction: write it anew."""
+    """A mutation's text does not occur exactly once in its function. Reaction: update the text."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mutation:
-    """A bug that somebody shipped, or could have.
+    """A plausible bug, written as a text replacement in one function.
 
-    name: what the command line calls it. engine: whose bug it is; storage is everybody's.
-    function: ``module:qualified.name`` below the package. before, after: the changed text.
+    Fields:
+        name: the bug's name on the command line.
+        engine: the affected engine, or ``storage`` if it affects both.
+        function: the function as ``module:qualified.name``, relative to the package.
+        before, after: the text to replace, and its replacement.
     """
 
     name: str
@@ -39,14 +42,14 @@ class Mutation:
     after: str
 
 
-def _codes(code: CodeType) -> Iterator[CodeType]:
+def _iter_nested_code(code: CodeType) -> Iterator[CodeType]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield constant
-            yield from _codes(constant)
+            yield from _iter_nested_code(constant)
 
 
-def _resolved(module: object, qualname: str) -> FunctionType:
+def _resolve_function(module: object, qualname: str) -> FunctionType:
     found: object = module
     for part in qualname.split("."):
         found = inspect.getattr_static(found, part)
@@ -55,10 +58,10 @@ def _resolved(module: object, qualname: str) -> FunctionType:
     return cast("FunctionType", found)
 
 
-def _mutated_code(mutation: Mutation) -> tuple[FunctionType, CodeType]:
+def _compile_mutation(mutation: Mutation) -> tuple[FunctionType, CodeType]:
     module_name, qualname = mutation.function.split(":")
     module = importlib.import_module(f"{PACKAGE}.{module_name}")
-    function = _resolved(module, qualname)
+    function = _resolve_function(module, qualname)
     text = inspect.getsource(function)
     if text.count(mutation.before) != 1:
         raise MutationStale(
@@ -69,13 +72,15 @@ def _mutated_code(mutation: Mutation) -> tuple[FunctionType, CodeType]:
     changed = whole.replace(text, text.replace(mutation.before, mutation.after))
     # The package's own source, changed as listed.
     compiled = compile(changed, module.__name__, "exec", dont_inherit=True)
-    return function, next(item for item in _codes(compiled) if item.co_qualname == qualname)
+    return function, next(
+        item for item in _iter_nested_code(compiled) if item.co_qualname == qualname
+    )
 
 
 @contextmanager
-def mutated(mutation: Mutation) -> Generator[None]:
-    """Run with a bug."""
-    function, code = _mutated_code(mutation)
+def apply_mutation(mutation: Mutation) -> Generator[None]:
+    """Inject a bug for the duration of the block."""
+    function, code = _compile_mutation(mutation)
     original = function.__code__
     function.__code__ = code
     try:
@@ -84,7 +89,7 @@ def mutated(mutation: Mutation) -> Generator[None]:
         function.__code__ = original
 
 
-def put_in(mutation: Mutation) -> None:
-    """Put a bug in until the process ends."""
-    function, code = _mutated_code(mutation)
+def install_mutation(mutation: Mutation) -> None:
+    """Inject a bug for the rest of the process's life."""
+    function, code = _compile_mutation(mutation)
     function.__code__ = code

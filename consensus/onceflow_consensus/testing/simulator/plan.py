@@ -1,11 +1,12 @@
-"""What a run is made of: a setup and a list of actions, both drawn from one seed.
+"""The plan of a simulation run: a setup and a list of actions, both drawn from one seed.
 
-An action is a kind and a number of its own, from which everything is drawn that the action and
-what follows it needs. Any part of a plan is therefore a plan as well, in which the actions that
-are left do what they did: that is what makes a failure shrink.
-Swarm testing: each seed leaves some kinds of faults out and prefers others, because faults that
-always come together hide each other's effects. A share of the seeds plays a *scenario* instead, in
-which conditions come together that seldom meet by chance.
+Each action has a kind and its own seed, from which all randomness of the action and its
+consequences is drawn. Any subset of a plan is therefore a valid plan whose actions behave as
+before, which makes failures shrinkable.
+
+Swarm testing: each seed omits some kinds of faults and favours others, because faults that always
+occur together hide each other's effects. Some seeds run a *scenario* instead, which combines
+conditions that rarely coincide by chance.
 """
 
 from __future__ import annotations
@@ -19,9 +20,10 @@ from onceflow_consensus.raft.options import StorageMode
 
 
 class ActionKind(Enum):
-    """What can happen in one step.
+    """The kinds of actions in a plan.
 
-    label: what a report calls it. weight: how often it happens by itself; 0: in scenarios alone.
+    ``label`` is the name in reports. ``weight`` is the relative frequency; a kind with weight 0
+    occurs only in scenarios.
     """
 
     TIME = "time passes", 50
@@ -58,13 +60,13 @@ class ActionKind(Enum):
 
 
 ESSENTIAL = frozenset({ActionKind.TIME, ActionKind.WRITE})
-"""Kinds that every seed has; nothing would happen without them."""
+"""The kinds of action that every run includes. Without them nothing would happen."""
 
 _EMPHASIS = (0.0, 0.5, 1.0, 1.0, 3.0)
 
 
 class DiskKind(Enum):
-    """What a replica writes to.
+    """The kind of simulated disk.
 
     PLAIN: batches are whole or absent. SEGMENTED: the real log code on a disk of sectors.
     """
@@ -74,17 +76,20 @@ class DiskKind(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Setup:
-    """What stays the same during a run.
+class SimulationSetup:
+    """The cluster and network parameters that are fixed for one run.
 
-    voters, spares: replicas that are members at the start, and those that only run.
-    pre_vote, check_quorum, max_...: see ``RaftOptions``; an engine takes what it knows.
-    election_ticks: base of the election timeout.
-    loss, duplication: share of messages, while no storm rages.
-    delays_ms: a message's delay is one of these.
-    write_ms: a write takes one of these.
-    below_share: of the appends that leaders of another make would let begin further below; they
-        are sent in addition. Whatever follows rests on what it was sent, not on how we lead.
+    Fields:
+        voters, spares: the number of initial members, and of running replicas that are not members
+            yet.
+        pre_vote, check_quorum, max_...: see ``RaftOptions``. An engine ignores options that it
+            lacks.
+        election_ticks: the minimum election timeout.
+        loss, duplication: the fraction of messages that are lost or duplicated outside storms.
+        delays_ms: the values from which each message delay is drawn.
+        write_ms: the values from which each write latency is drawn.
+        below_share: the fraction of appends that are replaced by one that starts at a lower index,
+            as other implementations may send. A follower must not depend on how our leader behaves.
     """
 
     voters: int
@@ -105,19 +110,19 @@ class Setup:
 
 
 @dataclass(frozen=True, slots=True)
-class Scenario:
-    """What a share of the seeds is about.
+class FaultScenario:
+    """A targeted mix of actions and setup that a fraction of the seeds uses.
 
-    weights: how often kinds of actions happen there, in place of what chance would decide.
+    weights: action weights that override the randomly drawn weights.
     arrange: changes the setup that was drawn.
     """
 
     weights: dict[ActionKind, float]
-    arrange: Callable[[Setup], Setup]
+    arrange: Callable[[SimulationSetup], SimulationSetup]
 
 
-def _slow_writers(setup: Setup) -> Setup:
-    """Let messages overtake writes, one entry at a time."""
+def _adjust_setup_for_slow_disks(setup: SimulationSetup) -> SimulationSetup:
+    """Adjust a setup so that messages are faster than writes and carry one entry each."""
     return replace(
         setup,
         storage=StorageMode.MESSAGES,
@@ -132,11 +137,12 @@ def _slow_writers(setup: Setup) -> Setup:
     )
 
 
-_ANYTHING = Scenario({}, lambda setup: setup)
+_DEFAULT_SCENARIO = FaultScenario({}, lambda setup: setup)
 _SCENARIO_PERIOD = 8
 _SCENARIOS = {
-    # A rolling upgrade, or a leader of another make: it probes lower, and sends snapshots sooner.
-    5: Scenario(
+    # A rolling upgrade, or another implementation's leader: it probes lower, and sends snapshots
+    # sooner.
+    5: FaultScenario(
         {
             ActionKind.SEND_SNAPSHOT: 8,
             ActionKind.WRITE: 25,
@@ -146,34 +152,34 @@ _SCENARIOS = {
         },
         lambda setup: replace(setup, below_share=0.4),
     ),
-    # Leaders change while disks are busy with what the last ones sent.
-    6: Scenario(
+    # Leaders change while disks are still writing the previous leader's entries.
+    6: FaultScenario(
         {
             ActionKind.CONTEST: 5,
             ActionKind.WRITE: 25,
             ActionKind.CAMPAIGN: 0.5,
             ActionKind.SLOW_DISK: 2,
         },
-        _slow_writers,
+        _adjust_setup_for_slow_disks,
     ),
 }
-"""Which seeds play what, by the remainder of their number."""
+"""The scenario of a seed, by ``seed % _SCENARIO_PERIOD``."""
 
 Action = tuple[ActionKind, int]
-"""A kind, and the number from which everything else about the action is drawn."""
+"""An action's kind, and the seed for all of its random choices."""
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
-    """A run that can be repeated. ``actions`` are numbered by their place in the full plan."""
+class SimulationPlan:
+    """A repeatable run. ``actions`` are numbered by their position in the full plan."""
 
     engine: str
     seed: int
-    setup: Setup
+    setup: SimulationSetup
     actions: tuple[tuple[int, Action], ...]
 
-    def only(self, kept: list[int]) -> Plan:
-        """Return the plan with the actions of these numbers alone."""
+    def select_actions(self, kept: list[int]) -> SimulationPlan:
+        """Return a copy of the plan with only the actions of these numbers."""
         wanted = set(kept)
         actions = tuple(item for item in self.actions if item[0] in wanted)
         return replace(self, actions=actions)
@@ -183,39 +189,42 @@ class Plan:
         return [number for number, _ in self.actions]
 
 
-def draw_plan(engine: str, seed: int, steps: int) -> Plan:
-    """Return the plan of a seed. A shorter plan of the same seed is its beginning."""
-    choice = random.Random(seed)  # noqa: S311 - repeatable on purpose
-    scenario = _SCENARIOS.get(seed % _SCENARIO_PERIOD, _ANYTHING)
-    setup = scenario.arrange(_draw_setup(choice))
+def draw_plan(engine: str, seed: int, steps: int) -> SimulationPlan:
+    """Generate the simulation plan for a seed.
+
+    The same seed with fewer steps gives a prefix of the same plan.
+    """
+    rng = random.Random(seed)  # noqa: S311 - repeatable on purpose
+    scenario = _SCENARIOS.get(seed % _SCENARIO_PERIOD, _DEFAULT_SCENARIO)
+    setup = scenario.arrange(_draw_setup(rng))
     weights = {
-        kind: kind.weight * (1 if kind in ESSENTIAL else choice.choice(_EMPHASIS))
+        kind: kind.weight * (1 if kind in ESSENTIAL else rng.choice(_EMPHASIS))
         for kind in ActionKind
         if kind.weight
     } | scenario.weights
-    drawn = random.Random(choice.getrandbits(64))  # noqa: S311 - repeatable on purpose
-    numbers = random.Random(choice.getrandbits(64))  # noqa: S311 - repeatable on purpose
+    drawn = random.Random(rng.getrandbits(64))  # noqa: S311 - repeatable on purpose
+    numbers = random.Random(rng.getrandbits(64))  # noqa: S311 - repeatable on purpose
     kinds = drawn.choices(list(weights), list(weights.values()), k=steps)
     actions = [(kind, numbers.getrandbits(31)) for kind in kinds]
-    return Plan(engine, seed, setup, tuple(enumerate(actions)))
+    return SimulationPlan(engine, seed, setup, tuple(enumerate(actions)))
 
 
-def _draw_setup(choice: random.Random) -> Setup:
-    voters, spares = choice.choice(((3, 1), (3, 1), (3, 1), (3, 2), (2, 1), (5, 0)))
-    mean_ms = choice.choice((1.0, 2.0, 4.0))
-    return Setup(
+def _draw_setup(rng: random.Random) -> SimulationSetup:
+    voters, spares = rng.choice(((3, 1), (3, 1), (3, 1), (3, 2), (2, 1), (5, 0)))
+    mean_ms = rng.choice((1.0, 2.0, 4.0))
+    return SimulationSetup(
         voters=voters,
         spares=spares,
-        storage=choice.choice((StorageMode.READY, StorageMode.MESSAGES)),
-        disk=choice.choice((DiskKind.PLAIN, DiskKind.SEGMENTED)),
-        pre_vote=choice.random() < 0.6,  # noqa: PLR2004 - a share
-        check_quorum=choice.random() < 0.6,  # noqa: PLR2004 - a share
-        max_message_bytes=choice.choice((0, 0, 40, 10**6)),
-        max_inflight_messages=choice.choice((1, 3, 100)),
-        max_applying_bytes=choice.choice((1, 40, 10**6, 10**6)),
-        election_ticks=choice.choice((3, 3, 5)),
-        loss=choice.choice((0.0, 0.02, 0.1)),
-        duplication=choice.choice((0.0, 0.02, 0.1)),
-        delays_ms=tuple(1 + int(choice.expovariate(1 / mean_ms)) for _ in range(32)),
-        write_ms=choice.choice(((0,), (0, 0, 0, 2), (0, 1, 5), (2, 8, 20))),
+        storage=rng.choice((StorageMode.READY, StorageMode.MESSAGES)),
+        disk=rng.choice((DiskKind.PLAIN, DiskKind.SEGMENTED)),
+        pre_vote=rng.random() < 0.6,  # noqa: PLR2004 - a share
+        check_quorum=rng.random() < 0.6,  # noqa: PLR2004 - a share
+        max_message_bytes=rng.choice((0, 0, 40, 10**6)),
+        max_inflight_messages=rng.choice((1, 3, 100)),
+        max_applying_bytes=rng.choice((1, 40, 10**6, 10**6)),
+        election_ticks=rng.choice((3, 3, 5)),
+        loss=rng.choice((0.0, 0.02, 0.1)),
+        duplication=rng.choice((0.0, 0.02, 0.1)),
+        delays_ms=tuple(1 + int(rng.expovariate(1 / mean_ms)) for _ in range(32)),
+        write_ms=rng.choice(((0,), (0, 0, 0, 2), (0, 1, 5), (2, 8, 20))),
     )

@@ -1,7 +1,7 @@
-"""One simulated process: its life, its clock, its letter box and its crashes.
+"""A simulated process: its lifecycle, clock, inbox and crashes.
 
-A process can be paused, can crash at any moment, and starts again from what its disk holds. What
-it does while it runs is said in ``replica``.
+A process can be paused, can crash at any moment, and restarts from the content of its disk. The
+module ``replica`` implements its behaviour while it runs.
 """
 
 from __future__ import annotations
@@ -13,20 +13,24 @@ from onceflow_consensus.errors import ConfChangeRefused, ConsensusError, Storage
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.confchange import Configuration
 from onceflow_consensus.raft.messages import Entry
-from onceflow_consensus.raft.ready import Report
+from onceflow_consensus.raft.ready import SendReport
 from onceflow_consensus.replica import PeerMessage
 from onceflow_consensus.storage.durable_log import WriteRequest
 from onceflow_consensus.testing.simulator.disks import SimulatedDisk
-from onceflow_consensus.testing.simulator.environment import TICK_MS, Surroundings
-from onceflow_consensus.testing.simulator.safety_checker import Machine, Property, Violation
+from onceflow_consensus.testing.simulator.environment import TICK_MS, ProcessEnvironment
+from onceflow_consensus.testing.simulator.safety_checker import (
+    CheckedProperty,
+    ChecksumStateMachine,
+    SafetyViolation,
+)
 
 _MAX_DOWN_MS = 60
 _FOUND_AFTER_MS = (0, 1, 2, 4, 8)
 _IN_ORDER_SHARE = 0.5
 
 
-class Life(Enum):
-    """Whether a process runs. LOST: its disk is gone or damaged, it never comes back."""
+class ProcessState(Enum):
+    """The state of a process. LOST is final: its disk is gone or corrupt."""
 
     RUNNING = "running"
     PAUSED = "paused"
@@ -35,7 +39,7 @@ class Life(Enum):
 
 
 class CrashPoint(Enum):
-    """Where in its work a process crashes."""
+    """A point in the handling of a ``Ready`` at which a process can crash."""
 
     BEFORE_WRITE = "before a write"
     BEFORE_SYNC = "between write and sync"
@@ -45,170 +49,183 @@ class CrashPoint(Enum):
 
 
 class CrashedError(Exception):
-    """A crash that was armed has happened; unwinds the work of the process."""
+    """Raised to stop the work of a simulated process at its planned crash point."""
 
 
-class Process:
-    """What a replica runs in.
+class SimulatedProcess:
+    """The simulated process that hosts a replica.
 
-    life: see ``Life``. ``incarnation`` grows with every crash, so that events of a past life are
-    known as such.
-    armed: where it crashes when it gets there. is_disk_failing: the next write fails.
-    inbox: what arrived while it was paused. late: what its disk or its threads did meanwhile.
-    unsynced: what is being written, of which a crash may keep anything.
-    tick_ms: time between its ticks; its clock drifts when that is not the group's.
-    slow_ms: what a write takes in addition.
+    Attributes:
+        life: see ``ProcessState``.
+        incarnation: incremented on every crash, so that stale events can be ignored.
+        armed: the crash point at which the process will crash.
+        is_disk_failing: whether the next write fails.
+        inbox: messages that arrived during a pause.
+        deferred_callbacks: disk, thread and report events that became due during a pause.
+        unsynced: writes in progress, of which a crash may keep any part.
+        tick_ms: its tick interval. The clock drifts if this differs from ``TICK_MS``.
+        slow_ms: extra latency of each write.
     """
 
-    def __init__(self, peer_id: PeerId, disk: SimulatedDisk, around: Surroundings) -> None:
+    def __init__(
+        self, peer_id: PeerId, disk: SimulatedDisk, environment: ProcessEnvironment
+    ) -> None:
         self.peer_id = peer_id
         self.disk = disk
-        self.around = around
-        self.fuzz = around.choice
+        self.environment = environment
+        self.rng = environment.choice
         self.incarnation = 0
         self.tick_ms = TICK_MS
         self.slow_ms = 0
         self.start()
 
     def start(self) -> None:
-        """Start from what the disk holds."""
-        around = self.around
-        self.life = Life.RUNNING
+        """Start the process from the content of its disk."""
+        environment = self.environment
+        self.life = ProcessState.RUNNING
         begun = self.disk.log.newest_snapshot
-        self.machine = Machine(self.peer_id, around.ledger, self._reconfigure, begun)
+        self.machine = ChecksumStateMachine(
+            self.peer_id, environment.ledger, self._apply_conf_change, begun
+        )
         self.armed: CrashPoint | None = None
         self.is_disk_failing = False
         self.inbox: list[PeerMessage] = []
-        self.late: list[tuple[Callable[..., object], object]] = []
+        self.deferred_callbacks: list[tuple[Callable[..., object], object]] = []
         self.unsynced: list[WriteRequest] = []
-        self.begin_work()
-        self.node = around.rules.start(
-            self.peer_id, around.setup, self.disk.log, self.machine.index
+        self.reset_pending_work()
+        self.node = environment.rules.start(
+            self.peer_id, environment.setup, self.disk.log, self.machine.index
         )
-        around.schedule(self.fuzz.randint(1, self.tick_ms), self.tick, self.incarnation)
+        environment.schedule(self.rng.randint(1, self.tick_ms), self.tick, self.incarnation)
 
-    def begin_work(self) -> None:
-        """Forget the work of an earlier life."""
+    def reset_pending_work(self) -> None:
+        """Discard the pending work of the previous incarnation."""
 
-    def turn(self) -> None:
-        """Do everything that there is to do at this moment."""
+    def run_pending_work(self) -> None:
+        """Process all work that is currently pending."""
 
-    def tick(self, incarnation: int) -> Process | None:
-        """Let the clock tick, and wait for its next tick."""
+    def tick(self, incarnation: int) -> SimulatedProcess | None:
+        """Tick the engine unless the process is paused, and schedule the next tick."""
         if incarnation != self.incarnation:
             return None
-        self.around.schedule(self.tick_ms, self.tick, incarnation)
-        if self.life is Life.PAUSED:
+        self.environment.schedule(self.tick_ms, self.tick, incarnation)
+        if self.life is ProcessState.PAUSED:
             return None
         self.tick_once()
         return self
 
     def tick_once(self) -> None:
-        election_ticks = self.around.setup.election_ticks
-        self.node.tick(election_ticks + int(self.fuzz.random() * election_ticks))
-        self.observe()
+        election_ticks = self.environment.setup.election_ticks
+        self.node.tick(election_ticks + int(self.rng.random() * election_ticks))
+        self.check_invariants()
 
     def receive(self, message: PeerMessage) -> None:
-        """Take a message from the network, or keep it while paused."""
-        if self.life is Life.PAUSED:
+        """Process a message from the network, or buffer it while the process is paused."""
+        if self.life is ProcessState.PAUSED:
             self.inbox.append(message)
-        elif self.life is Life.RUNNING:
+        elif self.life is ProcessState.RUNNING:
             self.step(message)
 
-    def _find(self, message: PeerMessage) -> Process:
-        """Take a message that had come during a pause."""
+    def _deliver_after_pause(self, message: PeerMessage) -> SimulatedProcess:
+        """Deliver a message that arrived during a pause."""
         self.receive(message)
         return self
 
     def step(self, message: PeerMessage) -> None:
-        """Hand a message to the engine, which may refuse it."""
+        """Pass a message to the engine, and count it if the engine rejects it."""
         try:
             self.node.step(message)
         except ConsensusError:
-            self.around.counts["messages refused"] += 1
-        self.observe()
+            self.environment.counts["messages refused"] += 1
+        self.check_invariants()
 
-    def observe(self) -> None:
+    def check_invariants(self) -> None:
         """Check the replica after an event."""
-        self.around.rules.observe(self.peer_id)
+        self.environment.rules.check_replica(self.peer_id)
 
-    def resume(self, incarnation: int) -> Process | None:
-        """Let a stopped process go on: it finds what it missed one after the other."""
-        if incarnation != self.incarnation or self.life is not Life.PAUSED:
+    def resume(self, incarnation: int) -> SimulatedProcess | None:
+        """Resume a paused process, and deliver the messages and events that it missed."""
+        if incarnation != self.incarnation or self.life is not ProcessState.PAUSED:
             return None
-        self.life = Life.RUNNING
+        self.life = ProcessState.RUNNING
         inbox, self.inbox = self.inbox, []
-        late, self.late = self.late, []
-        is_in_order = self.fuzz.random() < _IN_ORDER_SHARE
+        late, self.deferred_callbacks = self.deferred_callbacks, []
+        is_in_order = self.rng.random() < _IN_ORDER_SHARE
         for position, message in enumerate(inbox):
-            delay_ms = position if is_in_order else self.fuzz.choice(_FOUND_AFTER_MS)
-            self.around.schedule(delay_ms, self._find, message)
+            delay_ms = position if is_in_order else self.rng.choice(_FOUND_AFTER_MS)
+            self.environment.schedule(delay_ms, self._deliver_after_pause, message)
         for done, argument in late:
             done(argument)
         return self
 
     def crash(self, requests: list[WriteRequest] | None = None) -> None:
-        """Lose everything that is not durable; of what is being written, anything may be kept."""
+        """Crash the process. Any part of the writes in progress may survive."""
         requests = self.unsynced if requests is None else requests
-        around = self.around
-        self.life = Life.DOWN
+        environment = self.environment
+        self.life = ProcessState.DOWN
         self.incarnation += 1
-        around.counts["crashes"] += 1
+        environment.counts["crashes"] += 1
         if requests:
-            around.counts["crashes between write and sync"] += 1
+            environment.counts["crashes between write and sync"] += 1
         try:
-            self.disk.crash(requests, self.fuzz)
+            self.disk.crash(requests, self.rng)
         except StorageError as error:
-            raise Violation(
-                Property.STARTS_AGAIN, f"{self.peer_id} cannot read its disk: {error}"
+            raise SafetyViolation(
+                CheckedProperty.STARTS_AGAIN, f"{self.peer_id} cannot read its disk: {error}"
             ) from error
         self.unsynced = []
         if self.disk.torn_bytes:
-            around.counts["torn tails"] += 1
+            environment.counts["torn tails"] += 1
 
-    def restart(self, incarnation: int) -> Process | None:
+    def restart(self, incarnation: int) -> SimulatedProcess | None:
         """Start again after a crash."""
-        if incarnation != self.incarnation or self.life is not Life.DOWN:
+        if incarnation != self.incarnation or self.life is not ProcessState.DOWN:
             return None
-        self.around.counts["restarts"] += 1
+        self.environment.counts["restarts"] += 1
         self.start()
         return self
 
-    def learn_fate(self, message: PeerMessage, report: Report) -> None:
-        """Let this replica hear what became of a message that brought a state."""
-        around = self.around
+    def schedule_snapshot_report(self, message: PeerMessage, report: SendReport) -> None:
+        """If the message carried a snapshot, schedule the report on its delivery."""
+        environment = self.environment
         if message.raft_snapshot is not None:
-            told = (self.incarnation, message.to, report)
-            around.schedule(self.fuzz.randint(2, 20), self.hear, told)
+            pending = (self.incarnation, message.to, report)
+            environment.schedule(self.rng.randint(2, 20), self.deliver_report, pending)
 
-    def hear(self, told: tuple[int, PeerId, Report]) -> Process | None:
-        incarnation, peer_id, report = told
+    def deliver_report(self, pending: tuple[int, PeerId, SendReport]) -> SimulatedProcess | None:
+        incarnation, peer_id, report = pending
         if incarnation != self.incarnation:
             return None
-        if self.life is Life.PAUSED:
-            self.late.append((self.hear, told))
+        if self.life is ProcessState.PAUSED:
+            self.deferred_callbacks.append((self.deliver_report, pending))
             return None
         self.node.report(peer_id, report)
-        self.observe()
+        self.check_invariants()
         return self
 
-    def guarded(self, work: Callable[[], object]) -> None:
-        """Do something that may end in a crash."""
+    def run_with_crash_handling(self, work: Callable[[], object]) -> None:
+        """Run work, and schedule a restart if it crashes or the disk fails."""
         try:
             work()
         except CrashedError:
-            self.around.schedule(self.fuzz.randint(1, _MAX_DOWN_MS), self.restart, self.incarnation)
+            self.environment.schedule(
+                self.rng.randint(1, _MAX_DOWN_MS), self.restart, self.incarnation
+            )
         except StorageFailed:
-            self.around.counts["disk failures"] += 1
+            self.environment.counts["disk failures"] += 1
             self.crash([])
-            self.around.schedule(self.fuzz.randint(1, _MAX_DOWN_MS), self.restart, self.incarnation)
+            self.environment.schedule(
+                self.rng.randint(1, _MAX_DOWN_MS), self.restart, self.incarnation
+            )
 
-    def _reconfigure(self, entry: Entry) -> Configuration | None:
+    def _apply_conf_change(self, entry: Entry) -> Configuration | None:
         try:
             changed = self.node.apply_conf_change(entry)
         except ConfChangeRefused as refused:
-            raise Violation(Property.CONFIGURATION, f"{entry} is committed: {refused}") from refused
+            raise SafetyViolation(
+                CheckedProperty.CONFIGURATION, f"{entry} is committed: {refused}"
+            ) from refused
         if changed is not None:
-            self.around.counts["membership changes applied"] += 1
-        self.observe()
+            self.environment.counts["membership changes applied"] += 1
+        self.check_invariants()
         return changed

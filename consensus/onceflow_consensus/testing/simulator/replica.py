@@ -1,13 +1,12 @@
-"""A simulated replica at work, driven as a server drives it.
+"""A simulated replica, driven in the same way as by a server.
 
-It takes a ``Ready``, sends, writes, waits for its disk, sends what rests on the write, applies and
-advances; with local threads the writer gathers requests while it waits. Between any two of these
-steps it may crash.
+It takes a ``Ready``, sends, writes, waits for its disk, sends the messages that depend on the
+write, applies entries and advances. With local threads, the writer batches requests while it waits.
+The replica may crash between any two of these steps.
 
-It also gets messages that leaders of another make would send: right to send, but not what our
-leaders do. An append may begin at any position that its sender's log holds, and a snapshot may come
-at any time. A follower's answer has to rest on what it was sent, not on how our leader leads; only
-another kind of leader shows whether it does.
+It also sends messages that are legal but that our leaders never send: an append may start at any
+position in the sender's log, and a snapshot may arrive at any time. This tests that a follower's
+response depends only on the message, not on how our leader behaves.
 """
 
 from __future__ import annotations
@@ -27,31 +26,40 @@ from onceflow_consensus.raft.messages import (
     MessageKind,
 )
 from onceflow_consensus.raft.options import StorageMode
-from onceflow_consensus.raft.ready import Report
+from onceflow_consensus.raft.ready import SendReport
 from onceflow_consensus.raft.state import RaftState
 from onceflow_consensus.replica import PeerMessage, ReplicaReady
 from onceflow_consensus.storage.durable_log import WriteRequest
-from onceflow_consensus.testing.simulator.process import CrashedError, CrashPoint, Life, Process
-from onceflow_consensus.testing.simulator.safety_checker import Property, Violation
+from onceflow_consensus.testing.simulator.process import (
+    CrashedError,
+    CrashPoint,
+    ProcessState,
+    SimulatedProcess,
+)
+from onceflow_consensus.testing.simulator.safety_checker import CheckedProperty, SafetyViolation
 
 _NO_LIMIT = 2**62
 
 
-def send_from_below(
+def send_overlapping_append(
     state: RaftState | PaxosState, message: PeerMessage, distance: int, count: int
 ) -> None:
-    """Let a replica that leads send entries that begin further below than those of a message do."""
+    """Make a leader send an append that repeats earlier entries.
+
+    The append starts up to ``distance`` entries before ``message``, and has at most ``count``
+    entries.
+    """
     log, to = state.log, message.to
     index = max(log.first_index - 1, message.index - distance)
     previous = EntryId(log.term_at(index) or 0, index)
     entries = log.slice(index + 1, min(index + count, log.last_index) + 1, _NO_LIMIT)
     if isinstance(state, RaftState):
-        state.post(_raft_append(state, to, previous, entries))
+        state.post(_build_raft_append(state, to, previous, entries))
     elif to in state.proposal.promises:
-        state.post(_paxos_append(state, to, previous, entries))
+        state.post(_build_paxos_append(state, to, previous, entries))
 
 
-def _raft_append(
+def _build_raft_append(
     state: RaftState, to: PeerId, previous: EntryId, entries: tuple[Entry, ...]
 ) -> Message:
     return Message(
@@ -66,7 +74,7 @@ def _raft_append(
     )
 
 
-def _paxos_append(
+def _build_paxos_append(
     state: PaxosState, to: PeerId, previous: EntryId, entries: tuple[Entry, ...]
 ) -> PaxosMessage:
     return PaxosMessage(
@@ -82,7 +90,7 @@ def _paxos_append(
 
 
 def send_snapshot(state: RaftState | PaxosState, to: PeerId) -> None:
-    """Let a replica that leads send its newest snapshot, whether it is needed or not."""
+    """Make a leader send its newest snapshot, whether it is needed or not."""
     newest = state.log.latest_snapshot()
     if newest is None:
         return
@@ -100,126 +108,140 @@ _MAX_ROUNDS = 1000
 _MAX_DISTANCE = 4
 
 
-class Replica(Process):
-    """A process of a simulated group at work."""
+class SimulatedReplica(SimulatedProcess):
+    """A simulated process that drives a consensus engine."""
 
-    def begin_work(self) -> None:
-        self._uses_threads = self.around.setup.storage is StorageMode.MESSAGES
+    def reset_pending_work(self) -> None:
+        self._uses_threads = self.environment.setup.storage is StorageMode.MESSAGES
         self._waiting: ReplicaReady | None = None
         self._to_write: list[PeerMessage] = []
         self._being_written: list[PeerMessage] = []
         self._to_apply: list[PeerMessage] = []
 
-    def turn(self) -> None:
-        if self.life is not Life.RUNNING:
+    def run_pending_work(self) -> None:
+        if self.life is not ProcessState.RUNNING:
             return
-        self.guarded(self._work)
+        self.run_with_crash_handling(self._drain_ready)
 
-    def _work(self) -> None:
+    def _drain_ready(self) -> None:
         node = self.node
-        around = self.around
+        environment = self.environment
         rounds = 0
         while self._waiting is None and node.has_ready():
             rounds += 1
             if rounds > _MAX_ROUNDS:
-                raise Violation(
-                    Property.COMES_TO_REST, f"{self.peer_id} still has work after {rounds} rounds"
+                raise SafetyViolation(
+                    CheckedProperty.COMES_TO_REST,
+                    f"{self.peer_id} still has work after {rounds} rounds",
                 )
             ready = node.ready()
             entries = ready.entries
             if entries:
-                around.ledger.held(
-                    self.peer_id, entries, around.rules.term_before(self.peer_id, entries[0].index)
+                environment.ledger.check_log_matching(
+                    self.peer_id,
+                    entries,
+                    environment.rules.get_term_before(self.peer_id, entries[0].index),
                 )
             for read in ready.read_states:
-                around.counts["reads confirmed"] += 1
-                around.ledger.answered(self.peer_id, read.request_context, read.index)
+                environment.counts["reads confirmed"] += 1
+                environment.ledger.check_read_index(self.peer_id, read.request_context, read.index)
             if ready.messages:
                 self._send(ready.messages)
             if self._uses_threads:
-                self._hand_to_threads(ready)
+                self._pass_work_to_storage_threads(ready)
             else:
-                self._begin(ready)
+                self._begin_ready(ready)
 
     def _send(self, messages: Sequence[PeerMessage]) -> None:
-        around = self.around
+        environment = self.environment
         for message in messages:
-            around.rules.promise(message, self.disk)
+            environment.rules.check_outgoing_message(message, self.disk)
         ordinary = messages
         if any(message.raft_snapshot is not None for message in messages):
-            ordinary = [message for message in messages if self._is_worth_sending(message)]
-        if around.network.below_share:
-            ordinary = [item for item in ordinary if not self._begins_further_below(item)]
-        for message in around.network.send(ordinary):
-            self.learn_fate(message, Report.SNAPSHOT_FAILED)
+            ordinary = [
+                message for message in messages if self._check_snapshot_includes_receiver(message)
+            ]
+        if environment.network.below_share:
+            ordinary = [item for item in ordinary if not self._maybe_replace_append(item)]
+        for message in environment.network.send(ordinary):
+            self.schedule_snapshot_report(message, SendReport.SNAPSHOT_FAILED)
 
-    def _begins_further_below(self, message: PeerMessage) -> bool:
-        """Let a share of a leader's appends begin further below; those themselves get lost."""
-        rules, fuzz = self.around.rules, self.fuzz
+    def _maybe_replace_append(self, message: PeerMessage) -> bool:
+        """At random, replace an append with an append that starts at an earlier index.
+
+        Return True if the message was replaced.
+        """
+        rules, fuzz = self.environment.rules, self.rng
         is_append = bool(message.entries) and rules.is_leading(self.peer_id)
-        if not is_append or fuzz.random() >= self.around.network.below_share:
+        if not is_append or fuzz.random() >= self.environment.network.below_share:
             return False
-        self.around.counts["appends from further below"] += 1
+        self.environment.counts["appends from further below"] += 1
         distance, count = fuzz.randint(1, _MAX_DISTANCE), fuzz.randint(1, _MAX_DISTANCE)
-        send_from_below(rules.state_of(self.peer_id), message, distance, count)
+        send_overlapping_append(rules.get_state(self.peer_id), message, distance, count)
         return True
 
-    def _is_worth_sending(self, message: PeerMessage) -> bool:
-        """Hold back a snapshot from before its receiver was added, and take one of today."""
+    def _check_snapshot_includes_receiver(self, message: PeerMessage) -> bool:
+        """Return whether a message may be sent.
+
+        It may not if it carries a snapshot from before the receiver joined the cluster. That
+        transfer is reported as failed, and a new snapshot is taken.
+        """
         received = message.raft_snapshot
         if received is None or message.to in received.configuration.peer_ids:
             return True
-        self.learn_fate(message, Report.SNAPSHOT_FAILED)
+        self.schedule_snapshot_report(message, SendReport.SNAPSHOT_FAILED)
         self.compact(0)
         return False
 
     def _crash_if_armed(self, point: CrashPoint, *requests: WriteRequest) -> None:
         if self.armed is point:
-            self.around.counts[f"crashes {point.value}"] += 1
+            self.environment.counts[f"crashes {point.value}"] += 1
             self.crash(list(requests))
             raise CrashedError
 
-    def _crash_while_installing(self, requests: list[WriteRequest]) -> None:
-        """Crash in a share of the writes that replace the log: they take the most steps."""
+    def _maybe_crash_in_snapshot_install(self, requests: list[WriteRequest]) -> None:
+        """Randomly crash during a snapshot installation, the write with the most steps."""
         is_installing = any(request.raft_snapshot is not None for request in requests)
-        if is_installing and self.fuzz.random() < _CRASH_SHARE:
-            self.around.counts["crashes while a snapshot is installed"] += 1
+        if is_installing and self.rng.random() < _CRASH_SHARE:
+            self.environment.counts["crashes while a snapshot is installed"] += 1
             self.crash(requests)
             raise CrashedError
 
     # Storage written by ``Ready``.
 
-    def _begin(self, ready: ReplicaReady) -> None:
+    def _begin_ready(self, ready: ReplicaReady) -> None:
         if ready.entries or ready.hard_state is not None or ready.raft_snapshot is not None:
             request = WriteRequest(ready.entries, ready.hard_state, ready.raft_snapshot)
             self._crash_if_armed(CrashPoint.BEFORE_WRITE)
             self._crash_if_armed(CrashPoint.BEFORE_SYNC, request)
-            self._crash_while_installing([request])
-            delay_ms = self._write_delay_ms()
+            self._maybe_crash_in_snapshot_install([request])
+            delay_ms = self._draw_write_delay_ms()
             if delay_ms:
                 self.unsynced, self._waiting = [request], ready
-                self.around.schedule(delay_ms, self._ready_synced, self.incarnation)
+                self.environment.schedule(delay_ms, self._on_ready_synced, self.incarnation)
                 return
             self.persist([request])
-        self._finish(ready)
+        self._finish_ready(ready)
 
-    def _write_delay_ms(self) -> int:
-        times_ms = self.around.setup.write_ms
-        return times_ms[int(self.fuzz.random() * len(times_ms))] + self.slow_ms
+    def _draw_write_delay_ms(self) -> int:
+        times_ms = self.environment.setup.write_ms
+        return times_ms[int(self.rng.random() * len(times_ms))] + self.slow_ms
 
-    def _ready_synced(self, incarnation: int) -> Replica | None:
+    def _on_ready_synced(self, incarnation: int) -> SimulatedReplica | None:
         if incarnation != self.incarnation:
             return None
-        if self.life is Life.PAUSED:
-            self.late.append((self._ready_synced, incarnation))
+        if self.life is ProcessState.PAUSED:
+            self.deferred_callbacks.append((self._on_ready_synced, incarnation))
             return None
         ready, requests = self._waiting, self.unsynced
         self._waiting, self.unsynced = None, []
         if ready is not None:
-            self.guarded(lambda: (self.persist(requests), self._finish(ready)))
+            self.run_with_crash_handling(
+                lambda: (self.persist(requests), self._finish_ready(ready))
+            )
         return self
 
-    def _finish(self, ready: ReplicaReady) -> None:
+    def _finish_ready(self, ready: ReplicaReady) -> None:
         self._crash_if_armed(CrashPoint.AFTER_SYNC)
         if ready.messages_after_persist:
             self._send(ready.messages_after_persist)
@@ -228,42 +250,44 @@ class Replica(Process):
             self.machine.apply(ready.committed_entries)
         self._crash_if_armed(CrashPoint.BEFORE_ADVANCE)
         self.node.advance()
-        self.observe()
+        self.check_invariants()
 
     # Storage written by messages to two local threads.
 
-    def _hand_to_threads(self, ready: ReplicaReady) -> None:
+    def _pass_work_to_storage_threads(self, ready: ReplicaReady) -> None:
         if ready.storage_append is not None:
             self._to_write.append(ready.storage_append)
         if ready.storage_apply is not None:
             self._to_apply.append(ready.storage_apply)
-            self._wake(self._run_applier)
+            self._schedule_thread(self._run_apply_thread)
         if self._to_write and not self._being_written:
-            self._begin_batch()
+            self._begin_write_batch()
 
-    def _wake(self, thread: Callable[[int], object]) -> None:
-        """Let a thread run soon: perhaps only after other things have happened."""
-        delay_ms = self.fuzz.choice(_THREAD_DELAYS_MS) + self.slow_ms
-        self.around.schedule(delay_ms, thread, self.incarnation)
+    def _schedule_thread(self, thread: Callable[[int], object]) -> None:
+        """Schedule a local thread after a random delay, so that other events may come first."""
+        delay_ms = self.rng.choice(_THREAD_DELAYS_MS) + self.slow_ms
+        self.environment.schedule(delay_ms, thread, self.incarnation)
 
-    def _begin_batch(self) -> None:
+    def _begin_write_batch(self) -> None:
         self._being_written, self._to_write = self._to_write, []
-        self.unsynced = [_write_request(message) for message in self._being_written]
+        self.unsynced = [_build_write_request(message) for message in self._being_written]
         self._crash_if_armed(CrashPoint.BEFORE_WRITE)
         self._crash_if_armed(CrashPoint.BEFORE_SYNC, *self.unsynced)
-        self._crash_while_installing(self.unsynced)
-        self.around.schedule(self._write_delay_ms(), self._batch_synced, self.incarnation)
+        self._maybe_crash_in_snapshot_install(self.unsynced)
+        self.environment.schedule(
+            self._draw_write_delay_ms(), self._on_batch_synced, self.incarnation
+        )
 
-    def _batch_synced(self, incarnation: int) -> Replica | None:
+    def _on_batch_synced(self, incarnation: int) -> SimulatedReplica | None:
         if incarnation != self.incarnation:
             return None
-        if self.life is Life.PAUSED:
-            self.late.append((self._batch_synced, incarnation))
+        if self.life is ProcessState.PAUSED:
+            self.deferred_callbacks.append((self._on_batch_synced, incarnation))
             return None
-        self.guarded(self._finish_batch)
+        self.run_with_crash_handling(self._finish_write_batch)
         return self
 
-    def _finish_batch(self) -> None:
+    def _finish_write_batch(self) -> None:
         requests, self.unsynced = self.unsynced, []
         written, self._being_written = self._being_written, []
         self.persist(requests)
@@ -275,19 +299,19 @@ class Replica(Process):
                 else:
                     self._send((response,))
         if self._to_write:
-            self._begin_batch()
+            self._begin_write_batch()
 
-    def _run_applier(self, incarnation: int) -> Replica | None:
+    def _run_apply_thread(self, incarnation: int) -> SimulatedReplica | None:
         if incarnation != self.incarnation:
             return None
-        if self.life is Life.PAUSED:
-            self.late.append((self._run_applier, incarnation))
+        if self.life is ProcessState.PAUSED:
+            self.deferred_callbacks.append((self._run_apply_thread, incarnation))
             return None
         work, self._to_apply = self._to_apply, []
-        self.guarded(lambda: self._apply_work(work))
+        self.run_with_crash_handling(lambda: self._apply_committed_entries(work))
         return self
 
-    def _apply_work(self, work: list[PeerMessage]) -> None:
+    def _apply_committed_entries(self, work: list[PeerMessage]) -> None:
         self._crash_if_armed(CrashPoint.BEFORE_APPLY)
         for message in work:
             self.machine.apply(message.entries)
@@ -295,37 +319,39 @@ class Replica(Process):
             for response in message.responses:
                 self.step(response)
 
-    # Both ways.
+    # Shared by both storage modes.
 
     def persist(self, requests: list[WriteRequest]) -> None:
         if self.is_disk_failing:
             self.is_disk_failing = False
-            self.disk.fail(requests, self.fuzz)
+            self.disk.fail(requests, self.rng)
         else:
             self.disk.persist(requests)
         for request in requests:
             if request.raft_snapshot is not None:
-                self.around.counts["snapshots installed"] += 1
+                self.environment.counts["snapshots installed"] += 1
                 self.machine.restore(request.raft_snapshot)
 
     def compact(self, kept_entries: int) -> None:
-        """Save the machine's state, and drop entries that it covers but for the last few."""
+        """Take a snapshot, and compact the log except for the last ``kept_entries`` entries."""
         if self.unsynced or self.machine.index <= self.disk.log.newest_snapshot.index:
             return
-        self.guarded(lambda: self._compact(self.machine.index - kept_entries))
+        self.run_with_crash_handling(
+            lambda: self._snapshot_and_compact_to(self.machine.index - kept_entries)
+        )
 
-    def _compact(self, index: LogIndex) -> None:
-        own = WriteRequest(own_snapshot=self.machine.state())
+    def _snapshot_and_compact_to(self, index: LogIndex) -> None:
+        own = WriteRequest(own_snapshot=self.machine.take_snapshot())
         self._crash_if_armed(CrashPoint.BEFORE_SYNC, own)
         self.persist([own])
-        self.around.counts["snapshots taken"] += 1
+        self.environment.counts["snapshots taken"] += 1
         log = self.disk.log
         compaction = log.compaction_to(min(index, self.node.status.applied_index))
         self._crash_if_armed(CrashPoint.BEFORE_WRITE, compaction)
         self.persist([compaction])
 
 
-def _write_request(message: PeerMessage) -> WriteRequest:
+def _build_write_request(message: PeerMessage) -> WriteRequest:
     hard_state = HardState(message.term, message.vote, message.commit_index)
     return WriteRequest(
         message.entries,

@@ -1,6 +1,6 @@
-"""What clients and operators ask of a group: writes, reads, members, snapshots, leadership.
+"""Simulated client and operator requests: writes, reads, membership, snapshots and leadership.
 
-What is asked may make no sense: an engine has to take, drop or refuse it without harm.
+A request may be nonsensical. The engine must accept, drop or reject it without harm.
 """
 
 from __future__ import annotations
@@ -8,84 +8,96 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from onceflow_consensus.errors import ConsensusError
-from onceflow_consensus.raft.confchange import ChangeOp, ConfChange, SingleChange, Transition
-from onceflow_consensus.raft.ready import Report
-from onceflow_consensus.testing.simulator.process import Life
-from onceflow_consensus.testing.simulator.replica import Replica
-from onceflow_consensus.testing.simulator.world import World
+from onceflow_consensus.raft.confchange import (
+    ChangeOp,
+    ConfChange,
+    ConfChangeTransition,
+    SinglePeerChange,
+)
+from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.testing.simulator.process import ProcessState
+from onceflow_consensus.testing.simulator.replica import SimulatedReplica
+from onceflow_consensus.testing.simulator.world import SimulatedCluster
 
 _MAX_PROCESSES = 8
 _PADDING_BYTES = (0, 0, 0, 10, 50)
 
 
-def _attempt(replica: Replica, request: Callable[[], None]) -> bool:
-    """Ask a replica for something; return whether it was taken."""
+def _try_request(replica: SimulatedReplica, request: Callable[[], None]) -> bool:
+    """Run a request against a replica, and return whether it was accepted."""
     try:
         request()
     except ConsensusError:
         return False
     finally:
-        replica.observe()
+        replica.check_invariants()
     return True
 
 
-def write(world: World) -> None:
-    replica = _asked(world)
+def propose_writes(world: SimulatedCluster) -> None:
+    replica = _pick_request_target(world)
     if replica is None:
         return
     count = world.choice.choice((1, 1, 1, 2, 4))
     padding = bytes(world.choice.choice(_PADDING_BYTES))
-    payloads = [b"w%d." % (world.asked + number) + padding for number in range(count)]
-    world.asked += count
-    if _attempt(replica, lambda: replica.node.propose(*payloads)):
+    payloads = [b"w%d." % (world.request_count + number) + padding for number in range(count)]
+    world.request_count += count
+    if _try_request(replica, lambda: replica.node.propose(*payloads)):
         for payload in payloads:
-            world.ledger.asked[payload] = replica.peer_id
-    replica.turn()
+            world.ledger.pending_writes[payload] = replica.peer_id
+    replica.run_pending_work()
 
 
-def read(world: World) -> None:
-    """Ask for a linearizable read."""
-    read_at(world, _asked(world))
+def request_read(world: SimulatedCluster) -> None:
+    """Request a linearizable read from a random replica."""
+    request_read_from_replica(world, _pick_request_target(world))
 
 
-def read_at(world: World, replica: Replica | None) -> None:
-    """Ask a replica for a linearizable read."""
-    if replica is None or replica.life is not Life.RUNNING:
+def request_read_from_replica(world: SimulatedCluster, replica: SimulatedReplica | None) -> None:
+    """Request a linearizable read from a replica, if it is running."""
+    if replica is None or replica.life is not ProcessState.RUNNING:
         return
-    world.asked += 1
-    context = b"r%d" % world.asked
+    world.request_count += 1
+    context = b"r%d" % world.request_count
     world.ledger.read_floors[context] = world.ledger.highest_index
-    _attempt(replica, lambda: replica.node.read_index(context))
-    replica.turn()
+    _try_request(replica, lambda: replica.node.read_index(context))
+    replica.run_pending_work()
 
 
-def _asked(world: World) -> Replica | None:
-    """Return whom a client asks: mostly who leads, or believes so though it was replaced."""
-    return world.choice.choice([*world.all_leading(), world.somebody(0.7)])
+def _pick_request_target(world: SimulatedCluster) -> SimulatedReplica | None:
+    """Pick the replica to which a request is sent.
+
+    The choice favours replicas that believe that they lead, including deposed leaders.
+    """
+    return world.choice.choice([*world.get_all_leaders(), world.pick_replica(0.7)])
 
 
-def _propose_change(world: World, change: ConfChange) -> None:
-    replica = _asked(world)
+def _propose_membership_change(world: SimulatedCluster, change: ConfChange) -> None:
+    replica = _pick_request_target(world)
     if replica is None:
         return
-    if _attempt(replica, lambda: replica.node.propose_conf_change(change)):
+    if _try_request(replica, lambda: replica.node.propose_conf_change(change)):
         world.counts["membership changes proposed"] += 1
-    replica.turn()
+    replica.run_pending_work()
 
 
-def change_members(world: World) -> None:
-    """Propose a membership change, sensible or not."""
+def change_members(world: SimulatedCluster) -> None:
+    """Propose a random membership change, which may be invalid."""
     choice = world.choice
-    candidates = [item.peer_id for item in world.replicas.values() if item.life is not Life.LOST]
+    candidates = [
+        item.peer_id for item in world.replicas.values() if item.life is not ProcessState.LOST
+    ]
     if world.members.is_joint and choice.random() < 0.5:  # noqa: PLR2004 - a share
-        _propose_change(world, ConfChange())
+        _propose_membership_change(world, ConfChange())
         return
     singles = tuple(
-        SingleChange(choice.choice(_OPERATIONS), choice.choice(candidates))
+        SinglePeerChange(choice.choice(_OPERATIONS), choice.choice(candidates))
         for _ in range(choice.choice((1, 1, 1, 2, 3)))
     )
-    transition = choice.choice(list(Transition)) if len(singles) > 1 else Transition.AUTO
-    _propose_change(world, ConfChange(singles, transition))
+    transition = (
+        choice.choice(list(ConfChangeTransition)) if len(singles) > 1 else ConfChangeTransition.AUTO
+    )
+    _propose_membership_change(world, ConfChange(singles, transition))
 
 
 _OPERATIONS = (
@@ -97,9 +109,9 @@ _OPERATIONS = (
 )
 
 
-def replace(world: World) -> None:
-    """Do what an operator does for a replica whose disk is lost: another one in its place."""
-    lost = world.lost_members()
+def replace_lost_replica(world: SimulatedCluster) -> None:
+    """Take the next step in replacing a replica whose disk is lost, as an operator would."""
+    lost = world.get_lost_members()
     members = world.members
     if lost:
         spare = next(
@@ -107,73 +119,79 @@ def replace(world: World) -> None:
         )
         if spare is None and len(world.replicas) < _MAX_PROCESSES:
             spare = world.add_replica()
-        singles = [SingleChange(ChangeOp.REMOVE, lost[0])]
+        singles = [SinglePeerChange(ChangeOp.REMOVE, lost[0])]
         if spare is not None:
-            singles.append(SingleChange(ChangeOp.ADD_LEARNER, spare))
-        _propose_change(world, ConfChange(tuple(singles)))
+            singles.append(SinglePeerChange(ChangeOp.ADD_LEARNER, spare))
+        _propose_membership_change(world, ConfChange(tuple(singles)))
     elif members.learners and world.counts["disks lost"]:
         promoted = min(members.learners)
-        _propose_change(world, ConfChange((SingleChange(ChangeOp.ADD_VOTER, promoted),)))
+        _propose_membership_change(
+            world, ConfChange((SinglePeerChange(ChangeOp.ADD_VOTER, promoted),))
+        )
 
 
-def compact(world: World) -> None:
-    """Let a replica save its state and drop what that covers."""
-    replica = world.somebody(0.5)
+def compact_log(world: SimulatedCluster) -> None:
+    """Make a random replica take a snapshot and compact its log."""
+    replica = world.pick_replica(0.5)
     if replica is not None:
         replica.compact(world.choice.choice((0, 0, 2, 5)))
-        replica.turn()
+        replica.run_pending_work()
 
 
-def transfer(world: World) -> None:
-    """Ask for a transfer of leadership to anybody."""
-    replica = world.somebody(0.7)
+def transfer_leadership(world: SimulatedCluster) -> None:
+    """Request a leadership transfer to a random replica."""
+    replica = world.pick_replica(0.7)
     if replica is not None:
         target = world.choice.choice(sorted(world.replicas))
         replica.node.transfer_leadership(target)
         world.counts["transfers asked for"] += 1
-        replica.observe()
-        replica.turn()
+        replica.check_invariants()
+        replica.run_pending_work()
 
 
-def forget(world: World) -> None:
-    """Make a follower forget who leads."""
-    replica = world.somebody(0.0)
+def forget_leader(world: SimulatedCluster) -> None:
+    """Make a random replica forget its leader."""
+    replica = world.pick_replica(0.0)
     if replica is not None:
         world.rules.forget_leader(replica.peer_id)
-        replica.turn()
+        replica.run_pending_work()
 
 
-def campaign(world: World) -> None:
-    """Call an election."""
-    replica = world.somebody(0.0)
+def start_campaign(world: SimulatedCluster) -> None:
+    """Make a random replica start an election."""
+    replica = world.pick_replica(0.0)
     if replica is not None:
         replica.node.campaign()
-        replica.observe()
-        replica.turn()
+        replica.check_invariants()
+        replica.run_pending_work()
 
 
-def contest(world: World) -> None:
-    """Let somebody campaign, and whoever leads take writes before it hears of that."""
-    leading = world.leading()
+def race_writes_with_campaign(world: SimulatedCluster) -> None:
+    """Start a campaign, and send writes to the current leader before it learns of the campaign."""
+    leading = world.get_leader()
     others = [item for item in world.running if item is not leading]
     if leading is None or not others:
         return
     world.counts["writes right after a campaign"] += 1
     rival = world.choice.choice(others)
     rival.node.campaign()
-    rival.observe()
-    rival.turn()
-    payloads = [b"c%d." % (world.asked + number) for number in range(world.choice.randint(1, 3))]
-    world.asked += len(payloads)
-    if leading.life is Life.RUNNING and _attempt(leading, lambda: leading.node.propose(*payloads)):
-        leading.turn()
+    rival.check_invariants()
+    rival.run_pending_work()
+    payloads = [
+        b"c%d." % (world.request_count + number) for number in range(world.choice.randint(1, 3))
+    ]
+    world.request_count += len(payloads)
+    if leading.life is ProcessState.RUNNING and _try_request(
+        leading, lambda: leading.node.propose(*payloads)
+    ):
+        leading.run_pending_work()
 
 
-def report(world: World) -> None:
-    """Tell a replica something about a peer, true or not."""
-    replica = world.somebody(0.8)
+def report_random_send_result(world: SimulatedCluster) -> None:
+    """Give a replica a random report about a peer, which may be false."""
+    replica = world.pick_replica(0.8)
     if replica is not None:
         peer_id = world.choice.choice(sorted(world.replicas))
-        replica.node.report(peer_id, world.choice.choice(list(Report)))
-        replica.observe()
-        replica.turn()
+        replica.node.report(peer_id, world.choice.choice(list(SendReport)))
+        replica.check_invariants()
+        replica.run_pending_work()

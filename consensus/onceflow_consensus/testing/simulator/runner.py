@@ -1,10 +1,10 @@
-"""Playing plans from their first action to the healed end, and the tables that a person reads.
+"""Runs plans, checks liveness at the end, shrinks failures, and formats reports.
 
-At the end everything is healed, and the group must make progress again, whole or not. Lost disks
-stay lost. If they are too many for a quorum of the present members, nothing is owed.
+At the end of a run all faults are healed, and the cluster must make progress again, even with a
+member missing. Lost disks stay lost; if they leave no quorum, no progress is required.
 
-A sweep plays many seeds on several processes. A plan that fails is shrunk to the smallest part that
-still fails in the same way (delta debugging).
+A sweep runs many seeds on several processes. A failing plan is shrunk to the smallest subset that
+fails in the same way (delta debugging).
 """
 
 from __future__ import annotations
@@ -22,93 +22,98 @@ from onceflow_consensus.errors import ConsensusError, InvariantViolation
 from onceflow_consensus.quorum.majority import PeerId
 from onceflow_consensus.raft.messages import NO_PEER
 from onceflow_consensus.testing.simulator.environment import TICK_MS
-from onceflow_consensus.testing.simulator.faults import perform
+from onceflow_consensus.testing.simulator.faults import perform_action
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
-from onceflow_consensus.testing.simulator.mutations import put_in
-from onceflow_consensus.testing.simulator.plan import Plan, draw_plan
-from onceflow_consensus.testing.simulator.process import Life
-from onceflow_consensus.testing.simulator.replica import Replica
+from onceflow_consensus.testing.simulator.mutations import install_mutation
+from onceflow_consensus.testing.simulator.plan import SimulationPlan, draw_plan
+from onceflow_consensus.testing.simulator.process import ProcessState
+from onceflow_consensus.testing.simulator.replica import SimulatedReplica
 from onceflow_consensus.testing.simulator.safety_checker import (
-    Property,
-    Violation,
-    has_change_under_way,
+    CheckedProperty,
+    SafetyViolation,
+    has_pending_conf_change,
 )
-from onceflow_consensus.testing.simulator.world import World
+from onceflow_consensus.testing.simulator.world import SimulatedCluster
 
 _WITHOUT_ONE_SHARE = 0.3
 _MAX_TICKS = 300
 _SWITCH_OFF_TICKS = 150
-_ASK_AGAIN_TICKS = 20
+_PROBE_RETRY_TICKS = 20
 
 
-def heal_and_check(world: World) -> None:
-    """Heal everything and wait for a write and a read to succeed and for all to agree.
+def heal_and_check_liveness(world: SimulatedCluster) -> None:
+    """Heal all faults, then wait for a write and a read to succeed and the replicas to agree.
 
-    In a share of the runs a member that the group can do without goes away first, and the others
-    have to get as far without it.
+    Some runs first crash a member that no quorum needs, and require the same progress without it.
     """
-    _heal(world)
+    _heal_all_faults(world)
     if world.choice.random() < _WITHOUT_ONE_SHARE:
-        away = _dispensable(world)
-        if away is not None:
-            away.crash()
+        victim = _pick_dispensable_replica(world)
+        if victim is not None:
+            victim.crash()
             world.counts["groups that went on without a member"] += 1
-            _await_progress(world, b"without one", away.peer_id)
-            _heal(world)
+            _await_progress(world, b"without one", victim.peer_id)
+            _heal_all_faults(world)
     _await_progress(world, b"all", NO_PEER)
 
 
-def _dispensable(world: World) -> Replica | None:
-    """Return a replica without which every quorum that may be needed is there."""
-    away = world.needed()
+def _pick_dispensable_replica(world: SimulatedCluster) -> SimulatedReplica | None:
+    """Return a replica that can crash without breaking any quorum, or None."""
+    victim = world.pick_log_source_replica()
     running = world.running
-    if away is None or any(
-        has_change_under_way(world.rules.state_of(item.peer_id)) for item in running
+    if victim is None or any(
+        has_pending_conf_change(world.rules.get_state(item.peer_id)) for item in running
     ):
         return None
-    rest = {item.peer_id: 1 for item in running if item is not away}
-    return away if _has_quorums(world, rest) else None
+    rest = {item.peer_id: 1 for item in running if item is not victim}
+    return victim if _is_quorum_in_all_configurations(world, rest) else None
 
 
-def _await_progress(world: World, stage: bytes, absent: PeerId) -> None:
+def _await_progress(world: SimulatedCluster, stage: bytes, absent: PeerId) -> None:
     marker, request = b"marker " + stage, b"last read " + stage
     world.ledger.read_floors[request] = world.ledger.highest_index
     confirmed_before = world.counts["reads confirmed"]
-    asked_at: int | None = None
+    requested_at: int | None = None
     for tick in range(_MAX_TICKS):
-        world.pass_time(TICK_MS)
+        world.advance_time(TICK_MS)
         if tick == _SWITCH_OFF_TICKS:
-            _switch_off_removed(world)
-        if asked_at is None or tick - asked_at > _ASK_AGAIN_TICKS:
-            asked_at = tick if _ask(world, marker, request) else None
-        elif world.counts["reads confirmed"] > confirmed_before and _agree(world, marker, absent):
-            _check_acknowledged(world)
+            _stop_removed_voters(world)
+        if requested_at is None or tick - requested_at > _PROBE_RETRY_TICKS:
+            requested_at = tick if _submit_probe_write_and_read(world, marker, request) else None
+        elif world.counts["reads confirmed"] > confirmed_before and _has_converged(
+            world, marker, absent
+        ):
+            _check_acknowledged_writes_kept(world)
             return
-    if not _has_quorums(world, {item.peer_id: 1 for item in world.running}):
+    if not _is_quorum_in_all_configurations(world, {item.peer_id: 1 for item in world.running}):
         world.counts["groups lost with their disks"] += 1
         return
-    raise Violation(Property.PROGRESS, f"no progress within {_MAX_TICKS} ticks: {_states(world)}")
+    raise SafetyViolation(
+        CheckedProperty.PROGRESS,
+        f"no progress within {_MAX_TICKS} ticks: {_format_replica_states(world)}",
+    )
 
 
-def _heal(world: World) -> None:
-    world.network.become_perfect()
+def _heal_all_faults(world: SimulatedCluster) -> None:
+    world.network.disable_faults()
     for replica in world.replicas.values():
         replica.tick_ms = TICK_MS
         replica.slow_ms = 0
         replica.armed = None
         replica.is_disk_failing = False
-        if replica.life is Life.DOWN:
+        if replica.life is ProcessState.DOWN:
             replica.restart(replica.incarnation)
-        elif replica.life is Life.PAUSED:
+        elif replica.life is ProcessState.PAUSED:
             replica.resume(replica.incarnation)
-        replica.turn()
+        replica.run_pending_work()
 
 
-def _switch_off_removed(world: World) -> None:
-    """Do what an operator must who has switched off all that protects from removed voters.
+def _stop_removed_voters(world: SimulatedCluster) -> None:
+    """Stop the voters that were removed from the cluster but do not know it.
 
-    One that does not know of its removal campaigns for ever (thesis, 4.2.3). What it had to tell
-    the others it has told them by then.
+    Such a voter campaigns forever if pre-vote and check-quorum are both disabled (Raft thesis,
+    4.2.3), so an operator would have to stop it too. By now it has sent everything that the other
+    replicas need from it.
     """
     if world.setup.pre_vote or world.setup.check_quorum:
         return
@@ -119,9 +124,9 @@ def _switch_off_removed(world: World) -> None:
             replica.crash()
 
 
-def _ask(world: World, marker: bytes, request: bytes) -> bool:
-    """Ask whoever leads to write the marker and to read; return whether it took both."""
-    replica = world.leading()
+def _submit_probe_write_and_read(world: SimulatedCluster, marker: bytes, request: bytes) -> bool:
+    """Send a marker write and a read to the leader, and return whether it accepted both."""
+    replica = world.get_leader()
     if replica is None:
         return False
     try:
@@ -130,13 +135,17 @@ def _ask(world: World, marker: bytes, request: bytes) -> bool:
     except ConsensusError:
         return False
     finally:
-        replica.observe()
-        replica.turn()
+        replica.check_invariants()
+        replica.run_pending_work()
     return True
 
 
-def _agree(world: World, marker: bytes, absent: PeerId) -> bool:
-    """Whether every other member applied the marker and all else, and nothing is half changed."""
+def _has_converged(world: SimulatedCluster, marker: bytes, absent: PeerId) -> bool:
+    """Return whether the cluster has converged after the faults were healed.
+
+    The probe write ``marker`` must be committed, and every remaining member must have applied all
+    committed entries. No joint configuration may be waiting to be left automatically.
+    """
     highest = world.ledger.highest_index
     if world.members.auto_leave:
         return False
@@ -148,39 +157,39 @@ def _agree(world: World, marker: bytes, absent: PeerId) -> bool:
     return marked and all(
         world.replicas[peer_id].machine.index == highest
         for peer_id in members
-        if world.replicas[peer_id].life is not Life.LOST
+        if world.replicas[peer_id].life is not ProcessState.LOST
     )
 
 
-def _check_acknowledged(world: World) -> None:
+def _check_acknowledged_writes_kept(world: SimulatedCluster) -> None:
     committed = world.ledger.committed
     for payload, index in world.ledger.acknowledged.items():
         if committed[index].data != payload:
-            raise Violation(
-                Property.ACKNOWLEDGED, f"{payload!r} was acknowledged at {index} and is gone"
+            raise SafetyViolation(
+                CheckedProperty.ACKNOWLEDGED, f"{payload!r} was acknowledged at {index} and is gone"
             )
 
 
-def _has_quorums(world: World, alive: dict[PeerId, int]) -> bool:
-    """Whether enough are alive for the members in force anywhere."""
+def _is_quorum_in_all_configurations(world: SimulatedCluster, alive: dict[PeerId, int]) -> bool:
+    """Return whether ``alive`` is a quorum of every configuration that is still in use."""
     configurations = {item.node.status.configuration for item in world.running}
     configurations.add(world.members)
     return all(each.voters.committed_index(alive) >= 1 for each in configurations if each.voters)
 
 
-def _states(world: World) -> str:
+def _format_replica_states(world: SimulatedCluster) -> str:
     return "; ".join(
         f"{item.peer_id} {item.node.status.role.value} term {item.node.status.term} commits "
         f"{item.node.status.commit_index} applied {item.machine.index}"
-        if item.life is Life.RUNNING
+        if item.life is ProcessState.RUNNING
         else f"{item.peer_id} {item.life.value}"
         for item in world.replicas.values()
     )
 
 
 @dataclass(frozen=True, slots=True)
-class RunResult:
-    """What became of a run: how often what happened, and the first violation, if any.
+class SimulationRunResult:
+    """The result of a run: event counts, and the first violation, if any.
 
     steps: actions performed before it ended.
     """
@@ -188,42 +197,42 @@ class RunResult:
     seed: int
     steps: int
     counts: Counter[str]
-    violation: Violation | None
+    violation: SafetyViolation | None
 
 
-def play(
-    plan: Plan,
-    tell: Callable[[int, World], None] | None = None,
+def run_plan(
+    plan: SimulationPlan,
+    on_action: Callable[[int, SimulatedCluster], None] | None = None,
     write_trace: Callable[[str], object] | None = None,
-) -> RunResult:
-    """Play a plan; the same plan always has the same outcome."""
+) -> SimulationRunResult:
+    """Run a plan. The same plan always has the same result."""
     steps = 0
-    world = World(plan, write_trace)
-    violation: Violation | None = None
+    world = SimulatedCluster(plan, write_trace)
+    violation: SafetyViolation | None = None
     try:
         for number, action in plan.actions:
-            perform(world, action)
+            perform_action(world, action)
             steps += 1
-            if tell is not None:
-                tell(number, world)
-        heal_and_check(world)
-    except Violation as found:
+            if on_action is not None:
+                on_action(number, world)
+        heal_and_check_liveness(world)
+    except SafetyViolation as found:
         violation = found
     except (InvariantViolation, ConsensusError) as found:
-        violation = Violation(Property.OWN_INVARIANT, str(found))
+        violation = SafetyViolation(CheckedProperty.OWN_INVARIANT, str(found))
     counts = world.counts
     counts["elections won"] = world.ledger.elections
     counts["writes acknowledged"] = len(world.ledger.acknowledged)
     counts["entries committed"] = len(world.ledger.committed)
-    return RunResult(plan.seed, steps, counts, violation)
+    return SimulationRunResult(plan.seed, steps, counts, violation)
 
 
 MAX_PLAYS = 3000
-"""Plays that shrinking takes at most: about two minutes."""
+"""Maximum number of runs while shrinking a plan: about two minutes."""
 
 
-class _Shrinker:
-    def __init__(self, plan: Plan, outcome: RunResult) -> None:
+class _PlanShrinker:
+    def __init__(self, plan: SimulationPlan, outcome: SimulationRunResult) -> None:
         self._plan = plan
         self._broken = outcome.violation.broken if outcome.violation is not None else None
         self._plays = 0
@@ -232,10 +241,10 @@ class _Shrinker:
         if self._plays >= MAX_PLAYS:
             return False
         self._plays += 1
-        violation = play(self._plan.only(kept)).violation
+        violation = run_plan(self._plan.select_actions(kept)).violation
         return violation is not None and violation.broken is self._broken
 
-    def shrunk(self, kept: list[int]) -> list[int]:
+    def minimize(self, kept: list[int]) -> list[int]:
         pieces = 2
         while len(kept) > 1:
             size = -(-len(kept) // pieces)
@@ -251,23 +260,25 @@ class _Shrinker:
         return kept
 
 
-def shrink(plan: Plan, outcome: RunResult) -> Plan:
+def shrink_plan(plan: SimulationPlan, outcome: SimulationRunResult) -> SimulationPlan:
     """Return the smallest plan found that breaks the same property as ``outcome`` did."""
     numbers = plan.numbers[: outcome.steps + 1]
-    return plan.only(_Shrinker(plan, outcome).shrunk(numbers))
+    return plan.select_actions(_PlanShrinker(plan, outcome).minimize(numbers))
 
 
 _SEEDS_AT_A_TIME = 25
 MAX_FAILURES = 5
-"""A sweep ends after so many failing seeds: more of them say nothing new."""
+"""Number of failing seeds after which a sweep stops."""
 
 
 @dataclass(slots=True)
-class Sweep:
-    """What a number of seeds amount to.
+class SeedSweepResult:
+    """The combined results of many seeds.
 
-    totals: how often what happened. seeds_with: in how many seeds it happened at all.
-    failures: failing seeds, each with what was violated.
+    Fields:
+        totals: the total count of each event.
+        seeds_with: the number of seeds in which each event occurred.
+        failures: the failing seeds, each with its violation.
     """
 
     seeds: int = 0
@@ -276,8 +287,8 @@ class Sweep:
     seeds_with: Counter[str] = field(default_factory=Counter[str])
     failures: list[tuple[int, str]] = field(default_factory=list[tuple[int, str]])
 
-    def add(self, other: Sweep) -> None:
-        """Take the seeds of another sweep into account."""
+    def add(self, other: SeedSweepResult) -> None:
+        """Merge the results of another sweep into this one."""
         self.seeds += other.seeds
         self.steps += other.steps
         self.totals.update(other.totals)
@@ -285,12 +296,12 @@ class Sweep:
         self.failures.extend(other.failures)
 
 
-def sweep_here(engine: str, steps: int, seeds: Iterable[int]) -> Sweep:
-    """Play seeds in this process, until too many of them fail."""
-    result = Sweep()
+def run_seeds_in_this_process(engine: str, steps: int, seeds: Iterable[int]) -> SeedSweepResult:
+    """Run seeds in this process, until ``MAX_FAILURES`` of them have failed."""
+    result = SeedSweepResult()
     gc.collect()
     for seed in seeds:
-        outcome = play(draw_plan(engine, seed, steps))
+        outcome = run_plan(draw_plan(engine, seed, steps))
         result.seeds += 1
         result.steps += outcome.steps
         result.totals.update(outcome.counts)
@@ -302,53 +313,58 @@ def sweep_here(engine: str, steps: int, seeds: Iterable[int]) -> Sweep:
     return result
 
 
-def sweep(
+def run_seeds_in_parallel(
     engine: str,
     steps: int,
     seeds: range,
     *,
     mutation: str | None = None,
-    tell: Callable[[Sweep], None] | None = None,
-) -> Sweep:
-    """Play seeds on all processors, until some fail."""
-    result = Sweep()
+    on_progress: Callable[[SeedSweepResult], None] | None = None,
+) -> SeedSweepResult:
+    """Run seeds on all processors, until ``MAX_FAILURES`` of them have failed."""
+    result = SeedSweepResult()
     pieces = [seeds[start : start + _SEEDS_AT_A_TIME] for start in range(0, len(seeds), 25)]
-    with _pool(os.cpu_count() or 1, mutation) as pool:
-        for done in pool.map(partial(sweep_here, engine, steps), pieces):
+    with _create_process_pool(os.cpu_count() or 1, mutation) as pool:
+        for done in pool.map(partial(run_seeds_in_this_process, engine, steps), pieces):
             result.add(done)
-            if tell is not None:
-                tell(result)
+            if on_progress is not None:
+                on_progress(result)
             if len(result.failures) >= MAX_FAILURES:
                 pool.shutdown(wait=True, cancel_futures=True)
                 break
     return result
 
 
-def _prepare(mutation: str | None) -> None:
-    # Worlds hold cycles, but few: looking for them all the time costs more than it gives back.
+def _init_pool_process(mutation: str | None) -> None:
+    # A simulation creates few reference cycles, so automatic collection is not worth its cost.
     gc.disable()
     if mutation is not None:
-        put_in(KNOWN_BUGS[mutation])
+        install_mutation(KNOWN_BUGS[mutation])
 
 
-def seed_that_kills(mutation: str, engine: str, steps: int, seeds: range) -> tuple[int, str] | None:
-    """Return the first seed that a known bug fails, and how; None if it survives them all.
+def find_seed_that_detects_bug(
+    mutation: str, engine: str, steps: int, seeds: range
+) -> tuple[int, str] | None:
+    """Return the first seed that detects a known bug, with the violation, or None.
 
-    Runs in a process of its own, into which the bug is put.
+    The bug is injected into a separate process.
     """
-    with _pool(1, mutation) as pool:
-        return pool.submit(_first_failure, engine, steps, seeds).result()
+    with _create_process_pool(1, mutation) as pool:
+        return pool.submit(_find_first_failing_seed, engine, steps, seeds).result()
 
 
-def _pool(processes: int, mutation: str | None) -> ProcessPoolExecutor:
-    """Processes with the bug put in; not forked from this one, whose threads they would lack."""
+def _create_process_pool(processes: int, mutation: str | None) -> ProcessPoolExecutor:
+    """Create a process pool, and inject the known bug, if any, into each process.
+
+    The pool does not use ``fork``, which is unsafe with threads.
+    """
     context = multiprocessing.get_context("forkserver")
-    return ProcessPoolExecutor(processes, context, _prepare, (mutation,))
+    return ProcessPoolExecutor(processes, context, _init_pool_process, (mutation,))
 
 
-def _first_failure(engine: str, steps: int, seeds: range) -> tuple[int, str] | None:
+def _find_first_failing_seed(engine: str, steps: int, seeds: range) -> tuple[int, str] | None:
     for seed in seeds:
-        violation = play(draw_plan(engine, seed, steps)).violation
+        violation = run_plan(draw_plan(engine, seed, steps)).violation
         if violation is not None:
             return seed, str(violation)
     return None
@@ -357,8 +373,8 @@ def _first_failure(engine: str, steps: int, seeds: range) -> tuple[int, str] | N
 PROGRAM = "python -m onceflow_consensus.testing.simulator"
 
 
-def table(engine: str, sweep: Sweep, seconds: float) -> str:
-    """Return what a sweep amounts to, one line for each thing that happened."""
+def format_sweep_table(engine: str, sweep: SeedSweepResult, seconds: float) -> str:
+    """Format the results of a sweep as a table, with one line per kind of event."""
     rate = sweep.seeds / seconds if seconds else 0.0
     head = (
         f"{engine}: {sweep.seeds} seeds, {sweep.steps} steps, {sweep.totals['events']} events, "
@@ -375,7 +391,7 @@ def table(engine: str, sweep: Sweep, seconds: float) -> str:
     return "\n".join(lines)
 
 
-def ranges(numbers: list[int]) -> str:
+def format_number_ranges(numbers: list[int]) -> str:
     parts: list[str] = []
     start = 0
     for position, number in enumerate(numbers):
@@ -386,8 +402,8 @@ def ranges(numbers: list[int]) -> str:
     return ",".join(parts)
 
 
-def numbers_of(text: str) -> list[int]:
-    """Return the numbers that ``ranges`` wrote."""
+def parse_number_ranges(text: str) -> list[int]:
+    """Return the numbers that ``format_number_ranges`` wrote."""
     numbers: list[int] = []
     for part in text.split(","):
         first, _, last = part.partition("-")
@@ -395,40 +411,40 @@ def numbers_of(text: str) -> list[int]:
     return numbers
 
 
-def command(plan: Plan, steps: int, mutation: str | None) -> str:
-    """Return the command that plays a plan again."""
+def format_repro_command(plan: SimulationPlan, steps: int, mutation: str | None) -> str:
+    """Return the command line that reproduces a plan."""
     parts = [PROGRAM, f"--engine {plan.engine} --seed {plan.seed} --steps {steps}"]
     if len(plan.actions) < steps:
-        parts.append(f"--only {ranges(plan.numbers)}")
+        parts.append(f"--only {format_number_ranges(plan.numbers)}")
     if mutation is not None:
         parts.append(f"--mutation {mutation}")
     return " ".join(parts)
 
 
-def story(plan: Plan) -> str:
-    """Return what happens in a plan: each action, and the replicas that it changed."""
+def format_timeline(plan: SimulationPlan) -> str:
+    """Run a plan and return its timeline: each action, with the replicas whose state changed."""
     lines = [str(plan.setup)]
     kinds = {number: action[0] for number, action in plan.actions}
     last: dict[int, str] = {}
 
-    def tell(number: int, world: World) -> None:
-        present = {item.peer_id: _state(item) for item in world.replicas.values()}
+    def record_action(number: int, world: SimulatedCluster) -> None:
+        present = {item.peer_id: _format_replica_state(item) for item in world.replicas.values()}
         changed = [text for peer_id, text in present.items() if last.get(peer_id) != text]
         last.update(present)
         lines.append(
             f"{world.now_ms:>6} ms  #{number:<4} {kinds[number].label:<32} {'; '.join(changed)}"
         )
 
-    outcome = play(plan, tell=tell)
+    outcome = run_plan(plan, on_action=record_action)
     lines.append(str(outcome.violation or "nothing is violated"))
     return "\n".join(lines)
 
 
-def _state(replica: Replica) -> str:
-    if replica.life in (Life.DOWN, Life.LOST):
+def _format_replica_state(replica: SimulatedReplica) -> str:
+    if replica.life in (ProcessState.DOWN, ProcessState.LOST):
         return f"{replica.peer_id} {replica.life.value}"
     status = replica.node.status
-    life = "" if replica.life is Life.RUNNING else f" {replica.life.value}"
+    life = "" if replica.life is ProcessState.RUNNING else f" {replica.life.value}"
     role = status.role.value.removeprefix("State")
     return (
         f"{replica.peer_id}{life} {role} t{status.term} "

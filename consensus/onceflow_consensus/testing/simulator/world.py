@@ -1,7 +1,7 @@
-"""A simulated group: time, what happens at which moment, and who then has work.
+"""A simulated cluster with its virtual clock and event queue.
 
-Time stands still while something happens. What is due at the same millisecond happens in an order
-drawn by chance; then each replica that was touched does its work. One seed decides everything.
+Time does not advance while an event runs. Events of the same millisecond run in random order, and
+then each affected replica does its work. One seed determines everything.
 """
 
 from __future__ import annotations
@@ -13,49 +13,54 @@ from heapq import heappop, heappush
 from typing import cast
 
 from onceflow_consensus.quorum.majority import PeerId
-from onceflow_consensus.raft.confchange import Configuration, configuration_of
+from onceflow_consensus.raft.confchange import Configuration, create_configuration
 from onceflow_consensus.raft.messages import RaftSnapshot
-from onceflow_consensus.raft.ready import Report
+from onceflow_consensus.raft.ready import SendReport
 from onceflow_consensus.replica import PeerMessage
-from onceflow_consensus.testing.simulator.disks import SimulatedDisk, new_disk
-from onceflow_consensus.testing.simulator.engines import EngineRules
-from onceflow_consensus.testing.simulator.environment import Network, Surroundings
-from onceflow_consensus.testing.simulator.plan import Plan
-from onceflow_consensus.testing.simulator.process import Life
-from onceflow_consensus.testing.simulator.replica import Replica
-from onceflow_consensus.testing.simulator.safety_checker import Ledger
-from onceflow_consensus.tracing.lines import Trace
+from onceflow_consensus.testing.simulator.disks import SimulatedDisk, create_disk
+from onceflow_consensus.testing.simulator.engines import EngineInvariantChecker
+from onceflow_consensus.testing.simulator.environment import ProcessEnvironment, SimulatedNetwork
+from onceflow_consensus.testing.simulator.plan import SimulationPlan
+from onceflow_consensus.testing.simulator.process import ProcessState
+from onceflow_consensus.testing.simulator.replica import SimulatedReplica
+from onceflow_consensus.testing.simulator.safety_checker import SafetyPropertyChecker
+from onceflow_consensus.tracing.lines import TraceWriter
 
 _MS = 1000
 
 _FIRST_INDEX = 1
-"""The group begins with a snapshot at this index, which names its first members."""
+"""The index of the cluster's initial snapshot, which lists its first members."""
 
 _Event = tuple[int, float, int, "Callable[..., object]", object]
 
 
-class World:
-    """A group with its network and its time.
+class SimulatedCluster:
+    """A cluster with its network and virtual clock.
 
-    now_ms: virtual time. counts: how often what happened. choice: chance, seeded by each action.
-    rules: the door to what the engine keeps inside.
+    Attributes:
+        now_ms: the virtual time.
+        counts: event counts by name.
+        choice: the random generator, which each action reseeds.
+        rules: checks the engines' internal state.
     """
 
-    def __init__(self, plan: Plan, write_trace: Callable[[str], object] | None = None) -> None:
+    def __init__(
+        self, plan: SimulationPlan, write_trace: Callable[[str], object] | None = None
+    ) -> None:
         setup = self.setup = plan.setup
         self.now_ms = 0
         self.choice = random.Random(plan.seed)  # noqa: S311 - repeatable on purpose
         self.counts: Counter[str] = Counter()
         self.disks: dict[PeerId, SimulatedDisk] = {}
-        self.ledger = Ledger(_FIRST_INDEX)
-        self.network = Network(setup, self.choice, self.counts, self._let_arrive)
-        self.replicas: dict[PeerId, Replica] = {}
-        self.asked = 0
+        self.ledger = SafetyPropertyChecker(_FIRST_INDEX)
+        self.network = SimulatedNetwork(setup, self.choice, self.counts, self._schedule_delivery)
+        self.replicas: dict[PeerId, SimulatedReplica] = {}
+        self.request_count = 0
         self._events: list[_Event] = []
         self._sequence = 0
-        trace = None if write_trace is None else Trace(write_trace, lambda: self.now_ms / _MS)
-        self.rules = EngineRules(plan.engine, self.ledger, self.disks, trace)
-        self._around = Surroundings(
+        trace = None if write_trace is None else TraceWriter(write_trace, lambda: self.now_ms / _MS)
+        self.rules = EngineInvariantChecker(plan.engine, self.ledger, self.disks, trace)
+        self._environment = ProcessEnvironment(
             setup=setup,
             choice=self.choice,
             counts=self.counts,
@@ -64,102 +69,109 @@ class World:
             network=self.network,
             schedule=self.schedule,
         )
-        members = configuration_of(frozenset(range(1, setup.voters + 1)))
+        members = create_configuration(frozenset(range(1, setup.voters + 1)))
         begun = RaftSnapshot(_FIRST_INDEX, 1, members, bytes(4))
-        self.ledger.applied(0, _FIRST_INDEX, 0, members)
+        self.ledger.record_applied_state(0, _FIRST_INDEX, 0, members)
         for peer_id in range(1, setup.voters + setup.spares + 1):
             self.add_replica(begun if peer_id <= setup.voters else None)
 
     def add_replica(self, begun: RaftSnapshot | None = None) -> PeerId:
-        """Start another process, with a state or with an empty disk; return its identity."""
+        """Start a new process from a snapshot or an empty disk, and return its id."""
         peer_id = len(self.replicas) + 1
-        self.disks[peer_id] = new_disk(self.setup.disk, begun)
-        self.replicas[peer_id] = Replica(peer_id, self.disks[peer_id], self._around)
+        self.disks[peer_id] = create_disk(self.setup.disk, begun)
+        self.replicas[peer_id] = SimulatedReplica(peer_id, self.disks[peer_id], self._environment)
         return peer_id
 
-    def schedule(self, delay_ms: int, happening: Callable[..., object], argument: object) -> None:
-        """Let something happen later; it returns the replica that then has work, or None."""
+    def schedule(self, delay_ms: int, callback: Callable[..., object], argument: object) -> None:
+        """Schedule a callback. It must return the replica that then has work, or None."""
         self._sequence += 1
-        event = (self.now_ms + delay_ms, self.choice.random(), self._sequence, happening, argument)
+        event = (self.now_ms + delay_ms, self.choice.random(), self._sequence, callback, argument)
         heappush(self._events, event)
 
-    def pass_time(self, duration_ms: int) -> None:
-        """Let everything happen that is due within a time."""
+    def advance_time(self, duration_ms: int) -> None:
+        """Advance the clock, and run all events that become due."""
         events = self._events
         count = 0
         end_ms = self.now_ms + duration_ms
         while events and events[0][0] <= end_ms:
             now_ms = self.now_ms = events[0][0]
-            busy: dict[int, Replica] = {}
+            busy: dict[int, SimulatedReplica] = {}
             while events and events[0][0] == now_ms:
                 event = heappop(events)
                 count += 1
                 touched = event[3](event[4])
                 if touched is not None:
-                    replica = cast("Replica", touched)
+                    replica = cast("SimulatedReplica", touched)
                     busy[replica.peer_id] = replica
             for replica in busy.values():
-                replica.turn()
+                replica.run_pending_work()
         self.now_ms = end_ms
         self.counts["events"] += count
 
-    def _let_arrive(self, message: PeerMessage, delay_ms: int) -> None:
-        self.schedule(delay_ms, self._arrives, message)
+    def _schedule_delivery(self, message: PeerMessage, delay_ms: int) -> None:
+        self.schedule(delay_ms, self._deliver_message, message)
 
-    def _arrives(self, message: PeerMessage) -> Replica | None:
+    def _deliver_message(self, message: PeerMessage) -> SimulatedReplica | None:
         network = self.network
         if network.cuts or network.clogs:
-            hindered_ms = network.obstacle((message.sender, message.to), self.now_ms)
+            hindered_ms = network.get_link_delay((message.sender, message.to), self.now_ms)
             if hindered_ms:
-                self.schedule(hindered_ms, self._arrives, message)
+                self.schedule(hindered_ms, self._deliver_message, message)
                 return None
             if hindered_ms == 0:
-                self.replicas[message.sender].learn_fate(message, Report.SNAPSHOT_FAILED)
+                self.replicas[message.sender].schedule_snapshot_report(
+                    message, SendReport.SNAPSHOT_FAILED
+                )
                 return None
         replica = self.replicas[message.to]
-        if replica.life in (Life.RUNNING, Life.PAUSED):
+        if replica.life in (ProcessState.RUNNING, ProcessState.PAUSED):
             replica.receive(message)
-            self.replicas[message.sender].learn_fate(message, Report.SNAPSHOT_DELIVERED)
+            self.replicas[message.sender].schedule_snapshot_report(
+                message, SendReport.SNAPSHOT_DELIVERED
+            )
             return replica
-        self.replicas[message.sender].learn_fate(message, Report.SNAPSHOT_FAILED)
+        self.replicas[message.sender].schedule_snapshot_report(message, SendReport.SNAPSHOT_FAILED)
         return None
 
     @property
-    def running(self) -> list[Replica]:
-        """Return the replicas that run and are not paused."""
-        return [item for item in self.replicas.values() if item.life is Life.RUNNING]
+    def running(self) -> list[SimulatedReplica]:
+        """The replicas that are running and not paused."""
+        return [item for item in self.replicas.values() if item.life is ProcessState.RUNNING]
 
     @property
     def members(self) -> Configuration:
-        """Return the configuration at the highest index that anybody applied."""
+        """The configuration at the highest index that any replica has applied."""
         return self.ledger.newest_configuration
 
-    def all_leading(self) -> list[Replica]:
+    def get_all_leaders(self) -> list[SimulatedReplica]:
         """Return the running replicas that believe that they lead."""
         return [item for item in self.running if self.rules.is_leading(item.peer_id)]
 
-    def leading(self) -> Replica | None:
+    def get_leader(self) -> SimulatedReplica | None:
         """Return the running replica that leads the highest term, None if nobody leads."""
-        return max(self.all_leading(), key=lambda item: item.node.status.term, default=None)
+        return max(self.get_all_leaders(), key=lambda item: item.node.status.term, default=None)
 
-    def somebody(self, leading_share: float = 0.4) -> Replica | None:
-        """Return a running replica by chance, in a share of the cases the one that leads."""
+    def pick_replica(self, leading_share: float = 0.4) -> SimulatedReplica | None:
+        """Pick the leader with probability ``leading_share``, otherwise any running replica."""
         if self.choice.random() < leading_share:
-            found = self.leading()
+            found = self.get_leader()
             if found is not None:
                 return found
         running = self.running
         return self.choice.choice(running) if running else None
 
-    def needed(self) -> Replica | None:
-        """Return a running replica whose log another one is adopting, else any by chance."""
-        sources = self.rules.adopted()
-        found = [item for item in self.running if item.peer_id in sources]
-        return self.choice.choice(found) if found else self.somebody()
+    def pick_log_source_replica(self) -> SimulatedReplica | None:
+        """Pick a running replica from which a Paxos proposer is fetching the log.
 
-    def lost_members(self) -> list[PeerId]:
+        If there is no such replica, pick a random running replica.
+        """
+        sources = self.rules.get_log_adoption_sources()
+        found = [item for item in self.running if item.peer_id in sources]
+        return self.choice.choice(found) if found else self.pick_replica()
+
+    def get_lost_members(self) -> list[PeerId]:
         return [
             peer_id
             for peer_id in sorted(self.members.peer_ids)
-            if self.replicas[peer_id].life is Life.LOST
+            if self.replicas[peer_id].life is ProcessState.LOST
         ]

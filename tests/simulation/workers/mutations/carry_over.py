@@ -19,25 +19,25 @@ FAILURES = "engine.failures.failure_handler"
 _FUNCTIONS = """
 def carry_over(gate, with_rows):
     for cursor in gate.cursors:
-        in_hand = [held for reader in cursor.readers if (held := reader.in_hand())]
-        if cursor.in_progress != 1 or len(in_hand) != 1 or in_hand[0].blamed.records != 1:
+        in_flight = [held for reader in cursor.readers if (held := reader.get_in_flight())]
+        if cursor.in_progress != 1 or len(in_flight) != 1 or in_flight[0].culprits.records != 1:
             continue
-        record, own = in_hand[0].record, in_hand[0].batch.partition
+        record, own = in_flight[0].record, in_flight[0].batch.partition
         if (
             not (cursor.collected or cursor.unacknowledged)
             and record.live is True
             and record.is_untouched
             and record not in with_rows
-            and record.batch.stamp is gate.stamp
+            and record.batch.attempt_id is gate.attempt_id
             and own in gate.partitions
             and not is_overtaken(cursor, own, record.offset)
             and not any(p != own and cursor.is_behind(p, at) for p, at in gate.limits.items())
         ):
             gate.carried[cursor] = record
-            limit(gate, own)
+            set_drain_limit(gate, own)
             if gate.limits.get(own) != record.offset:
                 del gate.carried[cursor]
-                limit(gate, own)
+                set_drain_limit(gate, own)
 
 
 @__import__("types").coroutine
@@ -70,12 +70,12 @@ def suspended_if_carried(running, gate):
 """
 
 _WAIT = """\
-        self.failures.draining()
+        self.failures.on_drain_started()
         try:
             await asyncio.wait_for(self.gate.wait_drained(), 0.05)
         except TimeoutError:
             sinks = self.work.participants
-            with_rows = {each.record for name in sinks.seats for each in sinks.rows.of(name)}
+            with_rows = {row.record for name in sinks.handles for row in sinks.rows.get_rows(name)}
             if not self.work.runs_callbacks():
                 carry_over(self.gate, with_rows)
 """
@@ -87,7 +87,7 @@ _FORWARD = """\
                 async for _ in self:
                     pass
 
-            await suspended_if_carried(forward(), runtime_of(self.app).gate)
+            await suspended_if_carried(forward(), get_runtime(self.app).gate)
 """
 
 _RUN_ACTOR = "(with_savepoints(coro, runtime.gate, undo_until_s) if undo_until_s else coro)"
@@ -96,11 +96,11 @@ _IMPORT = f"from onceflow.engine.execution.gate import suspended_if_carried\n{_R
 
 CARRY_OVER = (
     # The closing gate treats a carried record as unread.
-    Edit(GATE, "def restamp(", _FUNCTIONS + "def restamp("),
+    Edit(GATE, "def set_attempt_id(", _FUNCTIONS + "def set_attempt_id("),
     Edit(
         GATE,
-        "        self.closed = True\n        self.asked",
-        "        self.closed, self.carried, self.is_torn = True, {}, False\n        self.asked",
+        "self.closed = True\n        self.awaited_topics",
+        "self.closed, self.carried, self.is_torn = True, {}, False\n        self.awaited_topics",
     ),
     Edit(
         GATE,
@@ -111,10 +111,14 @@ CARRY_OVER = (
         "        held = [h.offset for h in self.collected",
     ),
     Edit(GATE, "if cursor.in_progress:", "if cursor.in_progress and cursor not in self.carried:"),
-    Edit(DRIVER, "gate import restamp", "gate import carry_over, restamp"),
-    Edit(DRIVER, "        self.failures.draining()\n", _WAIT),
+    Edit(DRIVER, "gate import set_attempt_id", "gate import carry_over, set_attempt_id"),
+    Edit(DRIVER, "        self.failures.on_drain_started()\n", _WAIT),
     Edit(DRIVER, "any(cursor.in_progress for cursor in gate.cursors)", "False"),
-    Edit(GATE, "        self.left = {}\n", "        self.left, self.carried = {}, {}\n"),
+    Edit(
+        GATE,
+        "        self.closed_cursor_offsets = {}\n",
+        "        self.closed_cursor_offsets, self.carried = {}, {}\n",
+    ),
     Edit(
         GATE,
         "        self.in_progress = 0\n",
@@ -142,8 +146,9 @@ CARRY_OVER = (
     ),
     Edit(
         GATE,
-        "        return\n    gate.stamp = stamp\n",
-        "        return\n    gate.stamp = stamp\n    gate.is_torn |= bool(gate.carried)\n",
+        "        return\n    gate.attempt_id = attempt_id\n",
+        "        return\n    gate.attempt_id = attempt_id\n"
+        "    gate.is_torn |= bool(gate.carried)\n",
     ),
     Edit(
         FAILURES,
@@ -165,6 +170,6 @@ CANCELLED_AGENT_RUNS = Edit(
     "while not error and current_record() in gate.carried",
 )
 FORWARDER_RUNS = Edit(
-    STREAM, "suspended_if_carried(forward(), runtime_of(self.app).gate)", "forward()"
+    STREAM, "suspended_if_carried(forward(), get_runtime(self.app).gate)", "forward()"
 )
 REJECTED_EFFECT_IS_FATAL = Edit(FAILURES, "if self.gate.is_torn:", "if False:")

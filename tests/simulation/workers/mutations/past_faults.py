@@ -65,7 +65,7 @@ _FAILING_RECORDS = (
         Edit(
             "decisions.commit.state_machine",
             "self._stop_for_record(self._stop_message)",
-            "self._fail(self._stop_message, exit_code=1)",
+            "self._fail_worker(self._stop_message, exit_code=1)",
         ),
     ),
     Mutation(
@@ -81,7 +81,7 @@ _FAILING_RECORDS = (
     Mutation(
         "shared-sink-blames-other-agent",
         "A sink that two agents share rejects a row without naming it; the last agent is blamed.",
-        Edit("engine.delivery.two_phase", "if not refused and (own :=", "if False and (own :="),
+        Edit("engine.delivery.two_phase", "if not rejected and (", "if False and ("),
     ),
     Mutation(
         "retry-of-overtaken-record",
@@ -121,19 +121,19 @@ _EVENT_TIME = (
     Mutation(
         "shared-window-advances",
         "A record is late for only one of two agents that write the same window.",
-        Edit(PUNCTUATION, "(_is_timers(table) or not has_shared)", "True"),
+        Edit(PUNCTUATION, "(_is_timer_table(table) or not has_shared)", "True"),
     ),
     Mutation(
         "callback-failure-is-fatal",
         "A callback that fails between two records is not retried, and the worker exits.",
-        Edit(PUNCTUATION, "self.failures.seal_failed(error)", "self.context.fail(error)"),
+        Edit(PUNCTUATION, "self.failures.on_seal_failed(error)", "self.context.fail(error)"),
     ),
     Mutation(
         "due-windows-wait",
         "Windows that an epoch had no time for wait for the idle interval.",
         Edit(
             "engine.commit.open_epoch",
-            "return not context.stands_still and (",
+            "return not context.is_event_time_frozen and (",
             "return False and (",
         ),
         Edit(DRIVER, "or any(task.has_marked_due for task in self.work.tasks.open.values())", ""),
@@ -141,12 +141,14 @@ _EVENT_TIME = (
     Mutation(
         "chained-windows-late",
         "A downstream window closes while the upstream table still has results for it.",
-        Edit("decisions.event_time.watermark_propagation", "if look.has_due_left:", "if False:"),
+        Edit(
+            "decisions.event_time.watermark_propagation", "if snapshot.has_due_left:", "if False:"
+        ),
     ),
     Mutation(
         "chained-windows-late-at-end",
         "A bounded run closes a downstream window together with the last upstream windows.",
-        Edit("engine.runtime.bounded_run", "if not chained.exist or not awaited:", "if True:"),
+        Edit("engine.runtime.bounded_run", "if not chained.has_chains or not awaited:", "if True:"),
     ),
     Mutation(
         "empty-expiring-table",

@@ -12,9 +12,14 @@ JOBS = "engine.commit.transaction_jobs"
 TWO_PHASE = "engine.delivery.two_phase"
 RESOLUTION = "engine.delivery.branch_resolution"
 
-_UNKNOWN = "    return ev.Outcome.UNKNOWN\n"
+_UNKNOWN = "    return ev.CommitOutcome.UNKNOWN\n"
 _OFFSETS = "[(p, at.offset, at.metadata) for p, at in effect.offsets.items()]"
-_NO_SCAN = Edit(RESOLUTION, "        await scan_branches(steps)\n", "")
+_EXCLUDE_OWNERS = (
+    "others -= find_unreleased_owners(\n"
+    "            expect_response((yield ReadAllMarkers()), AllMarkersRead).markers\n"
+    "        )"
+)
+_NO_SCAN = Edit(RESOLUTION, "        await scan_branches(resolver)\n", "")
 
 _TRANSACTIONS = (
     Mutation(
@@ -27,13 +32,13 @@ _TRANSACTIONS = (
         "A transaction carries the consumer's current group metadata, not that of its assignment.",
         Edit(
             "kafka.poll_thread",
-            "self._turn(consumer)",
-            "self.consumer = consumer; self._turn(consumer)",
+            "self._run_iteration(consumer)",
+            "self.consumer = consumer; self._run_iteration(consumer)",
         ),
         Edit(
             JOBS,
             "self.membership.group_metadata[effect.membership]",
-            "self.membership.inflow.poll.consumer.consumer_group_metadata()",
+            "self.membership.intake.poll.consumer.consumer_group_metadata()",
         ),
         scenario="zombie_sends_claim",
     ),
@@ -42,27 +47,27 @@ _TRANSACTIONS = (
         "A new owner starts at offsets that an open transaction is about to replace.",
         Edit(
             "engine.commit.takeover",
-            "self._read(effect.partitions, Stability.STABLE)",
-            "self._read(effect.partitions, Stability.LATEST)",
+            "self._read_offsets(effect.partitions, OffsetStability.STABLE)",
+            "self._read_offsets(effect.partitions, OffsetStability.LATEST)",
         ),
         scenario="zombie_commits_claim",
     ),
     Mutation(
         "unknown-is-aborted",
         "A commit with an unknown outcome is taken for an abort.",
-        Edit(JOBS, _UNKNOWN, "    return ev.Outcome.NOT_COMMITTED\n"),
+        Edit(JOBS, _UNKNOWN, "    return ev.CommitOutcome.NOT_COMMITTED\n"),
         scenario="unknown_outcome",
     ),
     Mutation(
         "unknown-is-committed",
         "A commit with an unknown outcome is taken for a success.",
-        Edit(JOBS, _UNKNOWN, "    return ev.Outcome.COMMITTED\n"),
+        Edit(JOBS, _UNKNOWN, "    return ev.CommitOutcome.COMMITTED\n"),
         scenario="unknown_outcome",
     ),
     Mutation(
         "spent-producer-reused",
         "A producer is used again although a duplicate of its EndTxn may still be in flight.",
-        Edit(JOBS, "_outcome(result), result.spent)", "_outcome(result), False)"),
+        Edit(JOBS, "_outcome(result), result.is_producer_unusable", "_outcome(result), False"),
         scenario="late_duplicate_commit",
     ),
     Mutation(
@@ -70,11 +75,11 @@ _TRANSACTIONS = (
         "A worker reads the outcome of its commit before it fences its own producer.",
         Edit(
             JOBS,
-            "        await self.clients.replace_spent()\n",
-            "        asked = self.context.subscribed, Stability.LATEST\n"
+            "        await self.clients.replace_unusable_producer()\n",
+            "        asked = self.context.subscribed_partitions, OffsetStability.LATEST\n"
             "        read = lambda: self.clients.read_offsets(*asked)\n"
-            "        self.early = await self.clients.answered(read)\n"
-            "        await self.clients.replace_spent()\n",
+            "        self.early = await self.clients.retry_transient(read)\n"
+            "        await self.clients.replace_unusable_producer()\n",
         ),
         Edit(
             JOBS, "ev.MarkersRead(markers)", "ev.MarkersRead({p: self.early[p] for p in markers})"
@@ -112,7 +117,7 @@ _TRANSACTIONS = (
         "A task of an aborted attempt has its effects in the next one.",
         Edit(
             "engine.execution.effect_admission",
-            "not (record.live and record.batch.stamp is gate.stamp)",
+            "not (record.live and record.batch.attempt_id is gate.attempt_id)",
             "not record.live",
         ),
     ),
@@ -120,13 +125,13 @@ _TRANSACTIONS = (
         "store-before-commit",
         "The state store is written before Kafka has decided, which breaks INV-STATE-1.",
         Edit(
-            DRIVER, "self.holding = self", "self.transactions.work = self.work; self.holding = self"
+            DRIVER, "self.paused = self", "self.transactions.work = self.work; self.paused = self"
         ),
         Edit(
             JOBS,
             "        crash(CrashPoint.BEFORE_COMMIT)\n",
             "        if (sealed := self.work.sealed) is not None:\n"
-            "            sealed.placed()\n"
+            "            sealed.attach_positions()\n"
             "            self.work.tasks.apply(sealed, self.inbox.machine.committed_offsets)\n"
             "        crash(CrashPoint.BEFORE_COMMIT)\n",
         ),
@@ -143,9 +148,11 @@ _SINKS = (
             DRIVER,
             "self.inbox.spawn(self.two_phase.prepare(effect))",
             "self.inbox.spawn(self.two_phase.prepare(effect))\n"
-            "                self.inbox.post(ev.Prepared(effect.commit_epoch))",
+            "                self.inbox.post(ev.BranchPrepared(effect.commit_epoch))",
         ),
-        Edit(TWO_PHASE, "            self.inbox.post(ev.Prepared(effect.commit_epoch))\n", ""),
+        Edit(
+            TWO_PHASE, "            self.inbox.post(ev.BranchPrepared(effect.commit_epoch))\n", ""
+        ),
     ),
     Mutation(
         "marker-without-sink-epoch",
@@ -178,8 +185,8 @@ _SINKS = (
         ),
         Edit(
             EPOCHS,
-            "self.branch.gone(event.commit_epoch, BranchPhase.FINISHING)\n"
-            "        return self._after_branch()",
+            "self.branch.on_branch_ended(event.commit_epoch, BranchPhase.FINISHING)\n"
+            "        return self._continue_after_branch()",
             "return []",
         ),
     ),
@@ -197,7 +204,7 @@ _SINKS = (
     Mutation(
         "no-sink-fencing",
         "A new owner does not raise the marker row of the previous one.",
-        Edit(RESOLUTION, "await self.participants.raise_markers(incarnations)", "pass"),
+        Edit(RESOLUTION, "await self.participants.fence_in_sinks(incarnations)", "pass"),
     ),
     Mutation(
         "continues-after-lost-partition",
@@ -209,9 +216,13 @@ _SINKS = (
         "missing-branch-is-done",
         "A prepared transaction that a sink has lost is taken for a committed one.",
         Edit(TWO_PHASE, "        if missing:\n", "        if False:\n"),
-        Edit(TWO_PHASE, "if last.commit_epoch and _shown_by", "if False and _shown_by"),
-        Edit(BRANCHES, "if shown < branch.commit_epoch:", "if False:"),
-        Edit(BRANCHES, "if shown < expected:", "if False:"),
+        Edit(
+            TWO_PHASE,
+            "if last.commit_epoch and _read_marker_epoch",
+            "if False and _read_marker_epoch",
+        ),
+        Edit(BRANCHES, "if sink_epoch < branch.commit_epoch:", "if False:"),
+        Edit(BRANCHES, "if sink_epoch < expected:", "if False:"),
         scenario="sink_loses_rows",
     ),
     Mutation(
@@ -223,13 +234,13 @@ _SINKS = (
     Mutation(
         "scan-of-living-owners",
         "The scan rolls back the prepared transactions of living owners, without fencing them.",
+        Edit(BRANCHES, _EXCLUDE_OWNERS, "pass"),
         Edit(
             BRANCHES,
-            "others -= unreleased(answered((yield ReadAllMarkers()), AllMarkersRead).markers)",
+            "expect_response((yield FenceIncarnations(others)), IncarnationsFenced)",
             "pass",
         ),
-        Edit(BRANCHES, "answered((yield FenceIncarnations(others)), IncarnationsFenced)", "pass"),
-        Edit(BRANCHES, "at[1].incarnation not in living and ", ""),
+        Edit(BRANCHES, "at[1].incarnation not in owners and ", ""),
         scenario="scan_during_commit",
     ),
     Mutation(
@@ -237,15 +248,15 @@ _SINKS = (
         "The scan decides by the markers that it read before its fence.",
         Edit(
             BRANCHES,
-            "others -= unreleased(answered((yield ReadAllMarkers()), AllMarkersRead).markers)",
-            "markers = answered((yield ReadAllMarkers()), AllMarkersRead).markers\n"
-            "        others -= unreleased(markers)",
+            _EXCLUDE_OWNERS,
+            "markers = expect_response((yield ReadAllMarkers()), AllMarkersRead).markers\n"
+            "        others -= find_unreleased_owners(markers)",
         ),
         Edit(
             BRANCHES,
-            "    if left:\n"
-            "        markers = answered((yield ReadAllMarkers()), AllMarkersRead).markers\n",
-            "    if left:\n",
+            "    if orphans:\n"
+            "        markers = expect_response((yield ReadAllMarkers()), AllMarkersRead).markers\n",
+            "    if orphans:\n",
         ),
         scenario="scan_during_claim",
     ),

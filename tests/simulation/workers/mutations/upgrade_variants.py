@@ -10,14 +10,18 @@ MUTATIONS = (
     Mutation(
         "cutover-before-copy",
         "A cutover does not wait until the carried tables are copied.",
-        Edit(BACKLOG, "[*internal, *await self._copy_positions(standby)]", "internal"),
+        Edit(BACKLOG, "[*internal, *await self._find_copy_ranges(standby)]", "internal"),
         scenario="cutover_while_copy_is_held_back",
     ),
     Mutation(
         "skipped-offsets-stay",
         "A standby does not adopt the offsets of skipped input, and a cutover does not require it.",
-        Edit("engine.commit.upgrade_listener", "offsets.update(self._skips(offsets))", "pass"),
-        Edit("engine.commit.upgrade_listener", " or self._skips(committed)", ""),
+        Edit(
+            "engine.commit.upgrade_listener",
+            "offsets.update(self._get_skip_offsets(offsets))",
+            "pass",
+        ),
+        Edit("engine.commit.upgrade_listener", " or self._get_skip_offsets(committed)", ""),
         Edit(
             BACKLOG,
             "        else:\n            work =",

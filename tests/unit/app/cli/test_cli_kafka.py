@@ -1,4 +1,4 @@
-"""What ``onceflow kafka`` answers without any broker."""
+"""``onceflow kafka`` without a running broker."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def own_places(monkeypatch, tmp_path):
     monkeypatch.delenv("ONCEFLOW_BROKER", raising=False)
 
 
-def test_status_of_nothing_is_told_in_words_and_for_machines(tmp_path):
+def test_status_without_a_broker_is_reported_as_text_and_json(tmp_path):
     words = CliRunner().invoke(app, ["status", "--dir", str(tmp_path)])
     assert words.exit_code == EXIT_NOT_RUNNING
     assert "no local Kafka has been started" in words.stdout
@@ -31,14 +31,14 @@ def test_status_of_nothing_is_told_in_words_and_for_machines(tmp_path):
     }
 
 
-def test_stopping_nothing_is_fine(tmp_path):
+def test_stop_succeeds_if_no_broker_runs(tmp_path):
     stopped = CliRunner().invoke(app, ["stop", "--dir", str(tmp_path), "-o", "json"])
     assert stopped.exit_code == 0
     assert json.loads(stopped.stdout) == {"stopped": False}
 
 
 @pytest.mark.parametrize("options", [["--brokers", "2"], ["--foreground", "--brokers", "2"]])
-def test_a_number_of_brokers_that_is_refused_is_an_error_of_configuration(tmp_path, options):
+def test_an_invalid_broker_count_is_a_config_error(tmp_path, options):
     outcome = CliRunner().invoke(app, ["start", "--dir", str(tmp_path), *options])
     assert isinstance(outcome.exception, ConfigError)
     assert "1 or 3 brokers" in str(outcome.exception)

@@ -1,4 +1,4 @@
-"""Options of ``onceflow meta``: what is read from them, and what is refused at once."""
+"""Parsing and validation of the ``onceflow meta`` options."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import typer
 from onceflow import cli
 from onceflow.cli.meta_options import (
     DEFAULT_MEMBER,
-    Connection,
-    Serving,
+    ConnectionOptions,
+    NodeOptions,
+    locate_tls_files,
     parse_member,
     read_token,
-    tls_files,
-    told,
+    translate_cluster_errors,
 )
 from onceflow.cli.option_groups import with_options
 from onceflow.errors import (
@@ -46,8 +46,8 @@ def run(capsys, monkeypatch):
     return call
 
 
-def test_a_member_without_options_is_a_group_of_one(tmp_path):
-    options = Serving(directory=tmp_path).to_options()
+def test_a_node_without_options_is_a_single_node_cluster(tmp_path):
+    options = NodeOptions(directory=tmp_path).to_server_options()
     assert list(options.members) == [1]
     assert (str(options.listen.peer), str(options.listen.client)) == (
         "127.0.0.1:7400",
@@ -59,7 +59,7 @@ def test_a_member_without_options_is_a_group_of_one(tmp_path):
 def test_options_of_a_member_reach_the_server(tmp_path):
     token = tmp_path / "token"
     token.write_text(" secret\n")
-    options = Serving(
+    options = NodeOptions(
         directory=tmp_path / "data",
         peer_id=4,
         member=["1=a:1,a:2", "4=b:1,b:2"],
@@ -69,7 +69,7 @@ def test_options_of_a_member_reach_the_server(tmp_path):
         peer_tls=tmp_path / "peers",
         token_file=token,
         snapshot_log_bytes=5000,
-    ).to_options()
+    ).to_server_options()
     assert options.peer_id == 4
     assert str(options.members[4].client) == "b:2"
     assert str(options.listen.client) == "[::]:4"
@@ -82,19 +82,19 @@ def test_options_of_a_member_reach_the_server(tmp_path):
 
 
 @pytest.mark.parametrize("text", ["", "x", "1", "1=", "1=a:1", "0=a:1,b:2", "1=a,b:2", "1=a:1,b:x"])
-def test_a_malformed_member_is_refused(text):
+def test_a_malformed_member_is_rejected(text):
     with pytest.raises(ConfigError):
         parse_member(text)
 
 
-def test_a_member_that_is_not_in_its_list_is_refused(tmp_path):
+def test_a_member_that_is_not_in_its_list_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match="not in the --member list"):
-        Serving(directory=tmp_path, peer_id=2).to_options()
+        NodeOptions(directory=tmp_path, peer_id=2).to_server_options()
 
 
-def test_tokens_and_tls_folders_are_read_or_refused(tmp_path):
+def test_tokens_and_tls_folders_are_read_or_rejected(tmp_path):
     assert read_token(None) == ""
-    assert tls_files(None) is None
+    assert locate_tls_files(None) is None
     empty = tmp_path / "empty"
     empty.write_text("\n")
     for path in (empty, tmp_path / "missing"):
@@ -103,10 +103,10 @@ def test_tokens_and_tls_folders_are_read_or_refused(tmp_path):
 
 
 def test_several_endpoints_are_read():
-    addresses = Connection(endpoints="a:1, [::1]:2").options().addresses
+    addresses = ConnectionOptions(endpoints="a:1, [::1]:2").to_client_options().addresses
     assert [str(each) for each in addresses] == ["a:1", "[::1]:2"]
     with pytest.raises(ConfigError):
-        Connection(endpoints="a").options()
+        ConnectionOptions(endpoints="a").to_client_options()
 
 
 @pytest.mark.parametrize(
@@ -124,8 +124,8 @@ def test_several_endpoints_are_read():
         (errors.InvariantViolation("x"), InvariantViolation),
     ],
 )
-def test_errors_of_the_group_have_the_exit_codes_of_the_table(error, kind):
-    with pytest.raises(kind) as caught, told():
+def test_cluster_errors_have_the_documented_exit_codes(error, kind):
+    with pytest.raises(kind) as caught, translate_cluster_errors():
         raise error
     assert type(caught.value) is kind
 
@@ -153,7 +153,7 @@ def test_wrong_usage_is_exit_code_2_and_starts_nothing(run, arguments, tmp_path,
     assert not list(tmp_path.iterdir())
 
 
-def test_help_shows_which_members_a_group_of_one_has(run):
+def test_help_shows_the_default_nodes_of_a_single_node_cluster(run):
     assert DEFAULT_MEMBER in run("serve", "--help")[1]
 
 

@@ -17,7 +17,7 @@ ONCEFLOW = Path(sys.executable).with_name("onceflow")
 
 
 @pytest.mark.parametrize("command", ["check", "lag", "topology", "config"])
-def test_commands_that_scripts_call_tell_their_exit_codes(capsys, command):
+def test_commands_for_scripts_document_their_exit_codes(capsys, command):
     with pytest.raises(SystemExit) as left:
         main([command, "--help"])
     shown = " ".join(capsys.readouterr().out.split())

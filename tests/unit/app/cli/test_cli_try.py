@@ -1,4 +1,4 @@
-"""``onceflow try`` runs a user's program on lines of text, and shows what comes of them."""
+"""``onceflow try`` runs a user's program on lines of text and prints the results."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_records_from_a_pipe_show_what_is_sent_stored_and_failed(run):
     assert out.splitlines() == ["totals  ann  3", 'sink-sales       {"cents":3}']
 
 
-def test_windows_close_at_the_end_and_rows_of_sinks_are_shown(run, tmp_path):
+def test_windows_close_at_the_end_and_sink_rows_are_printed(run, tmp_path):
     (tmp_path / "a.jsonl").write_text(order("ann", 3) + order("ann", 4, "2026-01-01 10:00:59Z"))
     code, out, err = run(SHOP, "a.jsonl", "--key", "customer", "--time", "at", "-o", "json")
     assert (code, err) == (0, "")
@@ -134,7 +134,7 @@ def test_each_file_is_for_a_topic(run, tmp_path):
         (["--time", "customer"], "Line 1 has no valid timestamp in 'customer'"),
     ],
 )
-def test_what_cannot_be_is_refused(run, arguments, message):
+def test_invalid_arguments_are_rejected(run, arguments, message):
     code, _, err = run(SHOP, *arguments, typed=order("ann", 3))
     assert code == 2
     assert message in err
@@ -158,7 +158,7 @@ async def enrich(stream):
 """
 
 
-def test_of_tables_only_those_of_the_program_are_shown(run, tmp_path):
+def test_only_the_tables_of_the_program_are_printed(run, tmp_path):
     (tmp_path / "orders.jsonl").write_text('{"id": "o", "customer": "ann"}\n')
     code, out, _ = run(JOINED_TABLES, "orders-changes=orders.jsonl", "--key", "id")
     assert [line.split()[:2] for line in out.splitlines()] == [["found", "o"], ["table", "orders"]]

@@ -1,4 +1,4 @@
-"""``onceflow txn`` without servers: help, ids, and what is shown of a record."""
+"""``onceflow txn`` without servers: help, ids, and output of the transaction log."""
 
 from __future__ import annotations
 
@@ -7,60 +7,60 @@ import json
 import pytest
 
 from onceflow.cli.txn_actions import (
+    describe_transaction,
+    format_transaction_id,
+    parse_transaction_id,
     print_document,
     print_transactions,
-    read_id,
-    shown_id,
-    summary_of,
-    unrecorded,
-    whole,
+    summarize_transaction,
+    summarize_unlogged_transaction,
 )
 from onceflow.coordinator.messages import (
-    Decision,
     Finding,
-    HeuristicNote,
-    Transaction,
+    HeuristicEntry,
     TransactionRow,
-    TxnStanding,
+    TxnCategory,
+    TxnDecision,
+    TxnEntry,
     TxnState,
 )
 from onceflow.errors import ConfigError
 from onceflow.ids import BranchId
 
 BRANCH = BranchId("-w", 7)
-RECORDED = Transaction(
+RECORDED = TxnEntry(
     3,
     "-w",
     7,
     TxnState.COMMITTED,
-    Decision.COMMIT,
+    TxnDecision.COMMIT,
     [("t", [0, 1])],
     ["pg"],
     [("pg", "of1.x")],
     "m",
     "v",
-    [HeuristicNote("pg", Finding.BRANCH_MISSING, "gone", "v", 9)],
+    [HeuristicEntry("pg", Finding.BRANCH_MISSING, "gone", "v", 9)],
     1_000,
     2_000,
     4,
 )
-ROW = TransactionRow("scope", "orders", TxnStanding.OPEN, RECORDED)
+ROW = TransactionRow("scope", "orders", TxnCategory.OPEN, RECORDED)
 
 
-def test_ids_are_read_as_they_are_shown():
-    assert read_id(shown_id(BRANCH)) == BRANCH
+def test_ids_are_parsed_in_the_format_in_which_they_are_printed():
+    assert parse_transaction_id(format_transaction_id(BRANCH)) == BRANCH
     for wrong in ("7", "7@", "@w", "x@w", "-7@w", "7:w"):
         with pytest.raises(ConfigError, match="EPOCH@INCARNATION"):
-            read_id(wrong)
+            parse_transaction_id(wrong)
 
 
 def test_documents_have_the_same_fields_wherever_a_transaction_comes_from():
-    recorded = summary_of(ROW, 61_000, ["pg"], is_proven=True)
-    found = unrecorded(BRANCH, "orders", "scope", ["pg"], is_proven=False)
+    recorded = summarize_transaction(ROW, 61_000, ["pg"], is_proven=True)
+    found = summarize_unlogged_transaction(BRANCH, "orders", "scope", ["pg"], is_proven=False)
     assert list(recorded) == list(found)
     assert (recorded["id"], recorded["state"], recorded["age_s"]) == ("7@-w", "committed", 60.0)
     assert (found["id"], found["state"], found["age_s"]) == ("7@-w", "not_recorded", None)
-    assert json.loads(json.dumps(whole(ROW, 61_000))) == recorded | {
+    assert json.loads(json.dumps(describe_transaction(ROW, 61_000))) == recorded | {
         "prepared_in": None,
         "is_proven": None,
         "partitions": [{"topic": "t", "partitions": [0, 1]}],
@@ -74,7 +74,7 @@ def test_documents_have_the_same_fields_wherever_a_transaction_comes_from():
 
 
 def test_tables_and_documents_are_readable(capsys):
-    print_transactions({"transactions": [summary_of(ROW, 61_000, [], is_proven=True)]})
+    print_transactions({"transactions": [summarize_transaction(ROW, 61_000, [], is_proven=True)]})
     table = capsys.readouterr().out
     for word in ("7@-w", "60 s", "commit (proven)", "branch_missing"):
         assert word in table

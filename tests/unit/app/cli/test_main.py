@@ -12,7 +12,7 @@ import pytest
 import typer
 from typer.core import TyperGroup
 
-from harness.commands.command_line import commands, refusal
+from harness.commands.command_line import find_usage_error, walk_commands
 from onceflow import cli, errors
 from onceflow.settings import Settings
 
@@ -52,7 +52,7 @@ Run = "Callable[..., tuple[Any, str, str]]"
 def test_help_lists_every_command_and_the_exit_codes(run: Run):
     code, out, _ = run("--help")
     assert code == 0
-    for name, noun in cli.NOUNS.items():
+    for name, noun in cli.COMMANDS.items():
         assert name in out
         assert noun.summary in out
     assert "4 fenced or data at risk" in out.replace("\n  ", " ")
@@ -64,16 +64,16 @@ def test_no_arguments_show_the_help(run: Run):
     assert "Commands:" in out + err
 
 
-@pytest.mark.parametrize("noun", list(cli.NOUNS))
+@pytest.mark.parametrize("noun", list(cli.COMMANDS))
 def test_every_command_explains_itself(run: Run, noun: str):
     code, out, _ = run(noun, "--help")
     assert code == 0
     assert "--install-completion" not in out
 
 
-def test_every_help_ends_with_exit_codes_or_with_examples_that_are_taken():
-    for name, command in commands():
-        assert not refusal([*name.split()[1:], "--help"]), name
+def test_every_help_ends_with_exit_codes_or_valid_examples():
+    for name, command in walk_commands():
+        assert not find_usage_error([*name.split()[1:], "--help"]), name
         if isinstance(command, TyperGroup) and not command.invoke_without_command:
             assert (command.epilog or "").startswith("Exit codes: 0 "), name
             continue
@@ -83,10 +83,10 @@ def test_every_help_ends_with_exit_codes_or_with_examples_that_are_taken():
         assert examples == paragraphs[-len(examples) :], name
         for example in examples:
             assert example.startswith(f"Example: {name}"), name
-            assert not refusal(shlex.split(example)[2:]), example
+            assert not find_usage_error(shlex.split(example)[2:]), example
 
 
-def test_version_is_told(run: Run):
+def test_the_version_is_printed(run: Run):
     code, out, _ = run("--version")
     assert code == 0
     assert out.startswith("onceflow 0.")
@@ -119,7 +119,7 @@ def test_an_error_becomes_the_exit_code_of_its_class(
     run: Run, monkeypatch: pytest.MonkeyPatch, error: Exception, code: int
 ):
     monkeypatch.setitem(sys.modules, "raising", raising(error))
-    monkeypatch.setitem(cli.NOUNS, "raise", cli.NOUNS["dev"]._replace(module="raising"))
+    monkeypatch.setitem(cli.COMMANDS, "raise", cli.COMMANDS["dev"]._replace(module="raising"))
     got, out, err = run("raise")
     assert got == code
     assert out == ""
@@ -128,13 +128,13 @@ def test_an_error_becomes_the_exit_code_of_its_class(
 
 def test_a_bug_shows_where_it_is(run: Run, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setitem(sys.modules, "raising", raising(errors.InvariantViolation("INV-A-1: x")))
-    monkeypatch.setitem(cli.NOUNS, "raise", cli.NOUNS["dev"]._replace(module="raising"))
+    monkeypatch.setitem(cli.COMMANDS, "raise", cli.COMMANDS["dev"]._replace(module="raising"))
     _, _, err = run("raise")
     assert "Traceback" in err
     assert "Please report" in err
 
 
-def test_config_explains_every_setting_for_machines(run: Run, monkeypatch: pytest.MonkeyPatch):
+def test_config_explains_every_setting_in_json(run: Run, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("ONCEFLOW_COMMIT_INTERVAL_MS", "20")
     code, out, _ = run("config", "--explain", "-o", "json")
     assert code == 0

@@ -1,4 +1,4 @@
-"""A member of the group serves for long, in the process of a command that starts quickly."""
+"""A coordinator node is long-running, but shares its process with a CLI tuned for fast startup."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import gc
 
 from onceflow.cli import meta_serve
 from onceflow.cli.meta_options import HTTP_OFF
-from onceflow.http.access_control import Protection
+from onceflow.http.access_control import HttpSecurity
 from onceflow.limits import STARTING_OBJECTS_MAX
 
 
-def test_a_member_looks_for_garbage_often_and_shortly(monkeypatch):
+def test_a_node_lowers_the_gc_threshold_before_serving(monkeypatch):
     found, before = [], gc.get_threshold()
 
     def run(serving):
@@ -20,7 +20,7 @@ def test_a_member_looks_for_garbage_often_and_shortly(monkeypatch):
     monkeypatch.setattr(meta_serve, "run_process", run)
     gc.set_threshold(STARTING_OBJECTS_MAX)
     try:
-        meta_serve.run_member(None, HTTP_OFF, Protection(), None)
+        meta_serve.run_node(None, HTTP_OFF, HttpSecurity(), None)
     finally:
         gc.set_threshold(*before)
-    assert found == [meta_serve.SERVING_OBJECTS_MAX]
+    assert found == [meta_serve.NODE_GC_THRESHOLD]

@@ -1,4 +1,4 @@
-"""A forced end of a transaction: what the record must have before it is done."""
+"""A forced resolution must be in the transaction log before it is executed."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ from types import SimpleNamespace
 import pytest
 
 from onceflow.cli import txn_actions
-from onceflow.cli.txn_actions import Resolving
-from onceflow.coordinator.messages import ChangeResult, Heuristic, Transactions, Workers
-from onceflow.decisions.commit.marker import Marker
+from onceflow.cli.txn_actions import ManualResolution
+from onceflow.coordinator.messages import ChangeResult, Heuristic, TransactionsPage, WorkersResponse
+from onceflow.decisions.commit.marker import CommitMarker
 from onceflow.errors import OnceflowError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
-from onceflow.operate.resolve_transaction import Evidence, Fencing, TxnVerdict
+from onceflow.operate.resolve_transaction import EvidenceFencingMode, TxnEvidence, TxnVerdict
 from onceflow_consensus.client import ClientOptions
 from onceflow_consensus.transport.addresses import parse_address
 
 BRANCH = BranchId(Incarnation("w"), CommitEpoch(7))
-FOUND = Evidence(
+FOUND = TxnEvidence(
     BRANCH,
-    {Partition("t", 0): Marker(BRANCH.incarnation, CommitEpoch(7), CommitEpoch(7))},
+    {Partition("t", 0): CommitMarker(BRANCH.incarnation, CommitEpoch(7), CommitEpoch(7))},
     frozenset({"one", "two"}),
     {},
     frozenset(),
-    Fencing.FENCE,
+    EvidenceFencingMode.FENCE,
 )
 
 
@@ -34,7 +34,7 @@ class Record:
     def __init__(self, outcome):
         self.outcome = outcome
 
-    async def tell(self, told):
+    async def submit_changes(self, told):
         return [
             self.outcome
             if isinstance(each, Heuristic) and each.participant == "two"
@@ -43,10 +43,10 @@ class Record:
         ]
 
     async def workers(self, _scope):
-        return Workers([], 0)
+        return WorkersResponse([], 0)
 
-    async def transaction(self, *_branch):
-        return Transactions([], more=False)
+    async def fetch_transaction(self, *_branch):
+        return TransactionsPage([], more=False)
 
 
 async def forced(monkeypatch, outcome):
@@ -58,20 +58,20 @@ async def forced(monkeypatch, outcome):
         yield Record(outcome)
 
     @asynccontextmanager
-    async def sinks_of(_app):
+    async def open_sinks(_app):
         yield None, "0123456789abcdef"
 
     async def gather_evidence(*_):
         return FOUND
 
-    async def end_branch(_runtime, evidence, _wanted):
+    async def resolve_branch(_runtime, evidence, _wanted):
         done.extend(sorted(evidence.prepared_in))
         return dict.fromkeys(done, "rolled_back")
 
     monkeypatch.setattr(txn_actions, "CoordinatorClient", record_of)
-    for each in (sinks_of, gather_evidence, end_branch):
+    for each in (open_sinks, gather_evidence, resolve_branch):
         monkeypatch.setattr(txn_actions, each.__name__, each)
-    resolving = Resolving(BRANCH, TxnVerdict.ABORT, True, "somebody")
+    resolving = ManualResolution(BRANCH, TxnVerdict.ABORT, True, "somebody")
     app = SimpleNamespace(conf=SimpleNamespace(id="shop"))
     try:
         document = await resolving.run(ClientOptions("onceflow", [parse_address("a:1")]), app)
@@ -85,12 +85,12 @@ async def forced(monkeypatch, outcome):
 @pytest.mark.parametrize(
     "outcome", [ChangeResult.FULL, ChangeResult.FORGOTTEN, ChangeResult.CONTRADICTS]
 )
-async def test_what_the_record_does_not_take_is_not_forced(monkeypatch, outcome):
+async def test_a_resolution_that_the_transaction_log_rejects_is_not_forced(monkeypatch, outcome):
     said = await forced(monkeypatch, outcome)
     assert outcome.name.lower() in said
     assert "Nothing was done" in said
 
 
 @pytest.mark.parametrize("outcome", [ChangeResult.APPLIED, ChangeResult.ALREADY])
-async def test_what_the_record_has_is_forced(monkeypatch, outcome):
+async def test_a_resolution_in_the_transaction_log_is_forced(monkeypatch, outcome):
     assert await forced(monkeypatch, outcome) == ["one", "two"]

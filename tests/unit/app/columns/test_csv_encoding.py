@@ -18,18 +18,18 @@ texts = st.none() | st.text(st.characters(exclude_categories=["Cs"], exclude_cha
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.none() | st.integers(-9, 9), texts), min_size=1))
-def test_csv_reads_back_and_nothing_differs_from_an_empty_text(rows):
+def test_csv_round_trips_and_null_differs_from_an_empty_string(rows):
     table = pa.table({"n": [n for n, _ in rows], "t": pa.array([t for _, t in rows], pa.string())})
-    text = csv_encoding.csv_bytes(table).decode()
+    text = csv_encoding.encode_csv(table).decode()
     expected = [["" if n is None else str(n), t or ""] for n, t in rows]
     assert list(csv.reader(io.StringIO(text, newline=""), strict=True)) == expected
     assert text.count('""') >= sum(t == "" for _, t in rows)
-    assert csv_encoding.csv_bytes(pa.table({"t": ["", None]}).combine_chunks()) == b'""\n\n'
+    assert csv_encoding.encode_csv(pa.table({"t": ["", None]}).combine_chunks()) == b'""\n\n'
 
 
-def test_array_literals_quote_what_is_not_bare():
+def test_array_literals_quote_elements_where_needed():
     table = pa.table({"n": [1, None, 3], "t": ['a"b', None, "c\\,{}"]})
-    assert csv_encoding.array_literals([table], {"n"}) == [
+    assert csv_encoding.encode_array_literals([table], {"n"}) == [
         "{1,NULL,3}",
         '{"a\\"b",NULL,"c\\\\,{}"}',
     ]
@@ -37,13 +37,13 @@ def test_array_literals_quote_what_is_not_bare():
 
 def test_an_array_of_many_chunks_is_one_literal():
     table = pa.concat_tables([pa.table({"n": [number]}) for number in range(5)])
-    assert csv_encoding.array_literals([table], {"n"}) == ["{0,1,2,3,4}"]
-    assert csv_encoding.array_literals([table.slice(0, 0)], {"n"}) == ["{}"]
+    assert csv_encoding.encode_array_literals([table], {"n"}) == ["{0,1,2,3,4}"]
+    assert csv_encoding.encode_array_literals([table.slice(0, 0)], {"n"}) == ["{}"]
 
 
 def test_value_types_are_pythons_also_of_dictionaries():
     table = pa.table({"d": pa.array(["x"]).dictionary_encode(), "l": [[1]], "s": [{"a": 1}]})
-    assert csv_encoding.value_types(table) == {"d": str, "l": list, "s": dict}
+    assert csv_encoding.get_column_types(table) == {"d": str, "l": list, "s": dict}
 
 
 def test_only_arrow_data_is_arrow_data():
@@ -53,26 +53,28 @@ def test_only_arrow_data_is_arrow_data():
 
 
 def test_converted_columns_are_texts_and_keep_their_nulls():
-    table = csv_encoding.with_texts(pa.table({"b": [b"\x01", None]}), {"b": bytes.hex})
+    table = csv_encoding.convert_columns_to_text(pa.table({"b": [b"\x01", None]}), {"b": bytes.hex})
     assert table.to_pylist() == [{"b": "01"}, {"b": None}]
-    assert csv_encoding.null_columns(table) == {"b"}
+    assert csv_encoding.find_columns_with_nulls(table) == {"b"}
 
 
-def test_what_has_no_text_is_refused():
+def test_a_value_without_a_text_form_is_rejected():
     with pytest.raises(SerializationError, match="cannot be written as CSV"):
-        csv_encoding.csv_bytes(pa.table({"l": [[1]]}))
+        csv_encoding.encode_csv(pa.table({"l": [[1]]}))
     months = pa.array([(1, 2, 3)], pa.month_day_nano_interval())
-    assert csv_encoding.value_types(pa.table({"m": months})) == {"m": object}  # the values tell
+    assert csv_encoding.get_column_types(pa.table({"m": months})) == {
+        "m": object
+    }  # the values tell
 
 
 def test_literals_of_tables_whose_types_differ_are_joined():
     tables = [pa.table({"n": [1]}), pa.table({"n": pa.nulls(1)}), pa.table({"n": [2.5]})]
-    assert csv_encoding.array_literals(tables, {"n"}) == ["{1,NULL,2.5}"]
+    assert csv_encoding.encode_array_literals(tables, {"n"}) == ["{1,NULL,2.5}"]
 
 
 def test_simple_rows_become_columns():
     rows = [{"a": 1, "b": "x", "c": None, "d": True}, {"d": False, "c": None, "b": None, "a": 2}]
-    table = csv_encoding.simple_table(rows)
+    table = csv_encoding.try_rows_to_table(rows)
     assert table.to_pylist() == [{name: row[name] for name in "abcd"} for row in rows]
 
 
@@ -90,5 +92,5 @@ def test_simple_rows_become_columns():
         [{"a": 1}, "text"],
     ],
 )
-def test_other_rows_do_not(rows):
-    assert csv_encoding.simple_table(rows) is None
+def test_complex_rows_do_not_become_columns(rows):
+    assert csv_encoding.try_rows_to_table(rows) is None

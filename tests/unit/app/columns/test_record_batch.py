@@ -44,7 +44,7 @@ def test_slice_takes_the_same_records_of_every_column():
     assert batch_of(ORDERS)[:1].headers is None
 
 
-def test_single_index_is_refused_with_the_way_to_do_it():
+def test_a_single_index_is_rejected_with_a_hint():
     with pytest.raises(TypeError, match=r"batch\.values\[i\]"):
         batch_of(ORDERS)[0]
 
@@ -127,7 +127,7 @@ def test_key_that_does_not_decode_names_its_record(keys):
     assert caught.value.offset == 101
 
 
-def test_reserved_names_and_unreadable_types_are_refused():
+def test_reserved_names_and_unreadable_types_are_rejected():
     with pytest.raises(ConfigError, match="_key"):
         batch_of(ORDERS).to_arrow(pa.schema([("_key", pa.string())]))
     with pytest.raises(ConfigError, match="duration"):
@@ -189,6 +189,6 @@ def test_schema_from_annotations_covers_the_types_of_records():
 
 
 @pytest.mark.parametrize("annotation", [dict, complex, int | str, list, object])
-def test_annotation_without_a_column_is_refused(annotation):
+def test_annotation_without_a_column_is_rejected(annotation):
     with pytest.raises(ConfigError, match="'odd'"):
         schema_from_annotations({"odd": annotation})

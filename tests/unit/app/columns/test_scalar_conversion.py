@@ -1,4 +1,4 @@
-"""Numbers, texts and bytes of other classes are what they stand for."""
+"""Numbers, strings and bytes of other classes are converted to plain Python scalars."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import numpy as np
 import pytest
 
-from onceflow.columns.scalar_conversion import may_be_scalar, plain_scalar
+from onceflow.columns.scalar_conversion import may_convert_to_builtin_scalar, to_builtin_scalar
 
 
 class Color(enum.Enum):
@@ -38,9 +38,9 @@ class Score(float):
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_a_value_of_another_class_is_what_it_stands_for(value, plain):
-    assert may_be_scalar(type(value))
-    found = plain_scalar(value)
+def test_a_scalar_of_another_class_becomes_its_plain_value(value, plain):
+    assert may_convert_to_builtin_scalar(type(value))
+    found = to_builtin_scalar(value)
     assert (type(found), found) == (type(plain), plain)
 
 
@@ -50,4 +50,4 @@ def test_a_value_of_another_class_is_what_it_stands_for(value, plain):
     ids=lambda value: type(value).__name__,
 )
 def test_everything_else_stays_as_it_is(value):
-    assert plain_scalar(value) is value
+    assert to_builtin_scalar(value) is value

@@ -1,4 +1,4 @@
-"""Moments as programs write them, alone and in columns."""
+"""Parsing of timestamps in common formats, as single values and as columns."""
 
 from __future__ import annotations
 
@@ -9,7 +9,12 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from onceflow.columns.timestamps import UNITS, event_ms, events_ms, ms_of
+from onceflow.columns.timestamps import (
+    UNITS,
+    parse_event_time,
+    parse_event_times,
+    parse_timestamp_ms,
+)
 
 BERLIN = ZoneInfo("Europe/Berlin")
 NOON_MS = 1_766_232_000_123
@@ -29,22 +34,22 @@ NOON_MS = 1_766_232_000_123
         (datetime(2025, 12, 20, 13, 0, 0, 123_999, BERLIN), None),
     ],
 )
-def test_a_moment_is_cut_to_its_millisecond(moment, unit):
-    assert ms_of(moment, unit) == ms_of(moment) == NOON_MS
+def test_a_timestamp_is_truncated_to_milliseconds(moment, unit):
+    assert parse_timestamp_ms(moment, unit) == parse_timestamp_ms(moment) == NOON_MS
 
 
-def test_the_zone_counts_for_moments_that_name_none():
-    midnight_ms = ms_of("2025-12-20T00:00:00Z")
+def test_the_default_zone_applies_to_naive_timestamps():
+    midnight_ms = parse_timestamp_ms("2025-12-20T00:00:00Z")
     for moment in ("2025-12-20", "2025-12-20T00:00:00", date(2025, 12, 20), 20251220000000):
-        assert ms_of(moment) == midnight_ms
-        assert ms_of(moment, zone=BERLIN) == midnight_ms - 3_600_000
-    assert ms_of("2025-12-20T00:00:00Z", zone=BERLIN) == midnight_ms
+        assert parse_timestamp_ms(moment) == midnight_ms
+        assert parse_timestamp_ms(moment, zone=BERLIN) == midnight_ms - 3_600_000
+    assert parse_timestamp_ms("2025-12-20T00:00:00Z", zone=BERLIN) == midnight_ms
 
 
-def test_a_small_number_counts_if_its_unit_is_given():
-    assert event_ms(17, "s", UTC) == 17_000
+def test_a_small_number_is_accepted_if_its_unit_is_given():
+    assert parse_event_time(17, "s", UTC) == 17_000
     with pytest.raises(ValueError, match="cannot infer the unit"):
-        event_ms(17, None, UTC)
+        parse_event_time(17, None, UTC)
 
 
 TIMES = st.datetimes(datetime(1969, 12, 30), datetime(2200, 1, 1))  # noqa: DTZ001 - also without
@@ -73,18 +78,18 @@ def outcome(read):
 @given(COLUMNS, st.sampled_from([None, *UNITS]), ZONES)
 @example(["2025-03-30T02:30:00", "2025-10-26T02:30:00"], None, BERLIN)
 @example([NOON_MS / 1000, NOON_MS], None, UTC)
-def test_a_column_has_the_moments_of_its_rows(column, unit, zone):
-    alone = outcome(lambda: [event_ms(each, unit, zone) for each in column])
-    assert outcome(lambda: events_ms(column, unit, zone)) == alone
+def test_a_column_parses_to_the_same_timestamps_as_its_rows(column, unit, zone):
+    alone = outcome(lambda: [parse_event_time(each, unit, zone) for each in column])
+    assert outcome(lambda: parse_event_times(column, unit, zone)) == alone
 
 
 @given(st.integers(0, 4_000_000_000_000))
 def test_seconds_keep_their_milliseconds(ms):
-    assert ms_of(ms / 1000, "s") == ms
-    assert ms_of(datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=ms)) == ms
+    assert parse_timestamp_ms(ms / 1000, "s") == ms
+    assert parse_timestamp_ms(datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=ms)) == ms
 
 
-SENT_MS = ms_of("2026-02-01T00:00:00Z")
+SENT_MS = parse_timestamp_ms("2026-02-01T00:00:00Z")
 
 
 @pytest.mark.parametrize("form", [str, int])
@@ -100,26 +105,26 @@ SENT_MS = ms_of("2026-02-01T00:00:00Z")
         ("20260131150405123456", "2026-01-31T15:04:05.123"),
     ],
 )
-def test_digits_are_the_local_time_that_they_spell(form, digits, written):
-    expected = ms_of(written, zone=BERLIN)
-    assert events_ms([form(digits)], None, BERLIN, [SENT_MS]) == [expected]
+def test_compact_date_digits_are_parsed_as_local_time(form, digits, written):
+    expected = parse_timestamp_ms(written, zone=BERLIN)
+    assert parse_event_times([form(digits)], None, BERLIN, [SENT_MS]) == [expected]
 
 
 @pytest.mark.parametrize("per_s", [1, 10**3, 10**6, 10**9])
 @pytest.mark.parametrize("at_s", [200_000_000, 999_999_999, 1_769_871_600, 4_102_444_800])
-def test_times_since_1970_need_no_evidence(per_s, at_s):
+def test_epoch_timestamps_are_accepted_whatever_the_record_timestamp(per_s, at_s):
     for moment in (at_s * per_s, str(at_s * per_s)):
-        assert events_ms([moment], None, UTC, [SENT_MS]) == [at_s * 1000]
+        assert parse_event_times([moment], None, UTC, [SENT_MS]) == [at_s * 1000]
 
 
 @pytest.mark.parametrize("number", [2026013115, 202601311500, 2026013115040512])
-def test_digits_with_two_readings_are_decided_by_the_sending_or_rejected(number):
+def test_ambiguous_digits_are_resolved_by_the_record_timestamp_or_rejected(number):
     unit = UNITS[(len(str(number)) - 8) // 3]
-    counted_ms = ms_of(number, unit)
-    assert event_ms(number, None, UTC, counted_ms + 1000) == counted_ms
-    for sent_ms in (None, -1, ms_of("2030-01-01")):
+    counted_ms = parse_timestamp_ms(number, unit)
+    assert parse_event_time(number, None, UTC, counted_ms + 1000) == counted_ms
+    for sent_ms in (None, -1, parse_timestamp_ms("2030-01-01")):
         with pytest.raises(ValueError, match="may be 2026-01-31 15"):
-            event_ms(number, None, UTC, sent_ms)
+            parse_event_time(number, None, UTC, sent_ms)
 
 
 @pytest.mark.parametrize(
@@ -132,29 +137,35 @@ def test_digits_with_two_readings_are_decided_by_the_sending_or_rejected(number)
     ],
     ids=lambda moment: f"{moment!s:.30}",
 )
-def test_what_would_be_a_guess_is_rejected(moment):
+def test_an_ambiguous_timestamp_is_rejected(moment):
     with pytest.raises(ValueError, match=r"."):
-        events_ms([moment], None, UTC, [SENT_MS])
+        parse_event_times([moment], None, UTC, [SENT_MS])
 
 
-def test_a_zone_behind_a_local_time_is_its_zone():
-    assert ms_of("2026-01-31T15:00[Europe/Berlin]") == ms_of("2026-01-31T14:00Z")
+def test_a_zone_suffix_applies_to_the_local_time():
+    assert parse_timestamp_ms("2026-01-31T15:00[Europe/Berlin]") == parse_timestamp_ms(
+        "2026-01-31T14:00Z"
+    )
 
 
 @pytest.mark.parametrize(
     ("day", "cause"), [("2025-10-26", "occurs twice"), ("2025-03-30", "does not exist")]
 )
-def test_a_local_time_at_which_clocks_change_is_decided_by_the_sending(day, cause):
-    earlier_ms, later_ms = (ms_of(f"{day}T0{hour}:30Z") for hour in (0, 1))
+def test_a_local_time_at_a_dst_change_is_resolved_by_the_record_timestamp(day, cause):
+    earlier_ms, later_ms = (parse_timestamp_ms(f"{day}T0{hour}:30Z") for hour in (0, 1))
     for moment in (f"{day} 02:30:00", f"{day.replace('-', '')}023000"):
         for meant_ms in (earlier_ms, later_ms):
             for delay_ms in (-60_000, 1_000, 600_000):
-                assert events_ms([moment], None, BERLIN, [meant_ms + delay_ms]) == [meant_ms]
+                assert parse_event_times([moment], None, BERLIN, [meant_ms + delay_ms]) == [
+                    meant_ms
+                ]
         for sent_ms in (-1, earlier_ms - 3_600_000, later_ms + 1_800_000):
             with pytest.raises(ValueError, match=cause):
-                events_ms([moment], None, BERLIN, [sent_ms])
+                parse_event_times([moment], None, BERLIN, [sent_ms])
 
 
-def test_a_day_that_begins_with_a_skipped_hour_has_a_first_moment():
+def test_a_day_that_begins_with_a_skipped_hour_has_a_valid_start():
     zone = ZoneInfo("America/Sao_Paulo")
-    assert events_ms(["2018-11-04"], None, zone) == [ms_of("2018-11-04T03:00Z")]
+    assert parse_event_times(["2018-11-04"], None, zone) == [
+        parse_timestamp_ms("2018-11-04T03:00Z")
+    ]

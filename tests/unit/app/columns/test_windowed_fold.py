@@ -1,4 +1,4 @@
-"""WindowedFold: what an epoch changes, whose fault an error is, and what is remembered."""
+"""WindowedFold: changes per epoch, error attribution, and caching."""
 
 import json
 import subprocess
@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from onceflow.columns.aggregate import AggregateSpec, WindowedFold
-from onceflow.columns.aggregate_rows import window_prefix, window_start_ms
+from onceflow.columns.aggregate_rows import decode_window_start_ms, encode_window_key_prefix
 from onceflow.columns.batch import RecordBatch
 from onceflow.errors import (
     ColumnDecodeError,
@@ -55,10 +55,10 @@ class Store:
         """Run one epoch to its commit and give its outputs."""
         for batch in batches:
             fold.update(0, batch, self.fetch, self.absent if absent else None)
-        folded = fold.changed(0)
+        folded = fold.collect_changes(0)
         assert len(folded) == len(set(folded.store_keys)) == len(folded.rows)
         self.rows.update(zip(folded.store_keys, folded.rows, strict=True))
-        fold.committed()
+        fold.on_commit()
         return dict(zip(folded.output_keys, folded.output_values, strict=True))
 
 
@@ -193,16 +193,16 @@ def test_batch_may_be_changed_after_its_update():
     batch = batch_of([None], [b"a"], [5])
     fold.update(0, batch, Store().fetch)
     batch.keys[0], batch.timestamps[0] = b"b", 15
-    assert fold.changed(0).output_keys == [b"a@0"]
+    assert fold.collect_changes(0).output_keys == [b"a@0"]
 
 
-def test_abort_leaves_no_trace_and_the_replay_counts_once():
+def test_abort_leaves_no_trace_and_reprocessing_counts_once():
     store, fold = Store(), WindowedFold(spec_of(("count", "sum")))
     store.epoch(fold, batch_of([event("a", 1)]))
     fold.update(0, batch_of([event("a", 10)]), store.fetch)
     fold.abort()
     fold.update(0, batch_of([event("a", 10)]), store.fetch)
-    assert len(fold.changed(0)) == 1
+    assert len(fold.collect_changes(0)) == 1
     fold.abort()
     assert store.epoch(fold, batch_of([event("a", 10)])) == {b"a@0": b'{"n":2,"sum":11}'}
 
@@ -211,24 +211,24 @@ def test_epoch_cannot_commit_with_records_that_were_not_folded():
     store, fold = Store(), WindowedFold(spec_of())
     fold.update(0, batch_of([event("a", 1)]), store.fetch)
     with pytest.raises(InvariantViolation, match="INV-EPOCH-2"):
-        fold.committed()
+        fold.on_commit()
 
 
 def test_sealed_partition_takes_no_update_until_its_epoch_ends():
     store, fold = Store(), WindowedFold(spec_of())
     fold.update(0, batch_of([event("a", 1)]), store.fetch)
-    fold.changed(0)
+    fold.collect_changes(0)
     with pytest.raises(InvariantViolation, match="INV-EPOCH-3"):
         fold.update(0, batch_of([event("a", 1)]), store.fetch)
 
 
-def test_committed_rows_are_not_read_again_until_forgotten():
+def test_committed_rows_are_not_read_again_until_evicted():
     store, fold = Store(), WindowedFold(spec_of(("count",), value=None))
     store.epoch(fold, batch_of([event("a", 0)]))
     asked = len(store.asked)
     store.epoch(fold, batch_of([event("a", 0)]))
     assert len(store.asked) == asked == 1
-    fold.forget(0)
+    fold.drop_partition(0)
     # Another worker had the partition meanwhile.
     other = WindowedFold(spec_of(("count",), value=None))
     store.epoch(other, batch_of([event("a", 0)]))
@@ -246,7 +246,7 @@ def test_window_that_begins_while_we_run_is_never_read():
     assert len(store.asked) == 2
 
 
-def test_cache_holds_no_more_rows_than_its_bound_and_reads_what_it_dropped():
+def test_cache_stays_within_its_limit_and_rereads_evicted_rows():
     store, fold = Store(), WindowedFold(spec_of(("count",), value=None), cached_rows_max=3)
     for turn in range(1, 4):
         for key in "abcde":
@@ -266,25 +266,25 @@ def test_expired_windows_lie_below_the_horizon_and_start_again_from_nothing():
     assert fold.latest_ms(0) is None
     fold.update(0, batch_of([event("a", 0, 15), event("a", 0, 3)]), store.fetch)
     assert fold.latest_ms(0) == 15
-    folded = fold.changed(0)
-    horizon = fold.expired(0, 15)
+    folded = fold.collect_changes(0)
+    horizon = fold.expire_windows(0, 15)
     store.rows.update(zip(folded.store_keys, folded.rows, strict=True))
-    fold.committed()
+    fold.on_commit()
     # The window 0..9 ended at 10 and is kept until event time 14.
-    assert {window_start_ms(key) for key in store.rows if key >= horizon} == {10}
+    assert {decode_window_start_ms(key) for key in store.rows if key >= horizon} == {10}
     store.rows = {key: row for key, row in store.rows.items() if key >= horizon}
     assert store.epoch(fold, batch_of([event("a", 0, 1), event("a", 0, 16)]), absent=True) == {
         b"a@0": b'{"n":1}',
         b"a@10": b'{"n":3}',
     }
-    assert WindowedFold(spec_of()).expired(0, 10**12) is None
+    assert WindowedFold(spec_of()).expire_windows(0, 10**12) is None
 
 
 def test_order_of_store_keys_is_the_order_of_time():
     starts = [-(2**53), -10, -1, 0, 1, 255, 256, 2**53]
-    prefixes = [window_prefix(start_ms) for start_ms in starts]
+    prefixes = [encode_window_key_prefix(start_ms) for start_ms in starts]
     assert prefixes == sorted(prefixes)
-    assert [window_start_ms(prefix + b"key") for prefix in prefixes] == starts
+    assert [decode_window_start_ms(prefix + b"key") for prefix in prefixes] == starts
 
 
 def test_rows_of_other_aggregates_are_not_misread():
@@ -323,13 +323,15 @@ def test_own_output_functions_get_typed_columns():
         {"expires_ms": -1},
     ],
 )
-def test_spec_that_cannot_be_computed_is_refused(wrong):
+def test_spec_that_cannot_be_computed_is_rejected(wrong):
     with pytest.raises(ConfigError, match="'sales'"):
         spec_of(**wrong)
 
 
-def test_nothing_is_imported_after_an_aggregate_is_made():
-    """pyarrow imports pandas, where it is installed, for its first array: seconds of an epoch."""
+def test_nothing_is_imported_after_an_aggregate_is_created():
+    """If pandas is installed, pyarrow imports it for its first array, which delays an epoch by
+    seconds.
+    """
     program = """
 import sys
 from onceflow.columns.aggregate import AggregateSpec, WindowedFold
@@ -338,7 +340,7 @@ fold = WindowedFold(AggregateSpec("sales", "k", "v", ("sum",), 10, 10, "ts"))
 before = set(sys.modules)
 values = [b'{"k":"a","v":1,"ts":0}'] * 1_000
 fold.update(0, RecordBatch("t", 0, values, values, range(1_000), values), lambda keys: [None])
-assert len(fold.changed(0)) == 1
+assert len(fold.collect_changes(0)) == 1
 print(sorted(set(sys.modules) - before))
 """
     ran = subprocess.run(

@@ -1,19 +1,19 @@
-"""The key-value space and the record beside each other in one group."""
+"""The key-value store and the transaction log in one coordinator cluster."""
 
 from __future__ import annotations
 
 import msgspec
 import pytest
 
-from onceflow.coordinator.cluster_state_machine import GroupMachine
+from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
 from onceflow.coordinator.messages import (
     Aborted,
+    ChangeBatch,
     ChangeResult,
+    CommandResults,
     ListTransactions,
-    Outcomes,
-    Told,
-    TxnStanding,
-    decode_answer,
+    TxnCategory,
+    decode_query_response,
     decode_response,
 )
 from onceflow.coordinator.messages import encode_command as encode_told
@@ -22,56 +22,60 @@ from onceflow_consensus import kv
 from onceflow_consensus.errors import SnapshotUnreadable
 from onceflow_consensus.kv import Found, Get, KeyValueMachine, Put, Written
 
-ABORT = encode_told(Told("s", "app", 1, [Aborted("w", 1, "w")]))
+ABORT = encode_told(ChangeBatch("s", "app", 1, [Aborted("w", 1, "w")]))
 
 
 def filled():
-    machine = GroupMachine()
+    machine = ClusterStateMachine()
     machine.apply_batch(1, 1, [kv.encode_command(Put(b"a", b"1")), ABORT])
     return machine
 
 
 def holds_both(machine):
     found = kv.decode_response(machine.query(kv.encode_query(Get(b"a"))))
-    listed = decode_answer(machine.query(encode_question(ListTransactions("", TxnStanding.OPEN))))
+    listed = decode_query_response(
+        machine.query(encode_question(ListTransactions("", TxnCategory.OPEN)))
+    )
     return found == Found(b"1", 1) and len(listed.rows) == 1
 
 
-def test_each_command_goes_to_whom_it_belongs_and_answers_stay_in_order():
-    machine = GroupMachine()
+def test_each_command_is_routed_to_its_state_machine_and_responses_stay_in_order():
+    machine = ClusterStateMachine()
     put = kv.encode_command(Put(b"a", b"1"))
     one, two, three, four = machine.apply_batch(1, 1, [put, ABORT, ABORT, put])
     assert [kv.decode_response(each) for each in (one, four)] == [Written(1), Written(2)]
     assert [decode_response(each) for each in (two, three)] == [
-        Outcomes([ChangeResult.APPLIED]),
-        Outcomes([ChangeResult.ALREADY]),
+        CommandResults([ChangeResult.APPLIED]),
+        CommandResults([ChangeResult.ALREADY]),
     ]
     assert isinstance(kv.decode_response(machine.apply_batch(2, 1, [b""])[0]), kv.Refused)
 
 
-def test_a_snapshot_holds_both():
-    machine = GroupMachine()
+def test_a_snapshot_holds_both_state_machines():
+    machine = ClusterStateMachine()
     machine.restore(filled().take_snapshot())
     assert holds_both(machine)
     assert list(machine.take_snapshot()) == list(filled().take_snapshot())
 
 
-def test_a_snapshot_of_keys_alone_is_read_and_begins_an_empty_record():
+def test_a_key_value_snapshot_is_restored_with_an_empty_transaction_log():
     keys = KeyValueMachine()
     keys.apply_batch(1, 1, [kv.encode_command(Put(b"a", b"9"))])
     machine = filled()
     machine.restore(keys.take_snapshot())
     assert kv.decode_response(machine.query(kv.encode_query(Get(b"a")))) == Found(b"9", 1)
-    listed = decode_answer(machine.query(encode_question(ListTransactions("", TxnStanding.OPEN))))
+    listed = decode_query_response(
+        machine.query(encode_question(ListTransactions("", TxnCategory.OPEN)))
+    )
     assert listed.rows == []
 
 
-def test_a_program_that_knows_keys_alone_refuses_ours_and_says_whose_it_is():
+def test_a_key_value_only_node_rejects_a_coordinator_snapshot_and_explains_why():
     with pytest.raises(SnapshotUnreadable, match="onceflow group"):
         KeyValueMachine().restore(filled().take_snapshot())
 
 
-def test_a_snapshot_that_is_damaged_or_later_is_refused_unchanged():
+def test_a_damaged_or_newer_snapshot_is_rejected_without_changing_state():
     chunks = list(filled().take_snapshot())
     keys = [chunk for chunk in chunks if chunk[:1] == b"k"]
     later = msgspec.msgpack.encode(["onceflow group", 2, 0, 0])

@@ -1,4 +1,4 @@
-"""The coordinator's record: decisions that stand, what is kept, leases, bounds, snapshots."""
+"""The coordinator's transaction log: final decisions, retention, leases, limits and snapshots."""
 
 from __future__ import annotations
 
@@ -6,14 +6,19 @@ import msgspec
 import pytest
 
 from onceflow.coordinator import app_state, messages
-from onceflow.coordinator.app_state import DECISIONS, STEPS, moved
+from onceflow.coordinator.app_state import DECISIONS, TRANSITIONS, apply_txn_transition
+from onceflow.coordinator.limits import (
+    COORDINATOR_CHANGES_MAX,
+    COORDINATOR_ENDED_KEPT,
+    COORDINATOR_TEXT_BYTES_MAX,
+)
 from onceflow.coordinator.messages import (
     Aborted,
     Begun,
+    ChangeBatch,
     ChangeResult,
+    CommandResults,
     Committed,
-    Decision,
-    Declined,
     Ended,
     Finding,
     Heuristic,
@@ -26,25 +31,20 @@ from onceflow.coordinator.messages import (
     ListWorkers,
     Observed,
     OffsetsMoved,
-    Outcomes,
     Prepared,
+    RejectionResponse,
     ShowTransaction,
-    Told,
-    Transaction,
-    TxnStanding,
+    TxnCategory,
+    TxnDecision,
+    TxnEntry,
     TxnState,
-    decode_answer,
+    decode_query_response,
     decode_response,
     encode_command,
     encode_query,
 )
-from onceflow.coordinator.state_machine import CoordinatorMachine
+from onceflow.coordinator.state_machine import TxnLogStateMachine
 from onceflow.errors import InvariantViolation
-from onceflow.limits import (
-    COORDINATOR_CHANGES_MAX,
-    COORDINATOR_ENDED_KEPT,
-    COORDINATOR_TEXT_BYTES_MAX,
-)
 from onceflow_consensus.errors import SnapshotUnreadable
 from onceflow_consensus.limits import MAX_RESPONSE_BYTES
 
@@ -57,13 +57,13 @@ class Replica:
     """A machine whose log time and index go on with each command."""
 
     def __init__(self):
-        self.machine = CoordinatorMachine()
+        self.machine = TxnLogStateMachine()
         self.index = 0
         self.now_ms = 1_000
 
     def tell(self, *changes, scope=SCOPE, app=APP):
-        response = self.send(encode_command(Told(scope, app, 77, list(changes))))
-        return response.outcomes if isinstance(response, Outcomes) else response
+        response = self.send(encode_command(ChangeBatch(scope, app, 77, list(changes))))
+        return response.outcomes if isinstance(response, CommandResults) else response
 
     def send(self, payload):
         self.index += 1
@@ -71,7 +71,7 @@ class Replica:
         return decode_response(response)
 
     def ask(self, query):
-        return decode_answer(self.machine.query(encode_query(query)))
+        return decode_query_response(self.machine.query(encode_query(query)))
 
     def show(self, incarnation, commit_epoch):
         rows = self.ask(ShowTransaction(SCOPE, incarnation, commit_epoch)).rows
@@ -91,7 +91,7 @@ def prepared(commit_epoch=7, incarnation="w"):
     return Prepared(incarnation, commit_epoch, PARTITIONS, BRANCHES, "of1:w:7:7:h:0")
 
 
-def test_an_epoch_goes_its_way_and_its_evidence_is_kept(replica):
+def test_an_epoch_passes_through_its_states_and_its_evidence_is_retained(replica):
     assert replica.tell(Begun("w", 7, PARTITIONS, ["pg_totals"])) == [ChangeResult.APPLIED]
     assert replica.show("w", 7).state is TxnState.BEGUN
     assert (
@@ -101,7 +101,7 @@ def test_an_epoch_goes_its_way_and_its_evidence_is_kept(replica):
     found = replica.show("w", 7)
     assert (found.state, found.decision, found.branches) == (
         TxnState.COMMITTED,
-        Decision.COMMIT,
+        TxnDecision.COMMIT,
         BRANCHES,
     )
     assert (found.partitions, found.marker, found.decided_by) == (
@@ -109,9 +109,9 @@ def test_an_epoch_goes_its_way_and_its_evidence_is_kept(replica):
         "of1:w:7:7:h:0",
         "w",
     )
-    assert replica.listed(TxnStanding.OPEN) == [("w", 7)]
+    assert replica.listed(TxnCategory.OPEN) == [("w", 7)]
     assert replica.tell(Ended("w", 7)) == [ChangeResult.APPLIED]
-    assert (replica.listed(TxnStanding.OPEN), replica.listed(TxnStanding.ENDED)) == ([], [("w", 7)])
+    assert (replica.listed(TxnCategory.OPEN), replica.listed(TxnCategory.ENDED)) == ([], [("w", 7)])
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_an_epoch_goes_its_way_and_its_evidence_is_kept(replica):
     ],
 )
 @pytest.mark.parametrize("is_ended", [True, False])
-def test_a_decision_never_changes_and_who_contradicts_is_refused(replica, first, second, is_ended):
+def test_a_decision_never_changes_and_a_contradiction_is_rejected(replica, first, second, is_ended):
     """INV-META-1."""
     replica.tell(prepared(), first, *([Ended("w", 7)] if is_ended else []))
     before = replica.show("w", 7)
@@ -140,21 +140,21 @@ def test_a_decision_never_changes_and_who_contradicts_is_refused(replica, first,
 
 
 def test_a_change_of_a_decision_would_stop_the_replica():
-    """INV-META-1 is checked where a transaction changes, whoever asks for it."""
-    known = Transaction(1, "w", 7, TxnState.COMMITTED, Decision.COMMIT)
+    """INV-META-1 is checked on every change of a transaction, whatever the caller."""
+    known = TxnEntry(1, "w", 7, TxnState.COMMITTED, TxnDecision.COMMIT)
     with pytest.raises(InvariantViolation, match="INV-META-1"):
-        moved(known, Aborted("w", 7, "v"), TxnState.ABORTED, 0, 1)
+        apply_txn_transition(known, Aborted("w", 7, "v"), TxnState.ABORTED, 0, 1)
 
 
-def test_every_step_says_for_every_state_where_it_leads(replica):
+def test_every_step_has_a_transition_for_every_state(replica):
     states = {None, *TxnState}
-    for step, table in STEPS.items():
+    for step, table in TRANSITIONS.items():
         assert set(table) <= states, step
     # Nothing leads back: a later state is never followed by an earlier one.
-    assert all(to >= (state or 0) for table in STEPS.values() for state, to in table.items())
+    assert all(to >= (state or 0) for table in TRANSITIONS.values() for state, to in table.items())
 
 
-def test_late_news_of_a_decided_epoch_changes_nothing(replica):
+def test_a_late_report_for_a_decided_epoch_changes_nothing(replica):
     replica.tell(Aborted("w", 7, "v"))
     assert replica.tell(prepared(), Begun("w", 7, [], [])) == [ChangeResult.ALREADY] * 2
     assert replica.show("w", 7).state is TxnState.ABORTED
@@ -163,26 +163,26 @@ def test_late_news_of_a_decided_epoch_changes_nothing(replica):
 def test_the_end_of_an_epoch_ends_earlier_ones_of_its_incarnation(replica):
     replica.tell(prepared(5), prepared(6), Committed("w", 6, "", "w"), prepared(5, "other"))
     replica.tell(prepared(7), Ended("w", 7))
-    assert replica.listed(TxnStanding.OPEN) == [("other", 5)]
+    assert replica.listed(TxnCategory.OPEN) == [("other", 5)]
     assert [replica.show("w", each).decision for each in (5, 6)] == [
-        Decision.NONE,
-        Decision.COMMIT,
+        TxnDecision.NONE,
+        TxnDecision.COMMIT,
     ]
     # What was decided is learned later, and then it stands.
     assert replica.tell(Committed("w", 5, "", "v"), Aborted("w", 5, "v")) == [
         ChangeResult.APPLIED,
         ChangeResult.CONTRADICTS,
     ]
-    assert replica.listed(TxnStanding.OPEN) == [("other", 5)]
+    assert replica.listed(TxnCategory.OPEN) == [("other", 5)]
 
 
-def test_ended_ones_are_dropped_in_doubt_and_heuristic_ones_never(replica):
+def test_finished_transactions_are_evicted_but_in_doubt_and_heuristic_ones_never(replica):
     """INV-META-2."""
     replica.tell(prepared(1, "doubtful"), Heuristic("h", 1, "pg", Finding.OTHER, "gone", "h"))
     for commit_epoch in range(1, COORDINATOR_ENDED_KEPT + 11):
         replica.tell(Committed("w", commit_epoch, "", "w"), Ended("w", commit_epoch))
-    assert replica.listed(TxnStanding.OPEN) == [("doubtful", 1)]
-    assert replica.listed(TxnStanding.HEURISTIC) == [("h", 1)]
+    assert replica.listed(TxnCategory.OPEN) == [("doubtful", 1)]
+    assert replica.listed(TxnCategory.HEURISTIC) == [("h", 1)]
     summary = replica.ask(ListApps()).rows[0]
     assert summary.ended_transactions == COORDINATOR_ENDED_KEPT
     assert replica.show("w", 10) is None
@@ -196,12 +196,12 @@ def test_ended_ones_are_dropped_in_doubt_and_heuristic_ones_never(replica):
     ]
 
 
-def test_a_heuristic_outcome_stays_with_its_transaction_for_ever(replica):
+def test_a_heuristic_outcome_stays_with_its_transaction_forever(replica):
     found = Heuristic("w", 7, "pg_totals", Finding.BRANCH_MISSING, "not listed", "v")
     assert replica.tell(prepared(), Committed("w", 7, "", "w"), found) == [ChangeResult.APPLIED] * 3
     assert replica.tell(found) == [ChangeResult.ALREADY]
     replica.tell(Ended("w", 7))
-    assert replica.listed(TxnStanding.HEURISTIC) == [("w", 7)]
+    assert replica.listed(TxnCategory.HEURISTIC) == [("w", 7)]
     (note,) = replica.show("w", 7).heuristics
     assert (note.finding, note.detail, note.by) == (Finding.BRANCH_MISSING, "not listed", "v")
     for number in range(100):
@@ -209,7 +209,7 @@ def test_a_heuristic_outcome_stays_with_its_transaction_for_ever(replica):
     assert last == [ChangeResult.FULL]
 
 
-def test_offsets_are_listed_by_partition_and_late_news_loses(replica):
+def test_offsets_are_listed_by_partition_and_stale_reports_are_ignored(replica):
     replica.tell(Leased("v", "w-1", "host", 4, 60_000))
     replica.tell(OffsetsMoved("w", 3, "m3", [("b", 0, 10), ("a", 1, 5)]))
     replica.tell(OffsetsMoved("w", 2, "m2", [("b", 0, 8)]))
@@ -228,7 +228,7 @@ def test_offsets_are_listed_by_partition_and_late_news_loses(replica):
     assert (row.offset, row.incarnation) == (0, "u")
 
 
-def test_a_worker_is_listed_until_its_lease_runs_out_by_the_time_of_the_log(replica):
+def test_a_worker_is_listed_until_its_lease_expires_in_log_time(replica):
     replica.tell(Leased("w", "w-0", "host", 4, 5_000), Leased("v", "w-1", "host", 5, 60_000))
     replica.now_ms += 4_999
     replica.tell(Observed())
@@ -257,21 +257,21 @@ def test_a_worker_is_listed_until_its_lease_runs_out_by_the_time_of_the_log(repl
         Leased("w", "w-0", "host", 4, 10),
     ],
 )
-def test_what_is_out_of_bounds_is_declined_whole(replica, change):
-    assert isinstance(replica.tell(prepared(), change), Declined)
+def test_a_command_that_exceeds_limits_is_rejected_entirely(replica, change):
+    assert isinstance(replica.tell(prepared(), change), RejectionResponse)
     assert replica.ask(ListApps()).rows == []
 
 
 def test_a_command_and_its_response_are_bounded(replica):
     many = [prepared(number) for number in range(COORDINATOR_CHANGES_MAX)]
-    payload = encode_command(Told(SCOPE, APP, 0, many))
+    payload = encode_command(ChangeBatch(SCOPE, APP, 0, many))
     (response,) = replica.machine.apply_batch(1, 1, [payload])
     assert len(response) <= MAX_RESPONSE_BYTES
-    assert isinstance(replica.tell(*many, Observed()), Declined)
+    assert isinstance(replica.tell(*many, Observed()), RejectionResponse)
 
 
-def test_full_bounds_refuse_what_can_be_told_again(replica, monkeypatch):
-    monkeypatch.setitem(app_state._CAPACITY, TxnStanding.OPEN, 1)
+def test_repeatable_reports_are_rejected_at_capacity(replica, monkeypatch):
+    monkeypatch.setitem(app_state._CAPACITY, TxnCategory.OPEN, 1)
     monkeypatch.setattr(app_state.limits, "COORDINATOR_WORKERS_MAX", 1)
     monkeypatch.setattr(app_state.limits, "COORDINATOR_PARTITIONS_MAX", 2)
     assert replica.tell(
@@ -298,26 +298,26 @@ def test_transactions_are_listed_in_pages_across_applications(replica):
         replica.tell(*[prepared(number) for number in range(3)], scope=scope, app=f"app-{scope}")
     seen, after = [], ("", 0)
     while True:
-        page = replica.ask(ListTransactions("", TxnStanding.OPEN, after, limit=2))
+        page = replica.ask(ListTransactions("", TxnCategory.OPEN, after, limit=2))
         seen += [(row.scope, row.transaction.commit_epoch) for row in page.rows]
         after = (page.rows[-1].scope, page.rows[-1].transaction.sequence)
         if not page.more:
             break
     assert seen == [(scope, number) for scope in "ab" for number in range(3)]
-    assert replica.listed(TxnStanding.OPEN, of="app-b") == [("w", number) for number in range(3)]
+    assert replica.listed(TxnCategory.OPEN, of="app-b") == [("w", number) for number in range(3)]
 
 
 def test_bytes_that_are_not_ours_or_of_a_later_version_are_declined(replica):
-    later = bytearray(encode_command(Told(SCOPE, APP, 0, [])))
+    later = bytearray(encode_command(ChangeBatch(SCOPE, APP, 0, [])))
     later[1] += 1
     for payload in (b"", b"\xc1", b"\xc1\x01", b"\xc1\x01\x90", b"x", bytes(later)):
-        assert isinstance(replica.send(payload), Declined)
-        assert isinstance(decode_answer(replica.machine.query(payload)), Declined)
+        assert isinstance(replica.send(payload), RejectionResponse)
+        assert isinstance(decode_query_response(replica.machine.query(payload)), RejectionResponse)
     assert "upgrade all coordinator nodes" in replica.send(bytes(later)).reason
 
 
-def test_numbers_tell_what_is_worth_an_alarm(replica):
-    assert replica.machine.numbers() == {
+def test_metrics_expose_the_conditions_worth_alerting_on(replica):
+    assert replica.machine.collect_metrics() == {
         "open_transactions": 0,
         "oldest_open_begun_timestamp_seconds": 0,
         "heuristic_transactions": 0,
@@ -328,7 +328,7 @@ def test_numbers_tell_what_is_worth_an_alarm(replica):
     replica.tell(prepared(3), Committed("w", 2, "", "w"), scope="other")
     replica.tell(Heuristic("h", 1, "pg", Finding.OTHER, "", "h"), Aborted("w", 2, "v"))
     replica.tell(Committed("w", 2, "", "v"))
-    assert replica.machine.numbers() == {
+    assert replica.machine.collect_metrics() == {
         "open_transactions": 4,
         "oldest_open_begun_timestamp_seconds": 0.077,
         "heuristic_transactions": 1,
@@ -347,7 +347,7 @@ def filled():
     return replica
 
 
-def test_a_snapshot_is_restored_to_the_same_state_which_goes_on_alike():
+def test_a_restored_snapshot_has_the_same_state_and_behaviour():
     replica = filled()
     other = Replica()
     other.machine.restore(replica.machine.take_snapshot())
@@ -359,7 +359,7 @@ def test_a_snapshot_is_restored_to_the_same_state_which_goes_on_alike():
     assert list(other.machine.take_snapshot()) == list(replica.machine.take_snapshot())
 
 
-def test_a_snapshot_is_that_of_its_moment():
+def test_a_snapshot_is_unaffected_by_later_changes():
     replica = filled()
     whole = list(replica.machine.take_snapshot())
     slow = replica.machine.take_snapshot()
@@ -369,7 +369,7 @@ def test_a_snapshot_is_that_of_its_moment():
     assert [first, *slow] == whole
 
 
-def test_a_snapshot_that_is_damaged_or_cut_off_or_of_others_is_refused_unchanged():
+def test_a_damaged_truncated_or_foreign_snapshot_is_rejected_without_changing_state():
     chunks = list(filled().machine.take_snapshot())
     header = msgspec.msgpack.decode(chunks[0])
     later = msgspec.msgpack.encode([header[0], header[1] + 1, *header[2:]])
@@ -391,7 +391,7 @@ def test_a_snapshot_that_is_damaged_or_cut_off_or_of_others_is_refused_unchanged
 
 
 def test_a_snapshot_of_an_earlier_minor_form_is_read():
-    """A field that a later program appends is missing in what an earlier one wrote."""
+    """A field that a later version appends is missing from the snapshots of an earlier one."""
     replica = filled()
     chunks = [msgspec.msgpack.decode(chunk) for chunk in replica.machine.take_snapshot()]
     for chunk in chunks[1:]:
@@ -399,10 +399,10 @@ def test_a_snapshot_of_an_earlier_minor_form_is_read():
             chunk[2] = [row[:-1] for row in chunk[2]]
     other = Replica()
     other.machine.restore(map(msgspec.msgpack.encode, chunks))
-    assert other.listed(TxnStanding.OPEN) == replica.listed(TxnStanding.OPEN)
+    assert other.listed(TxnCategory.OPEN) == replica.listed(TxnCategory.OPEN)
 
 
-def test_the_vocabulary_leads_with_a_byte_that_no_msgpack_value_has():
-    assert messages.LEAD == b"\xc1"
+def test_messages_start_with_a_byte_that_is_invalid_in_msgpack():
+    assert messages.MAGIC_BYTE == b"\xc1"
     with pytest.raises(msgspec.DecodeError):
-        msgspec.msgpack.decode(messages.LEAD)
+        msgspec.msgpack.decode(messages.MAGIC_BYTE)

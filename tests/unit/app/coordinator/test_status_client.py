@@ -1,16 +1,21 @@
-"""Looks at a group for people, also one that demands certificates and a token."""
+"""Status queries to a coordinator cluster, including one that requires certificates and a token."""
 
 from __future__ import annotations
 
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from harness.consensus.single_node_coordinator import CLUSTER, HOST, coordinator_group, reaching
-from onceflow.coordinator.client import CoordinatorClient, look, recorded_row
-from onceflow.coordinator.cluster_state_machine import GroupMachine
-from onceflow.coordinator.connection_options import client_options
-from onceflow.coordinator.messages import Begun, Told
-from onceflow.coordinator.reporter import Records, Teller
+from harness.consensus.single_node_coordinator import (
+    CLUSTER,
+    HOST,
+    build_client_options,
+    coordinator_group,
+)
+from onceflow.coordinator.client import CoordinatorClient, build_in_doubt_row, fetch_cluster_view
+from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
+from onceflow.coordinator.connection_options import options_from_settings
+from onceflow.coordinator.messages import Begun, ChangeBatch
+from onceflow.coordinator.reporter import CoordinatorReporter, ReporterIdentity
 from onceflow.ids import BranchId, Incarnation, Partition
 from onceflow.observe.metrics import WorkerMetrics
 from onceflow.settings import Settings
@@ -25,7 +30,7 @@ TOKEN = "correct-horse-battery"
 async def look_until(options, holds):
     """Look again until it holds: who is late is shown as if it were silent."""
     while True:
-        seen = await look(options, SCOPE)
+        seen = await fetch_cluster_view(options, SCOPE)
         if holds(seen):
             return seen
 
@@ -34,26 +39,28 @@ async def until_it_leads(options):
     return await look_until(options, lambda seen: any(row.is_leader for row in seen.members))
 
 
-async def test_members_and_what_is_in_doubt_are_seen(tmp_path):
+async def test_nodes_and_in_doubt_transactions_are_listed(tmp_path):
     async with coordinator_group(tmp_path) as port:
-        options = reaching(port)
+        options = build_client_options(port)
         seen = await until_it_leads(options)
         [row] = seen.members
         assert (row.id, row.role, row.is_reachable, row.term) == (1, "leader", True, seen.term)
         assert seen.in_doubt == ()
         async with CoordinatorClient(options) as client:
-            await client.tell(Told(SCOPE, "shop", 5_000, [Begun("w", 7, [("t", [0])], ["pg"])]))
+            await client.submit_changes(
+                ChangeBatch(SCOPE, "shop", 5_000, [Begun("w", 7, [("t", [0])], ["pg"])])
+            )
         [recorded] = (await look_until(options, lambda seen: seen.in_doubt)).in_doubt
-        shown = recorded_row(recorded, 9_000, "--endpoints here")
+        shown = build_in_doubt_row(recorded, 9_000, "--endpoints here")
         assert (shown.id, shown.state, shown.age_s) == ("7@w", "begun", 4.0)
         assert shown.command == "onceflow txn show 7@w --endpoints here"
-        assert (await look(options, "0000000000000000")).in_doubt == ()
+        assert (await fetch_cluster_view(options, "0000000000000000")).in_doubt == ()
 
 
-async def test_a_group_that_does_not_answer_is_seen_as_such(tmp_path):
+async def test_an_unresponsive_cluster_is_reported(tmp_path):
     async with coordinator_group(tmp_path) as port:
-        options = reaching(port)
-    seen = await look(options, SCOPE)
+        options = build_client_options(port)
+    seen = await fetch_cluster_view(options, SCOPE)
     assert seen.term is None
     [row] = seen.members
     assert (row.is_reachable, row.address) == (False, f"{HOST}:{port}")
@@ -74,9 +81,9 @@ async def guarded_group(folder):
         client_tls=TlsFiles(*names),
         client_token=TOKEN,
     )
-    member = await start_member(options, GroupMachine())
+    member = await start_member(options, ClusterStateMachine())
     try:
-        yield member.client_gate.port
+        yield member.client_listener.port
     finally:
         await member.stop()
 
@@ -87,22 +94,22 @@ async def test_a_worker_reaches_a_group_with_mutual_tls_and_a_token_by_its_setti
     async with guarded_group(tmp_path / "member") as port:
         names = {"coordinator": f"{HOST}:{port}", "coordinator_cluster": CLUSTER}
         secured = {"coordinator_tls": str(CERTIFICATES), "coordinator_token_file": str(token_file)}
-        options = client_options(Settings.load(names | secured, {}), 5.0)
+        options = options_from_settings(Settings.load(names | secured, {}), 5.0)
         assert options is not None
         assert (await until_it_leads(options)).term is not None
-        records = Records(
+        records = CoordinatorReporter(
             options,
-            Teller(SCOPE, "shop", Incarnation("w")),
+            ReporterIdentity(SCOPE, "shop", Incarnation("w")),
             metrics=WorkerMetrics(),
             clock_ms=lambda: 1,
         )
         records.start()
-        records.begun(BranchId(Incarnation("w"), 7), [Partition("t", 0)], ["pg"])
+        records.report_begun(BranchId(Incarnation("w"), 7), [Partition("t", 0)], ["pg"])
         await records.flush(60.0)
         assert records.is_connected
         assert records.waiting == 0
         await records.stop(2.0)
         for lacking in ({}, {"coordinator_tls": str(CERTIFICATES)}):
-            without = client_options(Settings.load(names | lacking, {}), 1.0)
+            without = options_from_settings(Settings.load(names | lacking, {}), 1.0)
             assert without is not None
-            assert (await look(without, SCOPE)).term is None
+            assert (await fetch_cluster_view(without, SCOPE)).term is None

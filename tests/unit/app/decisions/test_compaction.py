@@ -7,7 +7,7 @@ import random
 import pytest
 from confluent_kafka import Uuid
 
-from onceflow.decisions.compaction import Entry, Horizon, horizon_of
+from onceflow.decisions.compaction import ChangelogEntry, CompactionHorizon, find_compaction_horizon
 from onceflow.simulation.kafka.log import Record, Topic
 
 
@@ -37,8 +37,8 @@ class Changelog:
 
     def horizon(self, wanted=None):
         records, end = self.log.read(0, 10**9, is_read_committed=False)
-        entries = [Entry(each.offset, each.key, each.timestamp_ms) for each in records]
-        return horizon_of(entries, end, lambda key: wanted in {None, key.decode()})
+        entries = [ChangelogEntry(each.offset, each.key, each.timestamp_ms) for each in records]
+        return find_compaction_horizon(entries, end, lambda key: wanted in {None, key.decode()})
 
     def restored(self, position):
         records, _ = self.log.read(0, 10**9, is_read_committed=True)
@@ -50,28 +50,31 @@ class Changelog:
 def test_a_log_that_was_never_compacted_is_intact(transactions):
     changelog = Changelog(*transactions)
     changelog.write({"x": b"1"}, is_commit=False)
-    assert changelog.horizon() == Horizon(0, 0)
+    assert changelog.horizon() == CompactionHorizon(0, 0)
 
 
-def test_the_history_begins_behind_the_value_that_replaced_another():
+def test_history_begins_after_the_value_that_replaced_another():
     changelog = Changelog("b", "a", "a")
     changelog.compact()
     changelog.write({"b": b"2"})
     changelog.write({"c": b"1"})
-    assert changelog.horizon() == Horizon(5, 30)
+    assert changelog.horizon() == CompactionHorizon(5, 30)
 
 
-def test_a_record_removed_from_the_middle_of_a_transaction_is_no_marker():
+def test_a_record_compacted_from_within_a_transaction_is_not_taken_for_a_marker():
     changelog = Changelog("abc", "b")
     changelog.compact()
-    assert changelog.horizon() == Horizon(5, 20)
+    assert changelog.horizon() == CompactionHorizon(5, 20)
 
 
 def test_a_new_key_limits_only_its_own_history():
     changelog = Changelog("a", "a")
     changelog.compact()
     changelog.write({"b": b"1"})
-    assert (changelog.horizon("a"), changelog.horizon("b")) == (Horizon(3, 20), Horizon(5, 30))
+    assert (changelog.horizon("a"), changelog.horizon("b")) == (
+        CompactionHorizon(3, 20),
+        CompactionHorizon(5, 30),
+    )
 
 
 def test_an_expired_tombstone_ends_the_history():
@@ -80,7 +83,7 @@ def test_an_expired_tombstone_ends_the_history():
     changelog.compact()
     changelog.now_ms += 10
     changelog.compact()
-    assert changelog.horizon("a") == Horizon(4, None)
+    assert changelog.horizon("a") == CompactionHorizon(4, None)
 
 
 def test_every_state_from_the_horizon_on_is_the_true_one():

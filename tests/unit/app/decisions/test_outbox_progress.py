@@ -1,23 +1,28 @@
-"""When a target's progress fits the log of an outbox, and how refused runs are cut."""
+"""When a target's progress is consistent with the outbox log, and how rejected runs are split."""
 
 from __future__ import annotations
 
 import pytest
 
-from onceflow.decisions.outbox import OutboxLog, Progress, mismatch, parts_of
+from onceflow.decisions.outbox import (
+    OutboxPartitionBounds,
+    Progress,
+    find_progress_mismatch,
+    split_around_rejected_message,
+)
 
-LOG = OutboxLog("t1", 10, 50)
+LOG = OutboxPartitionBounds("t1", 10, 50)
 
 
 @pytest.mark.parametrize(
     "progress", [Progress("t1", 10), Progress("t1", 30), Progress("t1", 50)], ids=str
 )
-def test_progress_within_the_log_goes_on(progress):
-    assert mismatch(progress, LOG) is None
+def test_progress_within_the_log_is_resumed(progress):
+    assert find_progress_mismatch(progress, LOG) is None
 
 
-def test_a_target_without_progress_begins_with_a_log_of_which_nothing_was_deleted():
-    assert mismatch(None, OutboxLog("t1", 0, 50)) is None
+def test_a_target_without_progress_starts_only_on_an_untrimmed_log():
+    assert find_progress_mismatch(None, OutboxPartitionBounds("t1", 0, 50)) is None
 
 
 @pytest.mark.parametrize(
@@ -29,8 +34,8 @@ def test_a_target_without_progress_begins_with_a_log_of_which_nothing_was_delete
         (Progress("t1", 51), "Kafka lost records"),
     ],
 )
-def test_progress_that_cannot_be_is_told(progress, what):
-    assert what in mismatch(progress, LOG)
+def test_impossible_progress_is_reported(progress, what):
+    assert what in find_progress_mismatch(progress, LOG)
 
 
 @pytest.mark.parametrize(
@@ -43,5 +48,5 @@ def test_progress_that_cannot_be_is_told(progress, what):
         (5, 4, [(0, 4), (4, 5)]),
     ],
 )
-def test_a_refused_run_is_cut_around_its_culprit_or_halved(count, culprit, parts):
-    assert [(p.start, p.stop) for p in parts_of(count, culprit)] == parts
+def test_a_rejected_run_is_split_around_its_culprit_or_halved(count, culprit, parts):
+    assert [(p.start, p.stop) for p in split_around_rejected_message(count, culprit)] == parts

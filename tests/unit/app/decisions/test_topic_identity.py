@@ -1,19 +1,19 @@
-"""Whether an application finds its topics as it has left them."""
+"""Whether an application's topics are unchanged since it last ran."""
 
 from __future__ import annotations
 
 import pytest
 
-from onceflow.decisions.rescale import Grown
-from onceflow.decisions.topic_identity import KnownTopic, changed
+from onceflow.decisions.rescale import RescaledTopic
+from onceflow.decisions.topic_identity import KnownTopic, find_unsafe_topic_change
 
 LEFT = {"log": KnownTopic("id-1", 2), "orders": KnownTopic("id-2", 2)}
-GROWN = Grown("id-1", 2, 4, 2)
+GROWN = RescaledTopic("id-1", 2, 4, 2)
 
 
 def look(grown=None, known=LEFT, **found):
     """What is said of topics that are found otherwise."""
-    return changed("shop", known, {**LEFT, **found}, {"log"}, grown or {})
+    return find_unsafe_topic_change("shop", known, {**LEFT, **found}, {"log"}, grown or {})
 
 
 @pytest.mark.parametrize(
@@ -25,12 +25,12 @@ def look(grown=None, known=LEFT, **found):
         ({"log": KnownTopic("id-1", 3)}, "log=4 --execute"),
     ],
 )
-def test_what_changed_is_named_with_a_way_out(found, advised):
+def test_a_changed_topic_is_reported_with_a_remedy(found, advised):
     error = look(**found)
     assert (error.exit_code, advised in str(error)) == (4, True)
 
 
-def test_nothing_is_wrong_with_new_topics_more_input_and_partitions_that_a_rescale_added():
+def test_new_topics_more_input_and_rescaled_partitions_are_accepted():
     assert look() is None
     assert look(known={}) is None
     assert look(orders=KnownTopic("id-2", 4)) is None

@@ -1,4 +1,4 @@
-"""The main job's input and the truth about it: nothing dropped, times right, both ways agree."""
+"""The demo's input and expected results: complete, with correct times, and computed in two ways."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ import orjson
 import pytest
 
 from onceflow.demo import input_producer
-from onceflow.demo.expected_results import compute_truth
+from onceflow.demo.expected_results import compute_expected_results
 from onceflow.demo.input_producer import (
     DISORDER_S_MAX,
-    data_directory,
-    flight_records,
-    in_publication_order,
+    encode_flights,
+    encode_weather,
+    find_data_directory,
     read_airlines,
     read_flights,
     read_planes,
     read_weather,
-    weather_records,
+    sort_for_publishing,
 )
 from onceflow.errors import ConfigError
 
@@ -35,20 +35,20 @@ WITHOUT_WEATHER = 1_556
 
 @pytest.fixture(scope="module")
 def flights():
-    return read_flights(data_directory())
+    return read_flights(find_data_directory())
 
 
 @pytest.fixture(scope="module")
 def weather():
-    return read_weather(data_directory())
+    return read_weather(find_data_directory())
 
 
 @pytest.fixture(scope="module")
 def truth():
-    return compute_truth(data_directory(), FLIGHTS)
+    return compute_expected_results(find_data_directory(), FLIGHTS)
 
 
-def test_every_flight_is_read_and_the_exceptional_ones_are_as_many_as_are_known(flights, weather):
+def test_every_flight_is_read_and_special_cases_have_the_known_counts(flights, weather):
     assert len(flights) == FLIGHTS
     assert sum(each.delay is None for each in flights) == NEVER_DEPARTED
     assert sum(each.tail is None for each in flights) == WITHOUT_TAIL
@@ -59,7 +59,7 @@ def test_every_flight_is_read_and_the_exceptional_ones_are_as_many_as_are_known(
 
 def test_event_time_is_the_scheduled_departure_in_new_york_as_utc(flights):
     new_york = ZoneInfo("America/New_York")
-    archive = zipfile.ZipFile(data_directory() / "flights.csv.zip")
+    archive = zipfile.ZipFile(find_data_directory() / "flights.csv.zip")
     with archive, archive.open("flights.csv") as file:
         rows = csv.DictReader(io.TextIOWrapper(file, "utf-8"))
         for flight, row in zip(flights, rows, strict=True):
@@ -77,21 +77,21 @@ def test_event_time_is_the_scheduled_departure_in_new_york_as_utc(flights):
 
 
 def test_aircraft_and_airlines_have_names():
-    assert read_airlines(data_directory())["UA"] == "United Air Lines Inc."
-    assert read_planes(data_directory())["N102UW"].manufacturer == "AIRBUS INDUSTRIE"
+    assert read_airlines(find_data_directory())["UA"] == "United Air Lines Inc."
+    assert read_planes(find_data_directory())["N102UW"].manufacturer == "AIRBUS INDUSTRIE"
 
 
 def test_data_that_is_not_installed_is_named_with_the_command(monkeypatch):
     monkeypatch.setattr(input_producer.importlib.util, "find_spec", lambda _: None)
     with pytest.raises(ConfigError, match="pip install"):
-        data_directory()
+        find_data_directory()
 
 
-def test_publication_is_disordered_by_the_seed_alone_and_within_the_bound(flights):
+def test_publication_disorder_depends_only_on_the_seed_and_is_bounded(flights):
     some = flights[:20_000]
-    once = in_publication_order(some, 7)
-    assert once == in_publication_order(some, 7)
-    assert once != in_publication_order(some, 8)
+    once = sort_for_publishing(some, 7)
+    assert once == sort_for_publishing(some, 7)
+    assert once != sort_for_publishing(some, 8)
     assert sorted(each.id for each in once) == [each.id for each in some]
     latest = 0
     behind = 0
@@ -103,7 +103,7 @@ def test_publication_is_disordered_by_the_seed_alone_and_within_the_bound(flight
 
 
 def test_records_carry_key_event_time_and_all_that_the_application_needs(flights, weather):
-    (record,) = flight_records(flights[:1])
+    (record,) = encode_flights(flights[:1])
     assert record.key == b"EWR-UA"
     assert record.timestamp_ms == flights[0].scheduled_s * 1000
     assert orjson.loads(record.value) == {
@@ -115,12 +115,12 @@ def test_records_carry_key_event_time_and_all_that_the_application_needs(flights
         "tail": "N14228",
         "delay": 2,
     }
-    (seen,) = weather_records(weather[:1])
+    (seen,) = encode_weather(weather[:1])
     assert seen.key == f"EWR@{weather[0].hour}".encode()
     assert orjson.loads(seen.value)["visibility"] == 10.0
 
 
-def test_the_truth_agrees_with_a_plain_count_of_the_rows(truth, flights):
+def test_expected_results_match_a_plain_count_of_the_rows(truth, flights):
     assert len(truth.reports) == FLIGHTS
     assert sum(truth.never_departed.values()) == NEVER_DEPARTED
     unknown = [row for name, row in truth.aircraft.items() if name.endswith("no tail number")]
@@ -138,5 +138,5 @@ def test_the_truth_agrees_with_a_plain_count_of_the_rows(truth, flights):
     assert departed == FLIGHTS - NEVER_DEPARTED
 
 
-def test_the_truth_of_a_part_is_about_that_part():
-    assert sorted(compute_truth(data_directory(), 500).reports) == list(range(500))
+def test_expected_results_of_a_subset_cover_only_that_subset():
+    assert sorted(compute_expected_results(find_data_directory(), 500).reports) == list(range(500))

@@ -1,4 +1,4 @@
-"""Who may read the status server, and which addresses need what."""
+"""Access control of the status server, and the protection that each address requires."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from onceflow.errors import ConfigError
-from onceflow.http.access_control import Protection, is_loopback, shown_token
-from onceflow.http.server import AddressOrigin, HttpAddress, HttpServer, Served
-from onceflow.observe.health import Health
+from onceflow.http.access_control import HttpSecurity, is_loopback, parse_auth_token
+from onceflow.http.server import AddressOrigin, HttpAddress, HttpDataSources, HttpServer
+from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerBoard
+from onceflow.observe.status_snapshot import WorkerStatusBoard
 from onceflow.settings import HttpExposure, Settings
 
 TOKEN = "correct-horse-battery"
@@ -23,14 +23,16 @@ CERTIFICATES = Path(__file__).parents[3] / "harness" / "certificates" / "ours"
 LOOPBACK = HttpAddress(port=0, origin=AddressOrigin.EXPLICIT)
 
 
-def protection(**values) -> Protection:
+def protection(**values) -> HttpSecurity:
     names = {"token": None, "token_file": None, "tls_cert": None, "tls_key": None}
-    return Protection.of(**(names | {"exposure": HttpExposure.REFUSE} | values))
+    return HttpSecurity.from_settings(**(names | {"exposure": HttpExposure.REFUSE} | values))
 
 
-def serving(protection: Protection) -> HttpServer:
-    health = Health()
-    return HttpServer(LOOPBACK, Served(WorkerMetrics(), health, WorkerBoard(health)), protection)
+def serving(protection: HttpSecurity) -> HttpServer:
+    health = WorkerHealth()
+    return HttpServer(
+        LOOPBACK, HttpDataSources(WorkerMetrics(), health, WorkerStatusBoard(health)), protection
+    )
 
 
 def asked(
@@ -55,45 +57,47 @@ def basic(password: str) -> str:
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.8.8.8", "::1", "localhost"])
-def test_this_machine_alone_needs_nothing(host: str):
+def test_a_loopback_address_needs_no_protection(host: str):
     assert is_loopback(host)
-    Protection().check(host)
+    HttpSecurity().check_listen_address(host)
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "10.1.2.3", "worker-7.example.org"])
-def test_any_other_address_is_refused_unless_protected_or_meant(host: str):
+def test_other_addresses_are_rejected_unless_protected_or_explicitly_allowed(host: str):
     assert not is_loopback(host)
     with pytest.raises(ConfigError, match=r"http_tls_cert.* and a token") as caught:
-        Protection().check(host)
+        HttpSecurity().check_listen_address(host)
     assert caught.value.exit_code == 2
     assert "http_exposure=allow" in str(caught.value)
     with pytest.raises(ConfigError, match=r"without TLS \(http_tls_cert"):
-        Protection(token=TOKEN).check(host)
+        HttpSecurity(token=TOKEN).check_listen_address(host)
     with pytest.raises(ConfigError, match=r"without a token \(http_token_file"):
-        Protection(tls_cert=Path("c"), tls_key=Path("k")).check(host)
-    Protection(TOKEN, Path("c"), Path("k")).check(host)
-    Protection(exposure=HttpExposure.ALLOW).check(host)
+        HttpSecurity(tls_cert=Path("c"), tls_key=Path("k")).check_listen_address(host)
+    HttpSecurity(TOKEN, Path("c"), Path("k")).check_listen_address(host)
+    HttpSecurity(exposure=HttpExposure.ALLOW).check_listen_address(host)
 
 
-def test_an_address_at_which_others_show_the_rows_in_clear_is_noticed():
+def test_a_url_that_would_send_the_query_token_in_cleartext_is_detected():
     clear = "http://shop-1:9464"
-    assert Protection(rows_token=TOKEN).shows_token(clear)
+    assert HttpSecurity(rows_token=TOKEN).exposes_query_token(clear)
     for url in ("", "https://shop-1:9464", "http://localhost:9464", "http://[::1]:9464"):
-        assert not Protection(rows_token=TOKEN).shows_token(url)
-    assert not Protection().shows_token(clear)
-    assert not Protection(rows_token=TOKEN, exposure=HttpExposure.ALLOW).shows_token(clear)
+        assert not HttpSecurity(rows_token=TOKEN).exposes_query_token(url)
+    assert not HttpSecurity().exposes_query_token(clear)
+    assert not HttpSecurity(rows_token=TOKEN, exposure=HttpExposure.ALLOW).exposes_query_token(
+        clear
+    )
 
 
-def test_an_unprotected_address_is_refused_before_anything_listens():
-    health = Health()
-    board = Served(WorkerMetrics(), health, WorkerBoard(health))
+def test_an_unprotected_address_is_rejected_before_anything_listens():
+    health = WorkerHealth()
+    board = HttpDataSources(WorkerMetrics(), health, WorkerStatusBoard(health))
     server = HttpServer(HttpAddress("0.0.0.0", 0, AddressOrigin.EXPLICIT), board)
     with pytest.raises(ConfigError, match="no records were processed"):
         server.start()
     assert server.port == 0
 
 
-def test_readers_show_the_token_and_probes_need_none():
+def test_readers_need_the_token_and_probes_do_not():
     with serving(protection(token=TOKEN)) as server:
 
         def ask(path: str, authorization: str | None = None):
@@ -134,23 +138,23 @@ def test_a_website_cannot_read_loopback_under_its_own_name(host: str, status: in
             assert (status == 200) == ("http_token_file" not in body)
 
 
-def test_with_a_token_or_beyond_loopback_any_name_is_answered():
+def test_with_a_token_or_beyond_loopback_any_host_name_is_accepted():
     name = "worker-1.shop.svc:9464"
-    assert Protection().is_misdirected("127.0.0.1", name)
-    assert not Protection(TOKEN).is_misdirected("127.0.0.1", name)
-    assert not Protection().is_misdirected("0.0.0.0", name)
-    assert not Protection().is_misdirected("10.1.2.3", name)
+    assert HttpSecurity().is_dns_rebinding_suspected("127.0.0.1", name)
+    assert not HttpSecurity(TOKEN).is_dns_rebinding_suspected("127.0.0.1", name)
+    assert not HttpSecurity().is_dns_rebinding_suspected("0.0.0.0", name)
+    assert not HttpSecurity().is_dns_rebinding_suspected("10.1.2.3", name)
 
 
-def test_a_token_is_read_of_both_schemes_and_of_nothing_else():
-    assert shown_token(f"bearer  {TOKEN} ") == TOKEN
-    assert shown_token(basic("with:colon")) == "with:colon"
-    assert shown_token("Basic //8=") == ""
-    assert shown_token("") == ""
-    assert not Protection(TOKEN).admits("/", "Bearer \udcff")
+def test_a_token_is_read_from_both_auth_schemes_and_no_other():
+    assert parse_auth_token(f"bearer  {TOKEN} ") == TOKEN
+    assert parse_auth_token(basic("with:colon")) == "with:colon"
+    assert parse_auth_token("Basic //8=") == ""
+    assert parse_auth_token("") == ""
+    assert not HttpSecurity(TOKEN).is_authorized("/", "Bearer \udcff")
 
 
-def test_tls_is_spoken_with_the_files_of_the_settings():
+def test_tls_uses_the_configured_files():
     files = {"tls_cert": str(CERTIFICATES / "tls.crt"), "tls_key": str(CERTIFICATES / "tls.key")}
     context = ssl.create_default_context(cafile=CERTIFICATES / "ca.crt")
     context.check_hostname = False
@@ -174,12 +178,12 @@ def test_tls_is_spoken_with_the_files_of_the_settings():
         ({"token_file": "absent"}, r"absent \(http_token_file\) cannot be read"),
     ],
 )
-def test_settings_that_contradict_or_cannot_be_used_are_refused(values, message):
+def test_settings_that_contradict_or_cannot_be_used_are_rejected(values, message):
     with pytest.raises(ConfigError, match=message):
         protection(**values)
 
 
-def test_a_token_comes_from_a_file_and_an_empty_one_is_refused(tmp_path):
+def test_a_token_comes_from_a_file_and_an_empty_one_is_rejected(tmp_path):
     file = tmp_path / "token"
     file.write_text(f"{TOKEN}\n")
     found = protection(token_file=str(file))
@@ -198,7 +202,7 @@ def test_tls_files_that_cannot_be_used_are_named(tmp_path):
         serving(found).start()
 
 
-def test_the_token_is_never_shown_by_the_settings():
+def test_the_settings_never_print_the_token():
     settings = Settings.load(
         {"http_tls_cert": "c", "http_tls_key": "k", "http_exposure": "allow"},
         {"ONCEFLOW_HTTP_TOKEN": TOKEN, "ONCEFLOW_HTTP_TOKEN_FILE": "mounted"},

@@ -1,4 +1,4 @@
-"""Rows of tables over HTTP: who gets them, and how workers ask each other."""
+"""Interactive queries over HTTP: authorization, and forwarding between workers."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from harness.programs.certificates import Authority
-from onceflow.decisions.query_routing import Read
+from harness.programs.certificates import CertificateAuthority
+from onceflow.decisions.query_routing import ReadConsistency
 from onceflow.errors import ConfigError, Unanswered
-from onceflow.http.access_control import Protection
-from onceflow.http.query_api import Position, Question, Workers
-from onceflow.http.query_handoff import Answering, Asked
-from onceflow.http.row_connection import RowConnection, RowService
-from onceflow.http.server import AddressOrigin, HttpAddress, HttpServer, Served
-from onceflow.observe.health import Health
+from onceflow.http.access_control import HttpSecurity
+from onceflow.http.query_api import InputPosition, QueryClient, StateQuery
+from onceflow.http.query_handoff import PendingQuery, QueryEndpoint
+from onceflow.http.row_connection import LookupConnection, LookupService
+from onceflow.http.server import AddressOrigin, HttpAddress, HttpDataSources, HttpServer
+from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerBoard
+from onceflow.observe.status_snapshot import WorkerStatusBoard
 from onceflow.settings import HttpExposure
 
 if TYPE_CHECKING:
@@ -35,12 +35,12 @@ class Questions:
     """Answers every question with what it was asked."""
 
     def __init__(self) -> None:
-        self.questions: list[Question] = []
+        self.questions: list[StateQuery] = []
 
-    def __call__(self, asked: Asked) -> None:
-        self.questions.append(asked.question)
-        is_busy = asked.question.key == "busy"
-        asked.answer(Unanswered(503, "It moves.") if is_busy else {"value": 1, "partition": 0})
+    def __call__(self, asked: PendingQuery) -> None:
+        self.questions.append(asked.query)
+        is_busy = asked.query.key == "busy"
+        asked.respond(Unanswered(503, "It moves.") if is_busy else {"value": 1, "partition": 0})
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def answering():
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
-    yield Answering(loop, Questions())
+    yield QueryEndpoint(loop, Questions())
     asyncio.run_coroutine_threadsafe(asyncio.sleep(0.01), loop).result(30)  # closes connections
     loop.call_soon_threadsafe(loop.stop)
     thread.join(30)
@@ -57,44 +57,46 @@ def answering():
 
 
 @pytest.fixture
-def rows(tmp_path: Path, answering: Answering):
+def rows(tmp_path: Path, answering: QueryEndpoint):
     """A server that serves rows under TLS, with its authority and what it was asked."""
-    authority = Authority(tmp_path, "shop")
+    authority = CertificateAuthority(tmp_path, "shop")
     files = authority.files("worker")
-    health = Health()
-    served = Served(WorkerMetrics(), health, WorkerBoard(health), answering)
-    guarded = Protection(TOKEN, files.certificate, files.key, rows_token=ROWS_TOKEN)
+    health = WorkerHealth()
+    served = HttpDataSources(WorkerMetrics(), health, WorkerStatusBoard(health), answering)
+    guarded = HttpSecurity(TOKEN, files.certificate, files.key, rows_token=ROWS_TOKEN)
     with HttpServer(HttpAddress("127.0.0.1", 0, AddressOrigin.EXPLICIT), served, guarded) as server:
         yield server, authority, answering.take
 
 
-async def test_workers_ask_each_other_with_their_token_and_check_the_certificate(rows, tmp_path):
+async def test_workers_query_each_other_with_their_token_and_verify_the_certificate(rows, tmp_path):
     server, authority, asked = rows
-    address = server.url_for_others
-    question = Question("spent", "ann b/ü?", after=(Position("orders", 3, 7),), partitions=(1, 2))
-    workers = Workers(ROWS_TOKEN, str(authority.certificate))
-    assert (await workers.ask(address, question))["value"] == 1
+    address = server.advertised_url
+    question = StateQuery(
+        "spent", "ann b/ü?", after=(InputPosition("orders", 3, 7),), partitions=(1, 2)
+    )
+    workers = QueryClient(ROWS_TOKEN, str(authority.certificate))
+    assert (await workers.send_query(address, question))["value"] == 1
     assert asked.questions == [question]
     with pytest.raises(Unanswered, match=r"It moves\.") as busy:
-        await workers.ask(address, question._replace(key="busy"))
+        await workers.send_query(address, question._replace(key="busy"))
     assert busy.value.status == 503
     await workers.close()
-    stranger = Authority(tmp_path, "stranger")
+    stranger = CertificateAuthority(tmp_path, "stranger")
     for token, trusted in ((TOKEN, authority), (ROWS_TOKEN, stranger)):
-        workers = Workers(token, str(trusted.certificate))
+        workers = QueryClient(token, str(trusted.certificate))
         with pytest.raises(Unanswered) as refused:
-            await workers.ask(address, question)
+            await workers.send_query(address, question)
         assert "ann" not in str(refused.value)
         await workers.close()
     assert len(asked.questions) == 2
     with pytest.raises(ConfigError, match="http_tls_ca"):
-        Workers(TOKEN, str(tmp_path / "absent"))
+        QueryClient(TOKEN, str(tmp_path / "absent"))
 
 
-def test_rows_need_a_setting_and_a_token_of_their_own(tmp_path: Path, answering: Answering):
-    health = Health()
-    served = Served(WorkerMetrics(), health, WorkerBoard(health), answering)
-    with HttpServer(HttpAddress("127.0.0.1", 0), served, Protection(TOKEN)) as server:
+def test_queries_need_a_setting_and_their_own_token(tmp_path: Path, answering: QueryEndpoint):
+    health = WorkerHealth()
+    served = HttpDataSources(WorkerMetrics(), health, WorkerStatusBoard(health), answering)
+    with HttpServer(HttpAddress("127.0.0.1", 0), served, HttpSecurity(TOKEN)) as server:
         connection = http.client.HTTPConnection("127.0.0.1", server.port)
         connection.request("GET", "/state/spent/ann", headers={"Authorization": f"Bearer {TOKEN}"})
         response = connection.getresponse()
@@ -103,26 +105,26 @@ def test_rows_need_a_setting_and_a_token_of_their_own(tmp_path: Path, answering:
     file = tmp_path / "token"
     file.write_text(TOKEN)
     with pytest.raises(ConfigError, match="the same token as the status page"):
-        Protection.of(
+        HttpSecurity.from_settings(
             token=TOKEN, token_file=None, tls_cert=None, tls_key=None,
             exposure=HttpExposure.REFUSE, state_token_file=str(file),
         )  # fmt: skip
 
 
-def test_a_worker_tells_others_the_name_of_its_machine():
-    health = Health()
-    served = Served(WorkerMetrics(), health, WorkerBoard(health))
+def test_a_worker_advertises_its_host_name():
+    health = WorkerHealth()
+    served = HttpDataSources(WorkerMetrics(), health, WorkerStatusBoard(health))
     everywhere = HttpServer(HttpAddress("0.0.0.0", 9464), served)
-    assert everywhere.url_for_others == f"http://{socket.gethostname()}:9464"
-    assert HttpServer(HttpAddress("::1", 9464), served).url_for_others == "http://[::1]:9464"
+    assert everywhere.advertised_url == f"http://{socket.gethostname()}:9464"
+    assert HttpServer(HttpAddress("::1", 9464), served).advertised_url == "http://[::1]:9464"
 
 
 @pytest.fixture
-def plain(answering: Answering):
+def plain(answering: QueryEndpoint):
     """A connection to a server without TLS, and what that was asked."""
-    health = Health()
-    served = Served(WorkerMetrics(), health, WorkerBoard(health), answering)
-    guarded = Protection(rows_token=ROWS_TOKEN)
+    health = WorkerHealth()
+    served = HttpDataSources(WorkerMetrics(), health, WorkerStatusBoard(health), answering)
+    guarded = HttpSecurity(rows_token=ROWS_TOKEN)
     with (
         HttpServer(HttpAddress("127.0.0.1", 0), served, guarded) as server,
         socket.create_connection(("127.0.0.1", server.port), timeout=30) as connection,
@@ -150,7 +152,7 @@ def statuses(connection: socket.socket, count: int) -> list[int]:
     return found
 
 
-def test_a_connection_may_ask_anything_after_a_usual_question(plain):
+def test_a_connection_serves_any_request_after_a_key_lookup(plain):
     connection, asked = plain
     for path, status in (
         ("/state/spent/ann?read=strong&after=orders%3A3%3A7", 200),
@@ -166,13 +168,13 @@ def test_a_connection_may_ask_anything_after_a_usual_question(plain):
     assert [each.key for each in asked.questions] == [
         "ann", "ann b/ü", "ann bü", "busy", None,
     ]  # fmt: skip
-    assert asked.questions[0] == Question(
-        "spent", "ann", read=Read.STRONG, after=(Position("orders", 3, 7),)
+    assert asked.questions[0] == StateQuery(
+        "spent", "ann", read=ReadConsistency.STRONG, after=(InputPosition("orders", 3, 7),)
     )
 
 
 @pytest.mark.parametrize("pieces", [1, 3, 40])
-def test_requests_may_come_in_pieces_or_before_the_last_answer(plain, pieces):
+def test_requests_may_be_fragmented_or_pipelined(plain, pieces):
     connection, asked = plain
     several = b"".join(request(f"/state/spent/{key}") for key in ("a", "b", "c"))
     size = -(-len(several) // pieces)
@@ -182,7 +184,7 @@ def test_requests_may_come_in_pieces_or_before_the_last_answer(plain, pieces):
     assert [each.key for each in asked.questions] == ["a", "b", "c"]
 
 
-def test_each_question_needs_the_token_and_a_body_is_no_question(plain):
+def test_each_query_needs_the_token_and_a_body_is_not_parsed_as_a_query(plain):
     connection, asked = plain
     connection.sendall(request("/state/spent/a"))
     connection.sendall(request("/state/spent/b", token=TOKEN))
@@ -216,23 +218,23 @@ class Client:
 
     turns = 0
 
-    def go_on(self) -> None:
+    def process_buffer(self) -> None:
         self.turns += 1
 
 
-def test_questions_of_several_clients_wait_for_each_other_and_those_of_one_do_not():
+def test_queries_of_several_clients_are_batched_and_a_single_client_does_not_wait():
     clock, ann, dan = Clock(), Client(), Client()
-    service = RowService(clock, None, None, None)
-    service.gather(ann)
-    service.gather(ann)
+    service = LookupService(clock, None, None, None)
+    service.schedule_connection(ann)
+    service.schedule_connection(ann)
     assert ann.turns == 1, "the next may be another's"
     clock.pass_on()
     for turns in (3, 4, 5):
-        service.gather(ann)
+        service.schedule_connection(ann)
         assert (ann.turns, clock.due) == (turns, [])
-    service.gather(dan)
-    service.gather(ann)
-    service.gather(dan)
+    service.schedule_connection(dan)
+    service.schedule_connection(ann)
+    service.schedule_connection(dan)
     assert (ann.turns, dan.turns) == (5, 1)
     clock.pass_on()
     assert (ann.turns, dan.turns) == (6, 2)
@@ -240,11 +242,11 @@ def test_questions_of_several_clients_wait_for_each_other_and_those_of_one_do_no
 
 def test_a_connection_that_fails_holds_up_no_other():
     clock, broken, ann = Clock(), Client(), Client()
-    service = RowService(clock, None, None, None)
-    service.gather(ann)
-    broken.go_on = {}.popitem
-    service.gather(broken)
-    service.gather(ann)
+    service = LookupService(clock, None, None, None)
+    service.schedule_connection(ann)
+    broken.process_buffer = {}.popitem
+    service.schedule_connection(broken)
+    service.schedule_connection(ann)
     with pytest.raises(KeyError):
         clock.pass_on()
     clock.pass_on()
@@ -268,14 +270,16 @@ class Reader:
         self.seen.append("closed")
 
 
-async def test_an_answer_is_sent_before_its_connection_goes_elsewhere():
+async def test_a_response_is_sent_before_its_connection_is_handed_over():
     loop, asked, reader = asyncio.get_running_loop(), [], Reader()
-    web_server = RowService(loop, None, None, None)
-    service = RowService(loop, asked.append, Asked.arrive, lambda _: True, other=web_server)
-    connection = RowConnection(service, request("/state/spent/ann"))
+    web_server = LookupService(loop, None, None, None)
+    service = LookupService(
+        loop, asked.append, PendingQuery.deliver, lambda _: True, other=web_server
+    )
+    connection = LookupConnection(service, request("/state/spent/ann"))
     connection.connection_made(reader)
     connection.data_received(request("/health/live"))
-    asked[0].answer({"value": 1})
+    asked[0].respond({"value": 1})
     assert reader.seen == [b"HTTP/1.1 200 OK", "closed"]
     connection.connection_lost(None)
 
@@ -324,7 +328,7 @@ def answer_to(port: int, asked: bytes, *, by_web_server: bool) -> tuple[str, byt
             return "", b""
 
 
-def test_questions_are_read_as_the_web_server_reads_them(plain):
+def test_queries_are_parsed_as_the_web_server_parses_them(plain):
     connection, asked = plain
     port, chance = connection.getpeername()[1], random.Random(1)
     answered = 0

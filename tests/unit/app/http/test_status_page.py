@@ -1,4 +1,4 @@
-"""What the status page says of a document, without a browser."""
+"""Rendering of the status page from a status document, without a browser."""
 
 from __future__ import annotations
 
@@ -13,35 +13,35 @@ import orjson
 import pytest
 
 from harness.monitoring.page_documents import (
-    NASTY,
-    calm_worker,
+    MARKUP_NAME,
+    healthy_worker,
     leading_member,
     topology,
     troubled_worker,
 )
 from onceflow.http.status_page import (
-    WORDS,
-    Level,
-    as_clock,
-    as_count,
-    as_duration,
-    as_moment,
-    as_percent,
-    render,
-    security_policy,
-    verdict_of,
+    TERM_DEFINITIONS,
+    ProblemSeverity,
+    build_content_security_policy,
+    build_page_verdict,
+    format_count,
+    format_percent,
+    format_seconds,
+    format_time_of_day,
+    format_unix_time,
+    render_status_page,
 )
-from onceflow.http.svg_layout import Direction, draw
-from onceflow.observe.health import Health
-from onceflow.observe.node_monitoring import MemberIdentity, MemberView
+from onceflow.http.svg_layout import FlowDirection, layout_topology
+from onceflow.observe.health import WorkerHealth
+from onceflow.observe.node_monitoring import NodeIdentity, NodeMonitor
 from onceflow.observe.status_snapshot import (
-    CrewRow,
-    Diagram,
-    Edge,
-    Node,
+    ConsumerGroupRow,
+    DiagramEdge,
+    DiagramNode,
     NodeKind,
-    WorkerBoard,
+    TopologyDiagram,
     WorkerFacts,
+    WorkerStatusBoard,
 )
 
 SECTIONS = [
@@ -83,8 +83,8 @@ def read(page: str) -> Checker:
     return checker
 
 
-def test_a_worker_has_all_sections_and_refers_to_nothing_beyond_itself():
-    found = read(render(calm_worker().document()))
+def test_a_worker_page_has_all_sections_and_no_external_references():
+    found = read(render_status_page(healthy_worker().build_document()))
     assert found.sections == SECTIONS
     ids = [each for each in found.ids if not each.startswith("tip-")]
     assert len(ids) == len(set(ids))
@@ -92,42 +92,42 @@ def test_a_worker_has_all_sections_and_refers_to_nothing_beyond_itself():
     assert all(each.startswith("/") or each == "data:," for each in found.references)
 
 
-def test_a_worker_that_has_just_started_is_shown_as_well():
-    page = render(WorkerBoard(Health()).document())
+def test_a_worker_that_has_just_started_is_rendered():
+    page = render_status_page(WorkerStatusBoard(WorkerHealth()).build_document())
     assert "no partitions assigned yet" in page
     assert "<strong>Starting</strong>" in page
     assert read(page).sections == SECTIONS
 
 
-def test_what_users_name_is_escaped_everywhere():
-    page = render(troubled_worker(NASTY).document())
+def test_user_defined_names_are_escaped_everywhere():
+    page = render_status_page(troubled_worker(MARKUP_NAME).build_document())
     assert "alert(" in page
     assert "<script>alert" not in page
     assert page.count("<script>") == 1
 
 
 def test_style_and_script_are_those_that_the_policy_admits():
-    page = render(calm_worker().document())
+    page = render_status_page(healthy_worker().build_document())
     for tag, directive in (("style", "style-src"), ("script", "script-src")):
         [text] = re.findall(rf"<{tag}>(.*?)</{tag}>", page, re.DOTALL)
         digest = base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()
-        assert f"{directive} 'sha256-{digest}'" in security_policy()
-    assert "default-src 'none'" in security_policy()
+        assert f"{directive} 'sha256-{digest}'" in build_content_security_policy()
+    assert "default-src 'none'" in build_content_security_policy()
 
 
 def test_a_page_of_very_many_partitions_stays_small():
-    board = calm_worker()
-    document = board.document()
-    assert len(render(document)) < 120_000
+    board = healthy_worker()
+    document = board.build_document()
+    assert len(render_status_page(document)) < 120_000
     assert len(orjson.dumps(document)) < 40_000
 
 
-def test_a_calm_worker_is_judged_good_and_troubles_come_worst_first():
-    assert verdict_of(calm_worker().document()).level is Level.GOOD
-    verdict = verdict_of(troubled_worker().document())
-    assert verdict.level is Level.BAD
+def test_a_healthy_worker_is_rated_good_and_problems_are_sorted_worst_first():
+    assert build_page_verdict(healthy_worker().build_document()).level is ProblemSeverity.GOOD
+    verdict = build_page_verdict(troubled_worker().build_document())
+    assert verdict.level is ProblemSeverity.BAD
     levels = [each.level for each in verdict.problems]
-    assert levels == sorted(levels, key=lambda level: level is not Level.BAD)
+    assert levels == sorted(levels, key=lambda level: level is not ProblemSeverity.BAD)
     said = " ".join(each.what for each in verdict.problems)
     for part in (
         "2 partitions paused",
@@ -142,47 +142,49 @@ def test_a_calm_worker_is_judged_good_and_troubles_come_worst_first():
     assert "onceflow dlq replay MODULE:APP --agent airline.airports" in advice
 
 
-def test_all_failing_agents_are_shown_and_the_worst_named_at_the_top():
-    board = calm_worker()
+def test_all_failing_agents_are_listed_and_the_worst_is_named_at_the_top():
+    board = healthy_worker()
     for number in range(15):
         at_s = 1e9 + number
-        board.dead_letter("flights", 0, number, f"agent-{number % 5}", f"error {number}", at_s)
-    board.dead_letter("flights", 0, 99, "agent-4", "KeyError: 'gate'", 1e9 + 60)
-    document = board.document()
-    problems = verdict_of(document).problems
+        board.record_dead_letter(
+            "flights", 0, number, f"agent-{number % 5}", f"error {number}", at_s
+        )
+    board.record_dead_letter("flights", 0, 99, "agent-4", "KeyError: 'gate'", 1e9 + 60)
+    document = board.build_document()
+    problems = build_page_verdict(document).problems
     assert len(problems) == 3
     assert problems[0].what == (
         "agent-4: 4 records dead-lettered since 2001-09-09 01:46:44 UTC; "
         "last error: KeyError: 'gate'"
     )
-    page = render(document)
+    page = render_status_page(document)
     assert all(f'<td class="title">agent-{number}</td>' in page for number in range(5))
 
 
-def test_a_worker_whose_kafka_is_away_is_not_called_good():
-    board = calm_worker()
-    board.publish(WorkerFacts(commit_for_s=9.2, crew=CrewRow(why="no broker answered")))
-    bad, note = verdict_of(board.document()).problems
-    assert (bad.level, note.level) == (Level.BAD, Level.NOTE)
+def test_a_worker_is_not_rated_good_while_kafka_is_down():
+    board = healthy_worker()
+    board.publish(WorkerFacts(commit_for_s=9.2, crew=ConsumerGroupRow(why="no broker answered")))
+    bad, note = build_page_verdict(board.build_document()).problems
+    assert (bad.level, note.level) == (ProblemSeverity.BAD, ProblemSeverity.NOTE)
     assert "for 9 s" in bad.what
     assert note.do == "no broker answered"
-    assert "could not be queried: no broker answered" in render(board.document())
+    assert "could not be queried: no broker answered" in render_status_page(board.build_document())
 
 
-def test_a_member_shows_its_term_its_leader_and_who_led():
-    page = render(leading_member().document())
+def test_a_node_shows_its_term_its_leader_and_past_leaders():
+    page = render_status_page(leading_member().build_document())
     assert read(page).sections == ["members", "leader-changes", "in-doubt"]
-    assert verdict_of(leading_member().document()).level is Level.GOOD
+    assert build_page_verdict(leading_member().build_document()).level is ProblemSeverity.GOOD
     for part in ('id="term">14<', 'id="leader">node 2<', 'id="commit_index">182,344<', ">none<"):
         assert part in page
 
 
 def test_a_member_that_starts_says_so():
-    view = MemberView(MemberIdentity("payments", "2", "raft", "0.1.0"), max_lag_entries=10)
-    document = view.document()
+    view = NodeMonitor(NodeIdentity("payments", "2", "raft", "0.1.0"), max_lag_entries=10)
+    document = view.build_document()
     assert document.member is None
-    assert "This node is starting" in render(document)
-    assert [each.what for each in verdict_of(document).problems] == ["starting"]
+    assert "This node is starting" in render_status_page(document)
+    assert [each.what for each in build_page_verdict(document).problems] == ["starting"]
 
 
 @pytest.mark.parametrize(
@@ -198,20 +200,20 @@ def test_a_member_that_starts_says_so():
         (200_000, "2 d 7 h"),
     ],
 )
-def test_durations_are_written_for_people(seconds, text):
-    assert as_duration(seconds) == text
+def test_durations_are_formatted_readably(seconds, text):
+    assert format_seconds(seconds) == text
 
 
-def test_numbers_and_moments_are_written_for_people():
-    assert (as_count(1_234_567), as_count(None)) == ("1,234,567", "not yet")
-    assert (as_percent(1, 3), as_percent(0, 0)) == ("33", "100")
-    assert (as_moment(0.0), as_moment(None)) == ("1970-01-01 00:00:00", "not yet")
-    assert as_clock(3_661.25) == "01:01:01.250"
+def test_numbers_and_timestamps_are_formatted_readably():
+    assert (format_count(1_234_567), format_count(None)) == ("1,234,567", "not yet")
+    assert (format_percent(1, 3), format_percent(0, 0)) == ("33", "100")
+    assert (format_unix_time(0.0), format_unix_time(None)) == ("1970-01-01 00:00:00", "not yet")
+    assert format_time_of_day(3_661.25) == "01:01:01.250"
 
 
-@pytest.mark.parametrize("direction", list(Direction))
+@pytest.mark.parametrize("direction", list(FlowDirection))
 def test_boxes_do_not_overlap_and_lie_within_the_drawing(direction):
-    drawing = draw(topology(), direction)
+    drawing = layout_topology(topology(), direction)
     assert len(drawing.boxes) == 10
     assert len(drawing.lines) == 9
     for number, box in enumerate(drawing.boxes):
@@ -220,7 +222,7 @@ def test_boxes_do_not_overlap_and_lie_within_the_drawing(direction):
         for other in drawing.boxes[number + 1 :]:
             apart = abs(box.x - other.x) >= box.width or abs(box.y - other.y) >= box.height
             assert apart, (box.node.id, other.node.id)
-    if direction is Direction.DOWN:
+    if direction is FlowDirection.DOWN:
         assert drawing.width <= 360
         return
     at = {box.node.id: box.x for box in drawing.boxes}
@@ -241,15 +243,15 @@ def points_of(line):
             )
 
 
-@pytest.mark.parametrize("direction", list(Direction))
+@pytest.mark.parametrize("direction", list(FlowDirection))
 def test_no_line_runs_behind_a_box_or_out_of_the_drawing(direction):
     for seed in range(40):
         chance = random.Random(seed)
         names = [f"topic:{number}" for number in range(chance.randint(2, 12))]
-        nodes = tuple(Node(name, NodeKind.TOPIC, name) for name in names)
+        nodes = tuple(DiagramNode(name, NodeKind.TOPIC, name) for name in names)
         ways = {(chance.choice(names), chance.choice(names)) for _ in range(len(names) * 2)}
-        edges = tuple(Edge(*way) for way in sorted(ways))
-        drawing = draw(Diagram(len(nodes), nodes, edges), direction)
+        edges = tuple(DiagramEdge(*way) for way in sorted(ways))
+        drawing = layout_topology(TopologyDiagram(len(nodes), nodes, edges), direction)
         for edge, line in zip(edges, drawing.lines, strict=True):
             others = [box for box in drawing.boxes if box.node.id not in (edge.source, edge.target)]
             for x, y in points_of(line):
@@ -262,31 +264,33 @@ def test_no_line_runs_behind_a_box_or_out_of_the_drawing(direction):
 
 
 def test_every_explained_word_is_used():
-    pages = render(troubled_worker().document()) + render(leading_member().document())
-    for word, meaning in WORDS.items():
+    pages = render_status_page(troubled_worker().build_document()) + render_status_page(
+        leading_member().build_document()
+    )
+    for word, meaning in TERM_DEFINITIONS.items():
         assert f'title="{escape(meaning)}"' in pages, word
 
 
-def test_what_is_empty_takes_one_line():
-    page = render(WorkerBoard(Health()).document())
+def test_an_empty_section_takes_one_line():
+    page = render_status_page(WorkerStatusBoard(WorkerHealth()).build_document())
     for name in SECTIONS:
         assert f'<section id="{name}" class="quiet"' in page
     assert "<table" not in page
 
 
-def test_a_circle_of_agents_and_topics_is_drawn():
-    nodes = tuple(Node(f"topic:{name}", NodeKind.TOPIC, name) for name in "abc")
+def test_a_cycle_of_agents_and_topics_is_drawn():
+    nodes = tuple(DiagramNode(f"topic:{name}", NodeKind.TOPIC, name) for name in "abc")
     ways = (("a", "b"), ("b", "c"), ("c", "a"), ("a", "a"))
-    edges = tuple(Edge(f"topic:{one}", f"topic:{two}") for one, two in ways)
-    for direction in Direction:
-        drawing = draw(Diagram(3, nodes, edges), direction)
+    edges = tuple(DiagramEdge(f"topic:{one}", f"topic:{two}") for one, two in ways)
+    for direction in FlowDirection:
+        drawing = layout_topology(TopologyDiagram(3, nodes, edges), direction)
         assert (len(drawing.boxes), len(drawing.lines)) == (3, 4)
-    assert draw(Diagram(), Direction.ACROSS).boxes == ()
+    assert layout_topology(TopologyDiagram(), FlowDirection.ACROSS).boxes == ()
 
 
 def test_long_names_are_cut_in_the_middle_to_fit():
-    node = Node("topic:x", NodeKind.TOPIC, "orders-of-all-customers-in-europe-by-day")
-    [box] = draw(Diagram(1, (node,), ()), Direction.DOWN).boxes
+    node = DiagramNode("topic:x", NodeKind.TOPIC, "orders-of-all-customers-in-europe-by-day")
+    [box] = layout_topology(TopologyDiagram(1, (node,), ()), FlowDirection.DOWN).boxes
     assert len(box.label) <= box.width // 8
     assert box.label.startswith("orders-of")
     assert box.label.endswith("by-day")

@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from onceflow.decisions.upgrade.cutover import SILENT, Role, Stage
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
 from onceflow.errors import ConfigError
 from onceflow.http import server as server_module
-from onceflow.http.access_control import Protection
-from onceflow.http.server import AddressOrigin, HttpAddress, HttpServer, Served
+from onceflow.http.access_control import HttpSecurity
+from onceflow.http.server import AddressOrigin, HttpAddress, HttpDataSources, HttpServer
 from onceflow.limits import HTTP_CONNECTIONS_MAX, HTTP_LINE_BYTES_MAX
 from onceflow.observe.catalogue import DEAD_LETTERS
-from onceflow.observe.health import Health
+from onceflow.observe.health import WorkerHealth
 from onceflow.observe.metrics import WorkerMetrics
-from onceflow.observe.status_snapshot import WorkerBoard
+from onceflow.observe.status_snapshot import WorkerStatusBoard
 from onceflow.settings import HttpExposure
 
 if TYPE_CHECKING:
@@ -46,16 +46,16 @@ def get(port: int, path: str, headers: dict[str, str] | None = None) -> tuple[in
 
 
 @pytest.fixture
-def health() -> Health:
-    return Health(poll_bound_s=60.0, loop_bound_s=60.0)
+def health() -> WorkerHealth:
+    return WorkerHealth(poll_timeout_s=60.0, loop_timeout_s=60.0)
 
 
-def served(health: Health) -> Served:
-    return Served(WorkerMetrics(), health, WorkerBoard(health))
+def served(health: WorkerHealth) -> HttpDataSources:
+    return HttpDataSources(WorkerMetrics(), health, WorkerStatusBoard(health))
 
 
 @pytest.fixture
-def server(health: Health) -> Iterator[HttpServer]:
+def server(health: WorkerHealth) -> Iterator[HttpServer]:
     with HttpServer(ANY_PORT, served(health)) as running:
         yield running
 
@@ -74,27 +74,27 @@ def test_metrics_are_served_in_prometheus_text_format(server: HttpServer) -> Non
     assert "onceflow_worker_state" in names
 
 
-def test_probes_answer_200_or_503_with_reasons(server: HttpServer, health: Health) -> None:
+def test_probes_answer_200_or_503_with_reasons(server: HttpServer, health: WorkerHealth) -> None:
     assert get(server.port, "/health/live")[0] == 200
     status, content_type, body = get(server.port, "/health/ready")
     assert (status, content_type) == (503, "application/json")
     assert json.loads(body)["reasons"][0]["reason"] == "no_assignment_yet"
-    health.assigned([])
+    health.set_assigned_tasks([])
     assert get(server.port, "/health/ready")[0] == 200
 
 
-@pytest.mark.parametrize("stage", Stage)
+@pytest.mark.parametrize("stage", UpgradeStage)
 def test_only_the_version_with_output_is_active(
-    server: HttpServer, health: Health, stage: Stage
+    server: HttpServer, health: WorkerHealth, stage: UpgradeStage
 ) -> None:
-    health.role(Role(stage, "shop"))
+    health.role(UpgradeRole(stage, "shop"))
     assert get(server.port, "/health/active")[0] == 503
-    health.assigned([])
+    health.set_assigned_tasks([])
     assert get(server.port, "/health/ready")[0] == 200
-    assert get(server.port, "/health/active")[0] == (503 if stage in SILENT else 200)
+    assert get(server.port, "/health/active")[0] == (503 if stage in SHADOW_STAGES else 200)
 
 
-def test_the_page_names_what_else_there_is_and_nothing_more_is_served(server: HttpServer) -> None:
+def test_the_page_lists_the_other_endpoints_and_nothing_more_is_served(server: HttpServer) -> None:
     status, content_type, body = get(server.port, "/")
     assert (status, content_type) == (200, "text/html; charset=utf-8")
     others = ("/status.json", "/metrics", "/health/live", "/health/ready")
@@ -103,14 +103,14 @@ def test_the_page_names_what_else_there_is_and_nothing_more_is_served(server: Ht
 
 
 @pytest.mark.parametrize("path", ["/", "/status.json", "/metrics"])
-def test_a_worker_measures_when_it_is_read(
-    health: Health, path: str, monkeypatch: pytest.MonkeyPatch
+def test_a_worker_collects_metrics_when_scraped(
+    health: WorkerHealth, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shown, measured = served(health), list[Future[None]]()
 
     def measure() -> Future[None]:
         shown.metrics.update(DEAD_LETTERS, 1, "of-the-first")
-        shown.board.dead_letter("of-the-first", 0, 7, "ship", "lost", 1.0)
+        shown.board.record_dead_letter("of-the-first", 0, 7, "ship", "lost", 1.0)
         measured.append(done := Future())
         if len(measured) == 1:
             done.set_result(None)
@@ -123,9 +123,9 @@ def test_a_worker_measures_when_it_is_read(
     assert measured[1].cancelled()
 
 
-def test_what_is_no_utf8_is_served_escaped(health: Health) -> None:
+def test_invalid_utf8_is_served_escaped(health: WorkerHealth) -> None:
     shown = served(health)
-    shown.board.dead_letter("orders", 0, 7, "ship", "no \ud83d", 2.0**62)
+    shown.board.record_dead_letter("orders", 0, 7, "ship", "no \ud83d", 2.0**62)
     shown.metrics.update(DEAD_LETTERS, 1, "\ud83d")
     with HttpServer(ANY_PORT, shown) as running:
         for path, text in (
@@ -139,7 +139,7 @@ def test_what_is_no_utf8_is_served_escaped(health: Health) -> None:
 
 def test_a_stalled_main_thread_is_seen_and_answered() -> None:
     now_s = [0.0]
-    health = Health(poll_bound_s=60.0, loop_bound_s=0.2, clock=lambda: now_s[0])
+    health = WorkerHealth(poll_timeout_s=60.0, loop_timeout_s=0.2, clock=lambda: now_s[0])
     answers: list[tuple[int, str, str]] = []
     with HttpServer(ANY_PORT, served(health)) as server:
         assert get(server.port, "/health/live")[0] == 200
@@ -158,7 +158,9 @@ def test_a_stalled_main_thread_is_seen_and_answered() -> None:
     assert json.loads(body)["reasons"][0]["reason"] == "event_loop_stalled"
 
 
-def test_a_taken_explicit_port_is_a_configuration_error(taken_port: int, health: Health) -> None:
+def test_a_taken_explicit_port_is_a_configuration_error(
+    taken_port: int, health: WorkerHealth
+) -> None:
     address = HttpAddress(port=taken_port, origin=AddressOrigin.EXPLICIT)
     server = HttpServer(address, served(health))
     with pytest.raises(ConfigError, match=f"127.0.0.1:{taken_port}, is in use") as caught:
@@ -167,7 +169,7 @@ def test_a_taken_explicit_port_is_a_configuration_error(taken_port: int, health:
     server.stop()
 
 
-def test_a_second_application_of_a_process_goes_beside_the_first(health: Health) -> None:
+def test_a_second_application_in_a_process_uses_a_nearby_port(health: WorkerHealth) -> None:
     with HttpServer(ANY_PORT, served(health)) as first:
         address = HttpAddress(port=first.port, origin=AddressOrigin.EXPLICIT)
         with HttpServer(address, served(health)) as second:
@@ -175,7 +177,7 @@ def test_a_second_application_of_a_process_goes_beside_the_first(health: Health)
             assert get(second.port, "/health/live")[0] == 200
 
 
-def test_a_taken_default_port_moves_on_to_a_free_one(taken_port: int, health: Health) -> None:
+def test_a_taken_default_port_moves_on_to_a_free_one(taken_port: int, health: WorkerHealth) -> None:
     address = HttpAddress(port=taken_port, origin=AddressOrigin.DEFAULT)
     with HttpServer(address, served(health)) as server:
         assert taken_port < server.port <= taken_port + 64
@@ -183,7 +185,7 @@ def test_a_taken_default_port_moves_on_to_a_free_one(taken_port: int, health: He
 
 
 def test_when_no_port_near_the_default_is_free_the_range_is_named(
-    taken_port: int, health: Health, monkeypatch: pytest.MonkeyPatch
+    taken_port: int, health: WorkerHealth, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server_module.limits, "HTTP_PORTS_TRIED_MAX", 0)
     server = HttpServer(HttpAddress(port=taken_port), served(health))
@@ -191,14 +193,14 @@ def test_when_no_port_near_the_default_is_free_the_range_is_named(
         server.start()
 
 
-def test_a_host_that_is_not_ours_is_a_configuration_error(health: Health) -> None:
+def test_a_host_that_is_not_ours_is_a_configuration_error(health: WorkerHealth) -> None:
     address = HttpAddress("192.0.2.1", 0, AddressOrigin.EXPLICIT)
-    meant = Protection(exposure=HttpExposure.ALLOW)
+    meant = HttpSecurity(exposure=HttpExposure.ALLOW)
     with pytest.raises(ConfigError, match="cannot be used"):
         HttpServer(address, served(health), meant).start()
 
 
-def test_stopping_frees_the_port_and_the_thread_and_may_be_repeated(health: Health) -> None:
+def test_stopping_frees_the_port_and_the_thread_and_may_be_repeated(health: WorkerHealth) -> None:
     server = HttpServer(ANY_PORT, served(health))
     server.stop()
     server.start()
@@ -213,7 +215,7 @@ def test_stopping_frees_the_port_and_the_thread_and_may_be_repeated(health: Heal
 
 
 @pytest.mark.parametrize("sent", [b"", b"GET / HTTP/1.1\r\nHost: a\r\n", b"GET / HTTP/1.0\r\n\r\n"])
-def test_connections_that_are_held_keep_no_probe_out(server: HttpServer, sent: bytes) -> None:
+def test_idle_connections_do_not_block_probes(server: HttpServer, sent: bytes) -> None:
     held = [
         socket.create_connection(("127.0.0.1", server.port)) for _ in range(HTTP_CONNECTIONS_MAX)
     ]
@@ -230,8 +232,8 @@ def test_connections_that_are_held_keep_no_probe_out(server: HttpServer, sent: b
             connection.close()
 
 
-def test_a_connection_in_the_handshake_of_tls_counts_as_well(health: Health) -> None:
-    protection = Protection(tls_cert=CERTIFICATES / "tls.crt", tls_key=CERTIFICATES / "tls.key")
+def test_a_connection_in_the_handshake_of_tls_counts_as_well(health: WorkerHealth) -> None:
+    protection = HttpSecurity(tls_cert=CERTIFICATES / "tls.crt", tls_key=CERTIFICATES / "tls.key")
     with HttpServer(ANY_PORT, served(health), protection) as server, ExitStack() as held:
         first, *_ = [
             held.enter_context(socket.create_connection(("127.0.0.1", server.port)))
@@ -243,7 +245,7 @@ def test_a_connection_in_the_handshake_of_tls_counts_as_well(health: Health) -> 
 
 @pytest.mark.parametrize("line", [b"", b"X-A: b\r\n"])
 def test_a_connection_without_a_whole_request_is_closed(
-    health: Health, monkeypatch: pytest.MonkeyPatch, line: bytes
+    health: WorkerHealth, monkeypatch: pytest.MonkeyPatch, line: bytes
 ) -> None:
     monkeypatch.setattr(server_module.limits, "HTTP_REQUEST_S_MAX", 0.2)
     with (
@@ -260,7 +262,7 @@ def test_a_connection_without_a_whole_request_is_closed(
                 slow.sendall(line)
 
 
-def test_an_overlong_header_is_refused(server: HttpServer) -> None:
+def test_an_overlong_header_is_rejected(server: HttpServer) -> None:
     status, _, _ = get(server.port, "/", {"X-Long": "a" * (HTTP_LINE_BYTES_MAX + 1)})
     assert status == 400
 
@@ -281,6 +283,6 @@ def test_addresses_are_read(text: str, host: str, port: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "host", "host:", "host:x", "h:65536", "h:-1", "h:٣"])
-def test_what_is_no_address_is_a_configuration_error(text: str) -> None:
+def test_an_invalid_address_is_a_configuration_error(text: str) -> None:
     with pytest.raises(ConfigError, match="host:port"):
         HttpAddress.parse(text, AddressOrigin.EXPLICIT)

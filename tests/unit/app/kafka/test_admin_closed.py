@@ -1,4 +1,4 @@
-"""Nobody waits for a Kafka that is away once the administration is closed."""
+"""Closing the admin client ends requests that wait for an unavailable Kafka."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from onceflow.kafka import admin
 from onceflow.kafka.configuration import ClientConfig
 
 
-async def test_a_request_under_way_ends_when_the_client_is_closed(monkeypatch):
+async def test_an_in_flight_request_ends_when_the_client_is_closed(monkeypatch):
     monkeypatch.setattr(admin.limits, "ADMIN_ATTEMPT_S", 3_600.0)
-    asked = admin.Admin(ClientConfig("localhost:1"), 3_600.0)
-    request = asyncio.ensure_future(asked.cluster_id())
+    asked = admin.KafkaAdmin(ClientConfig("localhost:1"), 3_600.0)
+    request = asyncio.ensure_future(asked.fetch_cluster_id())
     await until(lambda: asked._executor._threads and asked._executor._work_queue.empty())
     asked.close()
     with pytest.raises(asyncio.CancelledError):

@@ -10,19 +10,19 @@ from contextlib import suppress
 
 import pytest
 
-from harness.programs.certificates import Authority
+from harness.programs.certificates import CertificateAuthority
 from onceflow.errors import ConfigError
-from onceflow.kafka.aiokafka_options import connection_options
+from onceflow.kafka.aiokafka_options import build_aiokafka_options
 from onceflow.kafka.configuration import ClientConfig
 
 
 @pytest.fixture(scope="module")
 def files(tmp_path_factory):
-    return Authority(tmp_path_factory.mktemp("tls"), "authority").files("node")
+    return CertificateAuthority(tmp_path_factory.mktemp("tls"), "authority").files("node")
 
 
 def translated(options):
-    return connection_options(ClientConfig("localhost:9092", options))
+    return build_aiokafka_options(ClientConfig("localhost:9092", options))
 
 
 def handshake(files, options, host="localhost"):

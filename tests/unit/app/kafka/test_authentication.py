@@ -17,10 +17,15 @@ from confluent_kafka.admin import AdminClient
 from onceflow.environment import env
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka import oauth_tokens
-from onceflow.kafka.authentication import FAILURE_SHOWN_S
-from onceflow.kafka.configuration import ClientConfig, Hooks, admin_config, reader_config
-from onceflow.kafka.errors import Connection
-from onceflow.observe.health import Health
+from onceflow.kafka.authentication import FAILURE_REPORTED_S
+from onceflow.kafka.configuration import (
+    ClientConfig,
+    ClientHooks,
+    build_admin_config,
+    build_reader_config,
+)
+from onceflow.kafka.errors import ConnectionMonitor
+from onceflow.observe.health import WorkerHealth
 
 OAUTH = {"security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "OAUTHBEARER"}
 WRONG = "SASL authentication error: Authentication failed: Invalid username or password"
@@ -81,14 +86,14 @@ def config(service, unique):
 
 def leased(config: ClientConfig) -> str:
     """Return the token that a new client gets."""
-    token, expiry_s, *_ = admin_config(config)["oauth_cb"](None)
+    token, expiry_s, *_ = build_admin_config(config)["oauth_cb"](None)
     assert expiry_s > env.time(), "librdkafka would not store it"
     return token
 
 
-def report(config: ClientConfig, error: K) -> Connection:
-    connection = Connection()
-    callback = admin_config(config, hooks=Hooks(on_error=connection))["error_cb"]
+def report(config: ClientConfig, error: K) -> ConnectionMonitor:
+    connection = ConnectionMonitor()
+    callback = build_admin_config(config, hooks=ClientHooks(on_error=connection))["error_cb"]
     callback(error)
     callback(K(K._ALL_BROKERS_DOWN, "1/1 brokers are down"))
     return connection
@@ -122,7 +127,7 @@ def test_a_failed_refresh_keeps_the_token_and_is_retried_with_backoff(
     clock, config, service, caplog, instead
 ):
     leased(config)
-    config.authentication.succeeded()
+    config.authentication.record_success()
     clock.now_s += 50
     service.instead = instead
     for _ in range(100):
@@ -130,12 +135,12 @@ def test_a_failed_refresh_keeps_the_token_and_is_retried_with_backoff(
         clock.now_s += 1
     assert 10 < service.calls < 20
     assert caplog.text.count("token_refresh_failed") <= 4
-    assert "fetching an OAuth token failed" in config.authentication.failure()
-    assert "hunter2" not in caplog.text + config.authentication.failure()
+    assert "fetching an OAuth token failed" in config.authentication.describe_failure()
+    assert "hunter2" not in caplog.text + config.authentication.describe_failure()
     service.instead = None
     clock.now_s += oauth_tokens.RETRY_S_MAX
     assert leased(config) == f"token-{service.calls}"
-    assert config.authentication.failure() == ""
+    assert config.authentication.describe_failure() == ""
 
 
 def test_a_hanging_callback_is_reported_and_called_again(clock, config, caplog):
@@ -147,17 +152,17 @@ def test_a_hanging_callback_is_reported_and_called_again(clock, config, caplog):
     assert leased(config) == "token-1"
     assert "TimeoutError" in caplog.text
     clock.threads[1]()
-    assert (leased(config), config.authentication.failure()) == ("token-2", "")
+    assert (leased(config), config.authentication.describe_failure()) == ("token-2", "")
 
 
 def test_the_callbacks_error_is_a_warning_in_health_without_its_secrets(clock, config, service):
     secret = jwt(sub="shop")
     service.instead = OSError(f"POST ?client_secret=hunter2 returned {secret}")
     leased(config)
-    health = Health()
-    health.authentication_failure = config.authentication.failure
-    health.assigned([])
-    verdict = health.ready()
+    health = WorkerHealth()
+    health.authentication_failure = config.authentication.describe_failure
+    health.set_assigned_tasks([])
+    verdict = health.check_readiness()
     [warning] = verdict.document["warnings"]
     assert (verdict.ok, warning["reason"]) == (True, "authentication_failing")
     assert "OSError: POST" in warning["why"]
@@ -167,7 +172,7 @@ def test_the_callbacks_error_is_a_warning_in_health_without_its_secrets(clock, c
 
 def test_a_rejected_token_is_replaced_before_its_time(clock, config):
     leased(config)
-    config.authentication.succeeded()
+    config.authentication.record_success()
     clock.now_s += oauth_tokens.RETRY_S_MAX
     report(config, K(K._AUTHENTICATION, '{"status":"invalid_token"}'))
     assert leased(config) == "token-2"
@@ -181,7 +186,9 @@ def test_a_broken_callback_is_a_configuration_error_at_the_first_start(clock, co
 
 def test_a_token_outage_at_the_first_start_is_no_configuration_error(clock, config, service):
     service.instead = ConnectionError("no answer")
-    error = report(config, K(K._AUTHENTICATION, "invalid_token")).silence("cluster id", 90)
+    error = report(config, K(K._AUTHENTICATION, "invalid_token")).build_timeout_error(
+        "cluster id", 90
+    )
     assert type(error) is Unreachable
     assert "ConnectionError: no answer" in str(error)
 
@@ -204,27 +211,27 @@ def test_a_failed_login_is_final_only_before_the_first_success(
     clock, unique, caplog, code, text, is_final
 ):
     config = ClientConfig(f"{unique('broker')}:1")
-    assert (report(config, K(code, text)).refusal("start") is not None) == is_final
-    config.authentication.succeeded()
+    assert (report(config, K(code, text)).get_auth_error("start") is not None) == is_final
+    config.authentication.record_success()
     for _ in range(3):
-        assert type(report(config, K(code, text)).silence("later", 1)) is Unreachable
+        assert type(report(config, K(code, text)).build_timeout_error("later", 1)) is Unreachable
     assert caplog.text.count("authentication_failed") == 1
-    assert "a login failed" in config.authentication.failure()
-    clock.now_s += FAILURE_SHOWN_S
-    assert config.authentication.failure() == ""
+    assert "a login failed" in config.authentication.describe_failure()
+    clock.now_s += FAILURE_REPORTED_S
+    assert config.authentication.describe_failure() == ""
 
 
 def test_a_success_proves_only_its_own_credentials(unique):
     right = ClientConfig(f"{unique('broker')}:1", {"sasl.password": "right"})
-    right.authentication.succeeded()
+    right.authentication.record_success()
     wrong = ClientConfig(right.bootstrap_servers, {"sasl.password": "wrong"})
-    assert type(report(wrong, K(K._AUTHENTICATION, WRONG)).refusal("start")) is ConfigError
+    assert type(report(wrong, K(K._AUTHENTICATION, WRONG)).get_auth_error("start")) is ConfigError
 
 
 def test_a_restarted_worker_retries_a_rejected_login(unique, monkeypatch):
     monkeypatch.setattr(env, "was_restarted", True)
     config = ClientConfig(f"{unique('broker')}:1")
-    assert report(config, K(K._AUTHENTICATION, WRONG)).refusal("start") is None
+    assert report(config, K(K._AUTHENTICATION, WRONG)).get_auth_error("start") is None
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
@@ -248,7 +255,7 @@ def test_concurrent_clients_wait_for_a_single_fetch(config, service):
 
 @pytest.mark.parametrize("kind", [AdminClient, Consumer, Producer])
 def test_a_client_is_usable_while_its_constructor_sleeps(config, kind):
-    settings = reader_config(config) if kind is Consumer else admin_config(config)
+    settings = build_reader_config(config) if kind is Consumer else build_admin_config(config)
     del settings["bootstrap.servers"]
     with env.kafka_client(kind, settings) as client:
         client.poll(0)
@@ -295,10 +302,10 @@ def test_oidc_tokens_come_from_the_cache(provider):
     config = oidc(provider, scope="read write", extensions="logicalCluster=lkc-1,pool=p")
     assert leased(config) == leased(config)
     assert provider.forms == [b"grant_type=client_credentials&scope=read%20write"]
-    token = config.authentication.tokens.get()
+    token = config.authentication.tokens.get_token()
     assert token.extensions == {"logicalCluster": "lkc-1", "pool": "p"}
-    assert token.expiry_unix_s == oauth_tokens.expiry_of(token.value)
-    assert "sasl.oauthbearer.method" not in admin_config(config)
+    assert token.expiry_unix_s == oauth_tokens.parse_token_expiry(token.value)
+    assert "sasl.oauthbearer.method" not in build_admin_config(config)
 
 
 def test_a_wrong_oidc_secret_is_a_configuration_error(provider):
@@ -307,5 +314,5 @@ def test_a_wrong_oidc_secret_is_a_configuration_error(provider):
 
 
 def test_other_oidc_variants_are_left_to_librdkafka(provider):
-    settings = admin_config(oidc(provider, **{"assertion.file": "assertion.jwt"}))
+    settings = build_admin_config(oidc(provider, **{"assertion.file": "assertion.jwt"}))
     assert (settings["sasl.oauthbearer.method"], "oauth_cb" in settings) == ("oidc", False)

@@ -1,4 +1,4 @@
-"""Answers of the client that look like offsets and are none."""
+"""Client responses that look like offsets but are not."""
 
 from concurrent.futures import Future
 from types import SimpleNamespace
@@ -9,7 +9,7 @@ from confluent_kafka import OFFSET_INVALID, TopicPartition
 from onceflow.errors import Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka import blocking_requests
-from onceflow.kafka.admin import Admin
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.blocking_requests import LATEST, list_offsets
 from onceflow.kafka.configuration import ClientConfig
 
@@ -36,7 +36,7 @@ class Answering:
         )
         return {PLACE.topic: answer}
 
-    def answer(self, future, _timeout_s):
+    def await_result(self, future, _timeout_s):
         return future.result()
 
     def list_offsets(self, asked, **_):
@@ -47,29 +47,29 @@ class Answering:
         return dict.fromkeys((TopicPartition(p.topic, p.partition) for p in asked), answer)
 
 
-def test_no_offset_is_asked_for_again():
+def test_an_invalid_offset_response_is_retried():
     client = Answering(OFFSET_INVALID, 30)
     assert list_offsets(client, {PLACE: LATEST}, 5.0) == {PLACE: 30}
 
 
-def test_no_offset_until_the_bound_is_unreachable_not_a_truncated_log():
+def test_invalid_offsets_until_the_timeout_mean_unreachable_not_truncated():
     client = Answering(OFFSET_INVALID)
     with pytest.raises(Unreachable, match=r"in\[2\]"):
         list_offsets(client, {PLACE: LATEST}, 0.2)
 
 
-def test_no_record_at_a_time_is_an_answer():
+def test_no_record_at_a_timestamp_is_a_valid_result():
     assert list_offsets(Answering(-1), {PLACE: LATEST}, 0.2) == {PLACE: -1}
 
 
-def test_topics_are_asked_for_before_offsets():
-    """A client without a connection would take seconds to look for leaders by itself."""
+def test_topic_metadata_is_requested_before_offsets():
+    """A client without a connection would take seconds to discover the leaders by itself."""
     client = Answering(30)
     list_offsets(client, {PLACE: LATEST}, 5.0)
     assert client.asked == ["topics", "offsets"]
 
 
-def test_known_leaders_are_asked_while_the_topics_are_described():
+def test_known_leaders_are_queried_while_the_topics_are_described():
     client = Answering(30, 31)
     list_offsets(client, {PLACE: LATEST}, 5.0)
     assert list_offsets(client, {PLACE: LATEST}, 5.0) == {PLACE: 31}
@@ -77,7 +77,7 @@ def test_known_leaders_are_asked_while_the_topics_are_described():
 
 
 @pytest.mark.parametrize("change", [{"leader": 2}, {"topic_id": "second"}])
-def test_the_answer_of_a_former_leader_is_not_used(change):
+def test_the_response_of_a_former_leader_is_ignored(change):
     client = Answering(30, 31, 40)
     list_offsets(client, {PLACE: LATEST}, 5.0)
     vars(client).update(change)
@@ -85,8 +85,8 @@ def test_the_answer_of_a_former_leader_is_not_used(change):
 
 
 async def test_a_cluster_may_have_no_id(monkeypatch):
-    admin = Admin(ClientConfig("localhost:1"))
+    admin = KafkaAdmin(ClientConfig("localhost:1"))
     found = SimpleNamespace(cluster_id=None)
-    monkeypatch.setattr(blocking_requests.Client, "metadata", lambda *_: found)
-    assert await admin.cluster_id() == ""
+    monkeypatch.setattr(blocking_requests.AbandonableAdminClient, "metadata", lambda *_: found)
+    assert await admin.fetch_cluster_id() == ""
     admin.close()

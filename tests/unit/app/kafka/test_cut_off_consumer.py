@@ -1,4 +1,4 @@
-"""A consumer that has forgotten all brokers is replaced, one that waits for others is not."""
+"""A consumer that has lost all brokers is replaced; one that waits for other members is not."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
-from harness.kafka.poll_recorder import Recorder
-from onceflow.limits import JOIN_LOOK_S
+from harness.kafka.poll_recorder import PollRecorder
+from onceflow.limits import JOIN_CHECK_AFTER_S
 
 
 class Asked:
@@ -26,21 +26,21 @@ class Asked:
 
 
 @pytest.mark.parametrize("error", [None, KafkaError._TIMED_OUT, KafkaError._TRANSPORT])
-async def test_who_waits_for_partitions_is_asked_for_a_broker_now_and_then(error):
-    thread = Recorder("localhost:1", "waits", session_timeout_ms=60_000).thread
+async def test_an_unassigned_consumer_is_probed_periodically_for_connectivity(error):
+    thread = PollRecorder("localhost:1", "waits", session_timeout_ms=60_000).thread
     consumer = Asked(error)
-    begun = thread._turned
+    begun = thread._last_iteration_s
 
     def is_cut_off(after_s):
-        thread._turned = begun + after_s
-        return thread._is_cut_off(consumer)
+        thread._last_iteration_s = begun + after_s
+        return thread._has_lost_all_brokers(consumer)
 
-    assert not is_cut_off(2 * JOIN_LOOK_S), "nothing is subscribed yet"
+    assert not is_cut_off(2 * JOIN_CHECK_AFTER_S), "nothing is subscribed yet"
     thread._subscribed = ["in"]
-    assert not is_cut_off(2.9 * JOIN_LOOK_S)
-    assert is_cut_off(3 * JOIN_LOOK_S) is (error == KafkaError._TRANSPORT)
-    assert not is_cut_off(3.9 * JOIN_LOOK_S)
+    assert not is_cut_off(2.9 * JOIN_CHECK_AFTER_S)
+    assert is_cut_off(3 * JOIN_CHECK_AFTER_S) is (error == KafkaError._TRANSPORT)
+    assert not is_cut_off(3.9 * JOIN_CHECK_AFTER_S)
     assert consumer.times == 1
     thread.assignment = SimpleNamespace()
-    assert not is_cut_off(9 * JOIN_LOOK_S)
+    assert not is_cut_off(9 * JOIN_CHECK_AFTER_S)
     assert consumer.times == 1, "who has partitions is not held up by questions"

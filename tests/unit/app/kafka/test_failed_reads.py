@@ -1,4 +1,4 @@
-"""Readings that fail for a reason that only the broker knows are repeated, but not for ever."""
+"""Fetches that fail with an opaque broker error are retried a limited number of times."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import types
 
 from confluent_kafka import KafkaError, Message
 
-from harness.kafka.poll_recorder import Recorder
+from harness.kafka.poll_recorder import PollRecorder
 from onceflow.errors import DataAtRisk, OutcomeUnknown, Unreachable
 from onceflow.limits import FAILED_READS_MAX
 
@@ -25,25 +25,25 @@ async def kinds(recorder):
     return [type(error) for _, error in recorder.events]
 
 
-async def test_a_failed_read_is_waited_out_until_it_stays():
-    recorder = Recorder("localhost:1", "reads", **FAR)
+async def test_a_failed_fetch_is_retried_up_to_a_limit():
+    recorder = PollRecorder("localhost:1", "reads", **FAR)
     for _ in range(FAILED_READS_MAX):
-        recorder.thread._message_error(None, failed(KafkaError._BAD_COMPRESSION))
+        recorder.thread._handle_error_message(None, failed(KafkaError._BAD_COMPRESSION))
     assert await kinds(recorder) == [Unreachable] * (FAILED_READS_MAX - 1) + [OutcomeUnknown]
 
 
-async def test_a_record_in_between_shows_that_reading_works():
-    recorder = Recorder("localhost:1", "reads", **FAR)
+async def test_a_successful_fetch_resets_the_failure_count():
+    recorder = PollRecorder("localhost:1", "reads", **FAR)
     record = Message(topic="in", partition=0, offset=7, value=b"v", timestamp=(1, 0))
     recorder.thread._position[("in", 0)] = (0, 1)
     for _ in range(FAILED_READS_MAX):
-        recorder.thread._message_error(None, failed(KafkaError.INVALID_MSG))
-        recorder.thread._deliver(None, [record])
+        recorder.thread._handle_error_message(None, failed(KafkaError.INVALID_MSG))
+        recorder.thread._deliver_messages(None, [record])
         recorder.thread._position[("in", 0)] = (0, 1)
     assert {*await kinds(recorder)} == {Unreachable}
 
 
-async def test_a_lost_position_is_told_at_once():
-    recorder = Recorder("localhost:1", "reads", **FAR)
-    recorder.thread._message_error(None, failed(KafkaError.OFFSET_OUT_OF_RANGE))
+async def test_a_lost_position_is_reported_immediately():
+    recorder = PollRecorder("localhost:1", "reads", **FAR)
+    recorder.thread._handle_error_message(None, failed(KafkaError.OFFSET_OUT_OF_RANGE))
     assert await kinds(recorder) == [DataAtRisk]

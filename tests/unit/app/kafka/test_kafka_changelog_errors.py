@@ -10,12 +10,12 @@ from confluent_kafka import KafkaError, Message
 from onceflow.errors import ConfigError, DataAtRisk, Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka import changelog_reader
-from onceflow.kafka.blocking_requests import Watermarks
-from onceflow.kafka.changelog_reader import ChangelogReader, ReaderPool, poll_on
+from onceflow.kafka.blocking_requests import LogOffsets
+from onceflow.kafka.changelog_reader import ChangelogReader, ReaderPool, poll_until_end
 from onceflow.kafka.configuration import ClientConfig
 
 P, Q = Partition("log", 0), Partition("log", 1)
-ENDS = dict.fromkeys((P, Q), Watermarks(0, 9))
+ENDS = dict.fromkeys((P, Q), LogOffsets(0, 9))
 
 
 class Client:
@@ -66,7 +66,7 @@ def reader_of(monkeypatch):
     return made
 
 
-def test_records_that_come_with_an_error_are_not_lost_to_who_goes_on_after_it(reader_of):
+def test_records_that_arrive_with_an_error_are_not_lost(reader_of):
     down = news(P, KafkaError._TRANSPORT)
     reader = reader_of([record(P, 0), record(P, 1), down], [record(P, 2)])
     read = []
@@ -86,8 +86,8 @@ def test_an_error_alone_is_raised_at_once_and_once(reader_of):
     assert reader.poll(10, 0.0) == []
 
 
-def test_an_end_that_is_told_behind_an_error_is_heard(reader_of):
-    """The client tells it once; who waits for the end would wait for ever."""
+def test_end_of_partition_after_an_error_is_not_missed(reader_of):
+    """The client reports it only once, so a reader that missed it would wait forever."""
     reader = reader_of([news(P, KafkaError._TRANSPORT), news(Q, KafkaError._PARTITION_EOF, 9)])
     with pytest.raises(Unreachable):
         reader.poll(10, 0.0)
@@ -111,7 +111,7 @@ class Consumers:
     def read(self, start):
         """Return the offsets of P from ``start`` to its end."""
         with closing(self.pool.open({P: start}, ENDS)) as reader:
-            return [at for runs in poll_on(reader) for run in runs for at in run.offsets]
+            return [at for runs in poll_until_end(reader) for run in runs for at in run.offsets]
 
 
 def test_readers_of_a_pool_use_one_consumer_in_turn(monkeypatch):
@@ -151,7 +151,7 @@ def test_the_error_of_the_replacement_is_raised(monkeypatch):
         Consumers(monkeypatch, [truncated], [truncated]).read(7)
 
 
-def test_a_lasting_denial_is_raised_by_every_poll(monkeypatch):
+def test_a_permanent_denial_is_raised_by_every_poll(monkeypatch):
     """Each client reports it only once."""
     denied = news(P, KafkaError.TOPIC_AUTHORIZATION_FAILED)
     consumers = Consumers(monkeypatch, [], [[record(P, 7), denied]], [[denied]], [[record(P, 8)]])

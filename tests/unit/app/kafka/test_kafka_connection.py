@@ -1,4 +1,4 @@
-"""A timeout says why nobody answered."""
+"""A timeout error explains why the brokers did not respond."""
 
 from __future__ import annotations
 
@@ -9,56 +9,56 @@ from confluent_kafka import KafkaError as K
 
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka import blocking_requests
-from onceflow.kafka.admin import Admin
-from onceflow.kafka.errors import Connection
+from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.errors import ConnectionMonitor
 from onceflow.observe.redaction import redact_text
 
 
-def test_the_last_trouble_explains_a_silence():
+def test_the_last_connection_error_explains_a_timeout():
     heard = []
-    connection = Connection(heard.append)
-    assert type(connection.silence("describe topics", 2.0)) is Unreachable
+    connection = ConnectionMonitor(heard.append)
+    assert type(connection.build_timeout_error("describe topics", 2.0)) is Unreachable
     refused = K(K._TRANSPORT, "Connect to localhost:1 failed: Connection refused")
     connection(refused)
-    error = connection.silence("describe topics", 2.0)
+    error = connection.build_timeout_error("describe topics", 2.0)
     assert type(error) is Unreachable
     assert "describe topics: no response within 2 s" in str(error)
     assert "Connection refused" in str(error)
     assert "advertised" in str(error)
-    assert (heard, connection.count, connection.refusal("x")) == ([refused], 1, None)
+    assert (heard, connection.count, connection.get_auth_error("x")) == ([refused], 1, None)
 
 
-def test_refused_credentials_are_a_configuration_error_not_a_silence():
-    connection = Connection()
+def test_rejected_credentials_are_a_configuration_error_not_a_timeout():
+    connection = ConnectionMonitor()
     connection(K(K._AUTHENTICATION, "SASL authentication error"))
-    assert type(connection.refusal("consumer")) is ConfigError
-    error = connection.silence("cluster id", 2.0)
+    assert type(connection.get_auth_error("consumer")) is ConfigError
+    error = connection.build_timeout_error("cluster id", 2.0)
     assert type(error) is ConfigError
     assert "sasl.password" in str(error)
 
 
 @pytest.mark.parametrize("alert", ["certificate required", "bad certificate"])
 def test_a_missing_certificate_is_a_configuration_error_that_names_the_setting(alert):
-    connection = Connection()
+    connection = ConnectionMonitor()
     said = f"Receive failed: SSL routines::tlsv13 alert {alert}: SSL alert number 116"
     connection(K(K._TRANSPORT, said))
     connection(K(K._ALL_BROKERS_DOWN, "1/1 brokers are down"))
-    error = connection.refusal("cluster id")
+    error = connection.get_auth_error("cluster id")
     assert type(error) is ConfigError
     assert "kafka.ssl.certificate.location" in str(error)
     assert redact_text(str(error)) == str(error), "the log hides a part of the advice"
 
 
-def test_that_all_brokers_are_down_hides_no_refusal():
-    connection = Connection()
+def test_all_brokers_down_does_not_mask_an_authentication_failure():
+    connection = ConnectionMonitor()
     down = K(K._ALL_BROKERS_DOWN, "1/1 brokers are down")
     connection(down)
     assert connection.last is down
     connection(K(K._AUTHENTICATION, "SASL authentication error"))
     connection(down)
-    assert type(connection.refusal("consumer")) is ConfigError
+    assert type(connection.get_auth_error("consumer")) is ConfigError
     connection(K(K._TRANSPORT, "Connection refused"))
-    assert connection.refusal("consumer") is None
+    assert connection.get_auth_error("consumer") is None
 
 
 class Clients(AbstractContextManager):
@@ -80,7 +80,7 @@ class Clients(AbstractContextManager):
     def __exit__(self, *_):
         pass
 
-    def give_up(self):
+    def abandon(self):
         pass
 
     def silent(self, _client, _timeout_s):
@@ -94,31 +94,31 @@ class Clients(AbstractContextManager):
 @pytest.fixture
 def clients(monkeypatch):
     clients = Clients()
-    monkeypatch.setattr(blocking_requests, "admin_client", clients)
+    monkeypatch.setattr(blocking_requests, "create_admin_client", clients)
     return clients
 
 
-async def test_a_refusal_does_not_explain_the_silence_of_a_later_call(clients):
-    admin = Admin({})
+async def test_an_old_rejection_does_not_explain_a_later_timeout(clients):
+    admin = KafkaAdmin({})
     with pytest.raises(ConfigError, match="sasl"):
-        await admin.ask("first", clients.refused, 5.0)
+        await admin.run_request("first", clients.refused, 5.0)
     assert clients.made == 1
     with pytest.raises(Unreachable, match="later: no response"):
-        await admin.ask("later", clients.silent, 0.0)
+        await admin.run_request("later", clients.silent, 0.0)
     clients.errors.append(K(K._AUTHENTICATION, "SASL authentication error"))
     with pytest.raises(Unreachable, match="told late: no response"):
-        await admin.ask("told late", clients.silent, 0.0)
+        await admin.run_request("told late", clients.silent, 0.0)
     assert clients.made == 5, "who was refused is not asked again"
     admin.close()
 
 
-async def test_an_answer_proves_that_credentials_are_taken(clients):
-    admin = Admin({})
+async def test_a_response_proves_that_credentials_are_accepted(clients):
+    admin = KafkaAdmin({})
 
     def answers(_client, _timeout_s):
         admin.client._connection(K(K._AUTHENTICATION, "SASL authentication error"))
         return 7
 
-    assert await admin.ask("meanwhile", answers) == 7
-    assert admin.client._connection.refusal("x") is None
+    assert await admin.run_request("meanwhile", answers) == 7
+    assert admin.client._connection.get_auth_error("x") is None
     admin.close()

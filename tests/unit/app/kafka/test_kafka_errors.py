@@ -1,4 +1,4 @@
-"""Every kind of librdkafka error is judged by the reaction it needs."""
+"""Every librdkafka error is classified by the reaction that it requires."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from onceflow.errors import (
     TransactionAborted,
     Unreachable,
 )
-from onceflow.kafka.errors import ProducerFull, classify, kind_of
+from onceflow.kafka.errors import ProducerFull, classify_error, get_error_class
 
 FATAL = {"fatal": True}
 ABORTABLE = {"txn_requires_abort": True}
@@ -120,8 +120,8 @@ RETRIABLE = {"retriable": True}
 )
 def test_an_error_becomes_the_reaction_it_needs(code, flags, kind):
     error = K(code, "because", **flags)
-    assert kind_of(error) is kind
-    made = classify(error, "commit")
+    assert get_error_class(error) is kind
+    made = classify_error(error, "commit")
     assert type(made) is kind
     assert isinstance(made, OnceflowError)
 
@@ -130,7 +130,7 @@ def test_an_error_becomes_the_reaction_it_needs(code, flags, kind):
 @pytest.mark.parametrize("text", ["EndTxn commit failed", "Failed to end transaction"])
 def test_a_failed_end_of_a_transaction_has_an_unknown_outcome_although_it_is_abortable(code, text):
     error = K(code, f"{text}: {K(code).str()}", **ABORTABLE)
-    assert kind_of(error) is OutcomeUnknown
+    assert get_error_class(error) is OutcomeUnknown
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_a_failed_end_of_a_transaction_has_an_unknown_outcome_although_it_is_abo
     ],
 )
 def test_an_outage_is_no_wrong_replication_factor(reason, kind):
-    assert kind_of(K(K.INVALID_REPLICATION_FACTOR, reason)) is kind
+    assert get_error_class(K(K.INVALID_REPLICATION_FACTOR, reason)) is kind
 
 
 @pytest.mark.parametrize(
@@ -159,12 +159,12 @@ def test_an_outage_is_no_wrong_replication_factor(reason, kind):
         (K._INVALID_ARG, True),
     ],
 )
-def test_a_configuration_error_says_whether_it_may_pass(code, is_lasting):
-    assert classify(K(code)).is_lasting is is_lasting
+def test_a_configuration_error_says_whether_it_is_permanent(code, is_lasting):
+    assert classify_error(K(code)).is_lasting is is_lasting
 
 
 def test_the_message_says_what_happened_and_what_it_means():
-    text = str(classify(K(K._AUTO_OFFSET_RESET, "fetch failed"), "consume t[0] at 7"))
+    text = str(classify_error(K(K._AUTO_OFFSET_RESET, "fetch failed"), "consume t[0] at 7"))
     assert text.startswith("consume t[0] at 7: _AUTO_OFFSET_RESET: fetch failed: ")
     assert "not reset the offset silently" in text
 
@@ -179,8 +179,8 @@ def test_the_message_says_what_happened_and_what_it_means():
         ),
     ],
 )
-def test_what_is_wrong_with_no_topic_is_named_with_its_remedy(code, remedy):
-    text = str(classify(K(code, "failed"), "start"))
+def test_an_error_unrelated_to_topics_has_its_own_remedy(code, remedy):
+    text = str(classify_error(K(code, "failed"), "start"))
     assert remedy in text
     assert "Create the topic" not in text
 
@@ -196,7 +196,7 @@ def test_what_is_wrong_with_no_topic_is_named_with_its_remedy(code, remedy):
 )
 def test_a_consumers_fatal_error_is_known_by_its_text(code, kind):
     text = f"Fatal error: {K(code).str()}: Fatal consumer error: {K(code).str()}"
-    assert kind_of(K(K._FATAL, text)) is kind
+    assert get_error_class(K(K._FATAL, text)) is kind
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The statistics document of librdkafka tells how far a consumer is behind."""
+"""Consumer lag is derived from librdkafka's statistics document."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 import pytest
 
 from onceflow.ids import Partition
-from onceflow.kafka.statistics import parse
+from onceflow.kafka.statistics import parse_consumer_stats
 
 DOCUMENT = {
     "name": "onceflow#consumer-1",
@@ -40,12 +40,12 @@ DOCUMENT = {
 
 
 def test_assigned_partitions_are_read():
-    [(partition, behind)] = parse(json.dumps(DOCUMENT)).items()
+    [(partition, behind)] = parse_consumer_stats(json.dumps(DOCUMENT)).items()
     assert (partition, behind[:4]) == (Partition("t", 0), (7, 90, False, False))
 
 
-def test_what_is_said_is_as_old_as_the_last_answer():
-    [behind] = parse(json.dumps({**DOCUMENT, "ts": 70_000_000})).values()
+def test_statistics_are_as_old_as_the_last_broker_response():
+    [behind] = parse_consumer_stats(json.dumps({**DOCUMENT, "ts": 70_000_000})).values()
     assert behind.answered_s == 69.6
 
 
@@ -69,14 +69,19 @@ def test_lag_is_from_the_delivered_position_to_the_last_stable_offset(
         "next_offset": fetched,
         "ls_offset": stable,
     }
-    assert parse(json.dumps(document))[Partition("t", 0)].offset_lag == lag
+    assert parse_consumer_stats(json.dumps(document))[Partition("t", 0)].offset_lag == lag
 
 
-def test_what_is_fetched_and_not_delivered_is_known():
+def test_fetched_but_undelivered_records_are_counted():
     document = json.loads(json.dumps(DOCUMENT))
     row = document["topics"]["t"]["partitions"]["0"]
     row |= {"app_offset": -1001, "fetchq_cnt": 12}
-    assert parse(json.dumps(document))[Partition("t", 0)][:4] == (-1, 90, False, True)
+    assert parse_consumer_stats(json.dumps(document))[Partition("t", 0)][:4] == (
+        -1,
+        90,
+        False,
+        True,
+    )
 
 
 @pytest.mark.parametrize(
@@ -94,4 +99,4 @@ def test_a_partition_is_at_its_end_if_its_broker_says_so_now(differs, is_at_end)
     document = json.loads(json.dumps(DOCUMENT))
     row = document["topics"]["t"]["partitions"]["0"]
     row |= {"app_offset": 95, "ls_offset": 95, "hi_offset": 95, **differs}
-    assert parse(json.dumps(document))[Partition("t", 0)].is_at_end is is_at_end
+    assert parse_consumer_stats(json.dumps(document))[Partition("t", 0)].is_at_end is is_at_end

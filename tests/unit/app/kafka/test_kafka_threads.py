@@ -1,4 +1,4 @@
-"""A blocking call never blocks the loop, and one that does not come back is told."""
+"""A blocking call never blocks the event loop, and a stuck call is reported."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ import threading
 import pytest
 
 from onceflow.errors import OutcomeUnknown, Unreachable
-from onceflow.kafka.threads import CallThread, CallTimedOut, deliver
+from onceflow.kafka.threads import BlockingCallThread, CallTimedOut, call_reporting_errors
 
 WAIT_S = 60.0
 
 
 @pytest.fixture
 def thread():
-    made = CallThread()
+    made = BlockingCallThread()
     yield made
     made.stop()
 
@@ -31,7 +31,7 @@ async def test_calls_run_in_order_off_the_loop_and_return_what_they_return(threa
     assert seen == [(n, "onceflow-transactions") for n in range(3)]
 
 
-async def test_what_a_call_raises_reaches_the_waiter(thread):
+async def test_an_exception_of_a_call_reaches_the_caller(thread):
     def call():
         raise Unreachable("no answer")
 
@@ -40,7 +40,7 @@ async def test_what_a_call_raises_reaches_the_waiter(thread):
     assert await thread.run(int, timeout_s=WAIT_S) == 0
 
 
-async def test_a_call_that_does_not_come_back_is_unknown_and_so_is_all_that_follows(thread):
+async def test_a_stuck_call_and_all_later_calls_have_an_unknown_outcome(thread):
     release = threading.Event()
     with pytest.raises(OutcomeUnknown, match=r"timed out: Event.wait \(timeout: 0.1 s\)") as stuck:
         await thread.run(release.wait, timeout_s=0.1)
@@ -62,7 +62,7 @@ async def test_calls_behind_a_stuck_one_are_withdrawn_and_the_thread_ends_with_i
     assert (thread.is_stuck, thread.is_alive, begun) == (True, False, [])
 
 
-async def test_a_call_that_nobody_wants_any_more_is_not_begun(thread):
+async def test_a_cancelled_call_is_not_started(thread):
     release, begun = threading.Event(), []
     first = asyncio.ensure_future(thread.run(release.wait, timeout_s=WAIT_S))
     unwanted = asyncio.ensure_future(thread.run(begun.append, 1, timeout_s=WAIT_S))
@@ -76,13 +76,13 @@ async def test_a_call_that_nobody_wants_any_more_is_not_begun(thread):
     assert begun == [2]
 
 
-def test_what_the_loop_fails_to_take_in_is_told_and_not_only_logged():
+def test_a_callback_error_on_the_loop_is_reported_and_not_only_logged():
     failures, taken = [], []
 
     def refuse(_):
         raise Unreachable("no room")
 
-    deliver(taken.append, 1, failures.append)
-    deliver(refuse, 2, failures.append)
+    call_reporting_errors(taken.append, 1, failures.append)
+    call_reporting_errors(refuse, 2, failures.append)
     assert taken == [1]
     assert [str(error) for error in failures] == ["no room"]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from onceflow.localkafka.child_process import Tie, _start
+from onceflow.localkafka.child_process import ProcessLifetime, _spawn_command
 
 STARTS = 20
 """Without the wait more than half of the starts are seen too early."""
@@ -17,7 +17,7 @@ STARTS = 20
 def test_a_process_that_is_named_shows_its_command_line(tmp_path):
     for start in range(STARTS):
         pid_file = tmp_path / f"pid-{start}"
-        child = _start(["sleep", "600"], pid_file, Tie.DETACHED)
+        child = _spawn_command(["sleep", "600"], pid_file, ProcessLifetime.DETACHED)
         shown = Path(f"/proc/{pid_file.read_text()}/cmdline").read_bytes()
         child.kill()
         child.wait()

@@ -1,4 +1,4 @@
-"""Plans, configurations, the wire, and what a LocalKafka refuses before it starts anything."""
+"""LocalKafka: cluster plans, broker configuration, the wire protocol, and checks before startup."""
 
 from __future__ import annotations
 
@@ -16,25 +16,29 @@ import pytest
 from harness.waiting import until
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.localkafka import LocalKafka, readiness, start_detached, status, stop_detached
-from onceflow.localkafka.broker import Broker
-from onceflow.localkafka.cluster import directory_for, external_addresses, remember_ports
+from onceflow.localkafka.broker import LocalBroker
+from onceflow.localkafka.cluster import (
+    parse_bootstrap_addresses,
+    record_cluster_ports,
+    resolve_cluster_directory,
+)
 from onceflow.localkafka.cluster_config import (
-    Node,
-    Plan,
-    load_plan,
-    make_plan,
-    save_plan,
-    server_properties,
+    BrokerNode,
+    ClusterLayout,
+    choose_cluster_layout,
+    format_server_properties,
+    load_cluster_layout,
+    save_cluster_layout,
 )
 from onceflow.localkafka.readiness import (
-    Address,
     CoordinatorKind,
-    ProtocolError,
-    answers,
+    KafkaProbeError,
+    ListenerAddress,
+    fetch_metadata,
     find_coordinator,
     init_producer_id,
-    metadata,
-    wait_ready,
+    is_broker_responding,
+    wait_for_cluster_ready,
 )
 
 PATIENCE_S = 30.0
@@ -44,7 +48,7 @@ PATIENCE_S = 30.0
 def own_places(monkeypatch, tmp_path):
     monkeypatch.setenv("ONCEFLOW_CACHE", str(tmp_path / "cache"))
     monkeypatch.delenv("ONCEFLOW_BROKER", raising=False)
-    monkeypatch.setattr(readiness, "_ANSWER_S", PATIENCE_S)
+    monkeypatch.setattr(readiness, "_REQUEST_TIMEOUT_S", PATIENCE_S)
 
 
 @contextmanager
@@ -63,7 +67,7 @@ def _server(*answers: bytes):
 
         thread = threading.Thread(target=serve, daemon=True)
         thread.start()
-        yield Address(*listener.getsockname())
+        yield ListenerAddress(*listener.getsockname())
         thread.join(PATIENCE_S)
 
 
@@ -75,66 +79,68 @@ def _text(value: str) -> bytes:
     return struct.pack(">h", len(value)) + value.encode()
 
 
-def _metadata_body(brokers: dict[int, Address]) -> bytes:
+def _metadata_body(brokers: dict[int, ListenerAddress]) -> bytes:
     body = struct.pack(">ii", 0, len(brokers))
     for node, (host, port) in brokers.items():
         body += struct.pack(">i", node) + _text(host) + struct.pack(">ih", port, -1)
     return body + _text("the-cluster") + struct.pack(">ii", 1, 0)
 
 
-def test_metadata_tells_the_cluster_and_its_living_brokers():
-    brokers = {1: Address("127.0.0.1", 7001), 2: Address("127.0.0.1", 7002)}
+def test_metadata_returns_the_cluster_id_and_its_live_brokers():
+    brokers = {1: ListenerAddress("127.0.0.1", 7001), 2: ListenerAddress("127.0.0.1", 7002)}
     with _server(_frame(_metadata_body(brokers))) as address:
-        cluster = metadata(address, PATIENCE_S)
+        cluster = fetch_metadata(address, PATIENCE_S)
     assert cluster.cluster_id == "the-cluster"
     assert cluster.brokers == brokers
 
 
-def test_a_coordinator_is_an_address_and_an_error_code_is_told():
+def test_a_coordinator_lookup_returns_an_address_or_reports_the_error_code():
     found = struct.pack(">ihhi", 0, 0, -1, 3) + _text("127.0.0.1") + struct.pack(">i", 7003)
     absent = struct.pack(">ihhi", 0, 15, -1, -1) + _text("") + struct.pack(">i", -1)
     with _server(_frame(found), _frame(absent)) as address:
         kind = CoordinatorKind.TRANSACTION
-        assert find_coordinator(address, kind, "x", PATIENCE_S) == Address("127.0.0.1", 7003)
-        with pytest.raises(ProtocolError, match="error code 15"):
+        assert find_coordinator(address, kind, "x", PATIENCE_S) == ListenerAddress(
+            "127.0.0.1", 7003
+        )
+        with pytest.raises(KafkaProbeError, match="error code 15"):
             find_coordinator(address, kind, "x", PATIENCE_S)
 
 
-def test_a_producer_id_that_is_refused_is_an_error():
+def test_a_producer_id_that_is_rejected_is_an_error():
     with (
         _server(_frame(struct.pack(">ihqh", 0, 16, -1, -1))) as address,
-        pytest.raises(ProtocolError, match="error code 16"),
+        pytest.raises(KafkaProbeError, match="error code 16"),
     ):
         init_producer_id(address, "x", PATIENCE_S)
 
 
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 400 Bad Request", _frame(b"\0\0"), b"\0\0\0\0"])
-def test_a_port_that_does_not_speak_kafka_is_told_apart(answer):
-    with _server(answer) as address, pytest.raises(ProtocolError):
-        metadata(address, PATIENCE_S)
+def test_a_port_that_is_not_kafka_raises_a_protocol_error(answer):
+    with _server(answer) as address, pytest.raises(KafkaProbeError):
+        fetch_metadata(address, PATIENCE_S)
 
 
-def test_nobody_answers_at_a_closed_port():
+def test_a_closed_port_is_unreachable():
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]
-    assert not answers(Address("127.0.0.1", port))
+    assert not is_broker_responding(ListenerAddress("127.0.0.1", port))
 
 
-def test_waiting_ends_at_once_when_the_check_says_so_and_at_the_bound_otherwise():
+def test_waiting_ends_immediately_if_the_check_fails_and_otherwise_times_out():
     def dead():
         raise Unreachable("the broker ended")
 
-    nowhere = [Address("127.0.0.1", 1)]
+    nowhere = [ListenerAddress("127.0.0.1", 1)]
     with pytest.raises(Unreachable, match="ended"):
-        wait_ready(nowhere, 60.0, dead)
+        wait_for_cluster_ready(nowhere, 60.0, dead)
     with pytest.raises(TimeoutError):
-        wait_ready(nowhere, 0.2, lambda: None)
+        wait_for_cluster_ready(nowhere, 0.2, lambda: None)
 
 
 def _settings(count: int) -> dict[str, str]:
-    nodes = [Node(index + 1, 7000 + index, 8000 + index) for index in range(count)]
-    text = server_properties(nodes[0], nodes, "/data", {"num.partitions": "9"})
+    nodes = [BrokerNode(index + 1, 7000 + index, 8000 + index) for index in range(count)]
+    text = format_server_properties(nodes[0], nodes, "/data", {"num.partitions": "9"})
     return dict(line.split("=", 1) for line in text.splitlines())
 
 
@@ -149,7 +155,11 @@ def test_internal_topics_are_replicated_as_far_as_the_cluster_allows():
 
 def test_a_local_broker_leaves_retention_and_timestamp_limits_alone():
     settings = _settings(1)
-    assert not [name for name in settings | make_plan(None, 1, 0).settings if "retention" in name]
+    assert not [
+        name
+        for name in settings | choose_cluster_layout(None, 1, 0).settings
+        if "retention" in name
+    ]
     assert settings["auto.create.topics.enable"] == "false"
     assert not [name for name in settings if "timestamp" in name]
     assert settings["num.partitions"] == "9", "what the caller sets wins"
@@ -159,42 +169,42 @@ def test_a_directory_that_was_filled_under_unlimited_retention_keeps_it(tmp_path
     nodes = '[{"node": 1, "port": 7101, "controller_port": 8101}]'
     (tmp_path / "cluster.json").write_text(f'{{"cluster_id": "k", "nodes": {nodes}}}')
     for _ in range(2):
-        plan = make_plan(load_plan(tmp_path), 1, 0)
+        plan = choose_cluster_layout(load_cluster_layout(tmp_path), 1, 0)
         assert plan.settings == {"log.retention.ms": "-1"}
-        save_plan(tmp_path, plan)
+        save_cluster_layout(tmp_path, plan)
 
 
 def test_a_plan_keeps_its_ports_and_its_cluster_over_restarts(tmp_path):
-    first = make_plan(None, 3, 0)
+    first = choose_cluster_layout(None, 3, 0)
     assert len({port for n in first.nodes for port in (n.port, n.controller_port)}) == 6
-    save_plan(tmp_path, first)
-    assert load_plan(tmp_path) == first
-    assert make_plan(load_plan(tmp_path), 3, 0) == first
+    save_cluster_layout(tmp_path, first)
+    assert load_cluster_layout(tmp_path) == first
+    assert choose_cluster_layout(load_cluster_layout(tmp_path), 3, 0) == first
 
 
 def test_a_plan_takes_other_ports_when_the_old_ones_are_in_use_but_never_explicit_ones():
-    first = make_plan(None, 1, 0)
+    first = choose_cluster_layout(None, 1, 0)
     with socket.socket() as server:
         server.bind(("127.0.0.1", first.nodes[0].port))
         server.listen()
-        second = make_plan(first, 1, 0)
+        second = choose_cluster_layout(first, 1, 0)
         assert second.nodes[0].port != first.nodes[0].port
         assert second.cluster_id == first.cluster_id
         with pytest.raises(ConfigError, match=str(first.nodes[0].port)):
-            make_plan(None, 1, first.nodes[0].port)
+            choose_cluster_layout(None, 1, first.nodes[0].port)
 
 
 def test_a_directory_keeps_its_number_of_brokers():
     with pytest.raises(ConfigError, match="broker count of 1, not 3"):
-        make_plan(make_plan(None, 1, 0), 3, 0)
+        choose_cluster_layout(choose_cluster_layout(None, 1, 0), 3, 0)
     with pytest.raises(ConfigError, match="1 or 3 brokers"):
         LocalKafka(brokers=2)
 
 
-def test_a_file_that_is_not_ours_is_refused(tmp_path):
+def test_a_file_that_is_not_ours_is_rejected(tmp_path):
     (tmp_path / "cluster.json").write_text('{"nodes": 3}')
     with pytest.raises(ConfigError, match="does not describe a local Kafka"):
-        load_plan(tmp_path)
+        load_cluster_layout(tmp_path)
     with pytest.raises(ConfigError):
         status(tmp_path)
 
@@ -202,27 +212,27 @@ def test_a_file_that_is_not_ours_is_refused(tmp_path):
 def test_the_port_alone_finds_the_cluster_that_was_started_there(tmp_path, monkeypatch):
     place = tmp_path / "place"
     place.mkdir()
-    save_plan(place, Plan("k", (Node(1, 7101, 8101),)))
-    remember_ports(place)
-    assert directory_for(None, 7101) == place
-    assert directory_for(tmp_path, 7101) == tmp_path, "an explicit directory wins"
-    save_plan(place, Plan("k", (Node(1, 7102, 8101),)))
-    assert directory_for(None, 7101) != place, "the cluster has moved to another port"
+    save_cluster_layout(place, ClusterLayout("k", (BrokerNode(1, 7101, 8101),)))
+    record_cluster_ports(place)
+    assert resolve_cluster_directory(None, 7101) == place
+    assert resolve_cluster_directory(tmp_path, 7101) == tmp_path, "an explicit directory wins"
+    save_cluster_layout(place, ClusterLayout("k", (BrokerNode(1, 7102, 8101),)))
+    assert resolve_cluster_directory(None, 7101) != place, "the cluster has moved to another port"
 
 
 @contextmanager
 def _running_on(place, port):
     """A process that bears the marks of a broker in ``place``."""
     place.mkdir()
-    save_plan(place, Plan("k", (Node(1, port, port + 1000),)))
-    remember_ports(place)
-    broker = Broker(Node(1, port, port + 1000), place)
+    save_cluster_layout(place, ClusterLayout("k", (BrokerNode(1, port, port + 1000),)))
+    record_cluster_ports(place)
+    broker = LocalBroker(BrokerNode(1, port, port + 1000), place)
     broker.configure("")
     marks = str(broker.directory / "server.properties")
     process = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)", marks])
     (broker.directory / "pid").write_text(str(process.pid))
     try:
-        until(lambda: broker.pid() == process.pid)  # its command line comes after its start
+        until(lambda: broker.read_pid() == process.pid)  # its command line comes after its start
         yield process
     finally:
         process.kill()
@@ -242,13 +252,13 @@ def test_stop_without_a_port_means_the_only_kafka_that_runs(tmp_path):
         assert first.wait(PATIENCE_S) == -signal.SIGTERM
 
 
-def test_a_process_that_got_a_dead_brokers_number_is_not_taken_for_it(tmp_path):
-    broker = Broker(Node(1, 7001, 8001), tmp_path)
+def test_a_process_that_reuses_the_pid_of_a_dead_broker_is_not_mistaken_for_it(tmp_path):
+    broker = LocalBroker(BrokerNode(1, 7001, 8001), tmp_path)
     broker.directory.mkdir()
     bystander = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
     try:
         (broker.directory / "pid").write_text(str(bystander.pid))
-        assert broker.pid() is None
+        assert broker.read_pid() is None
         broker.terminate()
         time.sleep(0.1)
         assert bystander.poll() is None
@@ -257,7 +267,7 @@ def test_a_process_that_got_a_dead_brokers_number_is_not_taken_for_it(tmp_path):
         bystander.wait()
 
 
-def test_what_is_not_started_says_so():
+def test_a_cluster_that_is_not_started_reports_it():
     cluster = LocalKafka()
     with pytest.raises(ConfigError, match="not started"):
         _ = cluster.bootstrap
@@ -267,7 +277,7 @@ def test_what_is_not_started_says_so():
 
 
 def test_with_onceflow_broker_set_nothing_is_started_and_nothing_is_killed(monkeypatch):
-    body = _frame(_metadata_body({1: Address("127.0.0.1", 7001)}))
+    body = _frame(_metadata_body({1: ListenerAddress("127.0.0.1", 7001)}))
     with _server(body, body, body) as address:
         monkeypatch.setenv("ONCEFLOW_BROKER", f"127.0.0.1:{address.port}")
         with LocalKafka() as cluster:
@@ -284,7 +294,10 @@ def test_with_onceflow_broker_set_nothing_is_started_and_nothing_is_killed(monke
 
 
 def test_onceflow_broker_must_be_addresses(monkeypatch):
-    assert external_addresses("a:1, b:2") == [Address("a", 1), Address("b", 2)]
+    assert parse_bootstrap_addresses("a:1, b:2") == [
+        ListenerAddress("a", 1),
+        ListenerAddress("b", 2),
+    ]
     for wrong in ("a", "a:b", ":1", "a:1,"):
         with pytest.raises(ConfigError, match="host:port"):
-            external_addresses(wrong)
+            parse_bootstrap_addresses(wrong)

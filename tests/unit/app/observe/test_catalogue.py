@@ -85,7 +85,7 @@ def test_a_help_text_is_a_sentence(spec: MetricSpec) -> None:
 
 
 @EVERY
-def test_buckets_rise_and_only_what_takes_time_has_them(spec: MetricSpec) -> None:
+def test_buckets_increase_and_only_duration_metrics_have_them(spec: MetricSpec) -> None:
     assert not spec.buckets or spec.name.endswith("_seconds")
     assert list(spec.buckets) == sorted(set(spec.buckets))
 

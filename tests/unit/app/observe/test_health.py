@@ -1,4 +1,4 @@
-"""Live and ready, as a table of what was reported and what is answered."""
+"""Liveness and readiness for each combination of reported states."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from onceflow.errors import Fenced
 from onceflow.ids import TaskId
-from onceflow.observe.health import Health, Heartbeat, TaskState, WorkerState
+from onceflow.observe.health import HeartbeatSource, TaskState, WorkerHealth, WorkerState
 
 A, B = TaskId(4, 0), TaskId(4, 1)
 
@@ -28,17 +28,17 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def health(clock: Clock) -> Health:
-    return Health(poll_bound_s=30.0, loop_bound_s=10.0, clock=clock)
+def health(clock: Clock) -> WorkerHealth:
+    return WorkerHealth(poll_timeout_s=30.0, loop_timeout_s=10.0, clock=clock)
 
 
 def reasons(document: dict) -> list[str]:
     return [each["reason"] for each in document["reasons"]]
 
 
-def test_a_starting_worker_lives_and_is_not_ready(health: Health) -> None:
-    assert health.live().ok
-    verdict = health.ready()
+def test_a_starting_worker_is_live_but_not_ready(health: WorkerHealth) -> None:
+    assert health.check_liveness().ok
+    verdict = health.check_readiness()
     assert not verdict.ok
     assert reasons(verdict.document) == ["no_assignment_yet"]
 
@@ -48,108 +48,120 @@ def test_a_starting_worker_lives_and_is_not_ready(health: Health) -> None:
     [
         ([], 10.0, []),
         ([], 10.1, ["event_loop_stalled"]),
-        ([Heartbeat.POLL], 10.1, ["event_loop_stalled"]),
-        ([Heartbeat.LOOP], 10.0, []),
-        ([Heartbeat.LOOP, Heartbeat.POLL], 30.1, ["poll_thread_stalled", "event_loop_stalled"]),
+        ([HeartbeatSource.POLL], 10.1, ["event_loop_stalled"]),
+        ([HeartbeatSource.LOOP], 10.0, []),
+        (
+            [HeartbeatSource.LOOP, HeartbeatSource.POLL],
+            30.1,
+            ["poll_thread_stalled", "event_loop_stalled"],
+        ),
     ],
 )
-def test_live_asks_only_for_signs_of_life(
-    health: Health, clock: Clock, beats: list[Heartbeat], after_s: float, expected: list[str]
+def test_liveness_depends_only_on_heartbeats(
+    health: WorkerHealth,
+    clock: Clock,
+    beats: list[HeartbeatSource],
+    after_s: float,
+    expected: list[str],
 ) -> None:
     for beat in beats:
-        health.beat(beat)
+        health.record_heartbeat(beat)
     clock.at_s += after_s
-    verdict = health.live()
+    verdict = health.check_liveness()
     assert verdict.ok == (expected == [])
     assert reasons(verdict.document) == expected
 
 
-def test_a_beat_revives(health: Health, clock: Clock) -> None:
+def test_a_heartbeat_restores_liveness(health: WorkerHealth, clock: Clock) -> None:
     clock.at_s += 20.0
-    assert not health.live().ok
-    health.beat(Heartbeat.LOOP)
-    assert health.live().ok
+    assert not health.check_liveness().ok
+    health.record_heartbeat(HeartbeatSource.LOOP)
+    assert health.check_liveness().ok
 
 
 @pytest.mark.parametrize("state", [TaskState.TAKING_OVER, TaskState.RESTORING])
 def test_one_task_that_does_not_run_keeps_the_worker_from_being_ready(
-    health: Health, clock: Clock, state: TaskState
+    health: WorkerHealth, clock: Clock, state: TaskState
 ) -> None:
-    health.assigned([A, B])
+    health.set_assigned_tasks([A, B])
     health.task(A, TaskState.RUNNING)
     health.task(B, state, remaining_records=120)
     clock.at_s += 3.0
-    verdict = health.ready()
+    verdict = health.check_readiness()
     assert not verdict.ok
     (reason,) = verdict.document["reasons"]
     assert reason["what"] == "task 4_1"
     assert reason["why"] == f"{state.value} for 3.0 s, changelog records remaining: 120"
     assert reason["do"]
-    assert health.live().ok
+    assert health.check_liveness().ok
 
 
-def test_ready_when_all_assigned_tasks_run_also_when_none_is_assigned(health: Health) -> None:
-    health.assigned([])
-    assert health.ready().ok
-    health.assigned([A])
-    assert not health.ready().ok
+def test_ready_when_all_assigned_tasks_run_also_when_none_is_assigned(health: WorkerHealth) -> None:
+    health.set_assigned_tasks([])
+    assert health.check_readiness().ok
+    health.set_assigned_tasks([A])
+    assert not health.check_readiness().ok
     health.task(A, TaskState.RUNNING)
-    assert health.ready().ok
+    assert health.check_readiness().ok
 
 
-def test_a_kept_task_keeps_running_and_a_lost_one_is_forgotten(health: Health) -> None:
-    health.assigned([A, B])
+def test_a_retained_task_keeps_running_and_a_revoked_task_is_removed(health: WorkerHealth) -> None:
+    health.set_assigned_tasks([A, B])
     health.task(A, TaskState.RUNNING)
     health.task(B, TaskState.RUNNING)
-    health.assigned([A])
+    health.set_assigned_tasks([A])
     health.task(B, TaskState.RESTORING)
-    assert health.ready().ok
-    assert list(health.ready().document["tasks"]) == ["4_0"]
+    assert health.check_readiness().ok
+    assert list(health.check_readiness().document["tasks"]) == ["4_0"]
 
 
 @pytest.mark.parametrize(
     ("state", "ready"),
     [(WorkerState.RUNNING, True), (WorkerState.STOPPING, False)],
 )
-def test_a_stopping_worker_is_not_ready(health: Health, state: WorkerState, *, ready: bool) -> None:
-    health.assigned([])
+def test_a_stopping_worker_is_not_ready(
+    health: WorkerHealth, state: WorkerState, *, ready: bool
+) -> None:
+    health.set_assigned_tasks([])
     health.worker(state)
-    assert health.ready().ok is ready
-    assert health.live().ok
+    assert health.check_readiness().ok is ready
+    assert health.check_liveness().ok
 
 
-def test_the_first_fatal_error_is_told_without_its_secrets(health: Health) -> None:
-    health.assigned([])
-    health.fatal(Fenced("another incarnation, sasl.password=hunter2"))
-    health.fatal(ValueError("a consequence"))
-    document = health.ready().document
+def test_the_first_fatal_error_is_reported_without_secrets(health: WorkerHealth) -> None:
+    health.set_assigned_tasks([])
+    health.record_fatal_error(Fenced("another incarnation, sasl.password=hunter2"))
+    health.record_fatal_error(ValueError("a consequence"))
+    document = health.check_readiness().document
     assert reasons(document) == ["fatal_error"]
     assert "another incarnation" in document["reasons"][0]["why"]
     assert "hunter2" not in json.dumps(document)
 
 
-def test_documents_are_json_and_tell_the_last_commits_age(health: Health, clock: Clock) -> None:
-    assert health.ready().document["last_commit_age_s"] is None
+def test_documents_are_json_and_include_the_age_of_the_last_commit(
+    health: WorkerHealth, clock: Clock
+) -> None:
+    assert health.check_readiness().document["last_commit_age_s"] is None
     health.committed()
     clock.at_s += 1.5
-    document = json.loads(json.dumps(health.ready().document))
+    document = json.loads(json.dumps(health.check_readiness().document))
     assert document["last_commit_age_s"] == 1.5
     assert document["heartbeats"]["poll"] == {"age_s": 1.5, "bound_s": 30.0}
-    json.dumps(health.live().document)
+    json.dumps(health.check_liveness().document)
 
 
-def test_reports_and_questions_from_several_threads_do_not_disturb_each_other() -> None:
-    health = Health()
+def test_concurrent_updates_and_probes_are_thread_safe() -> None:
+    health = WorkerHealth()
     tasks = [TaskId(64, number) for number in range(64)]
 
     def report() -> None:
         for number in range(300):
-            health.assigned(tasks[: number % 64])
+            health.set_assigned_tasks(tasks[: number % 64])
             health.task(tasks[0], TaskState.RUNNING)
 
     threads = [threading.Thread(target=report) for _ in range(2)]
     for thread in threads:
         thread.start()
     while any(thread.is_alive() for thread in threads):
-        health.ready()
-    assert health.live().ok
+        health.check_readiness()
+    assert health.check_liveness().ok

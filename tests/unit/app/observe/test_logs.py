@@ -15,8 +15,8 @@ import pytest
 
 from onceflow.observe import logs
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import INSTALLED, STACK_BEGINS, without_libraries
-from onceflow.observe.redaction import is_secret, redact, redact_text
+from onceflow.observe.logs import LIBRARY_PATHS, STACK_BEGINS, strip_library_frames
+from onceflow.observe.redaction import is_secret_name, redact, redact_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -28,7 +28,7 @@ def stream(monkeypatch: pytest.MonkeyPatch) -> Iterator[io.StringIO]:
     root = logging.getLogger()
     before = (root.handlers[:], root.level)
     out = io.StringIO()
-    logs.configure(log_format=logs.LogFormat.JSON, stream=out)
+    logs.configure_logging(log_format=logs.LogFormat.JSON, stream=out)
     yield out
     root.handlers[:], level = before
     root.setLevel(level)
@@ -39,8 +39,8 @@ def lines(stream: io.StringIO) -> list[dict]:
 
 
 def test_a_line_has_the_promised_keys(stream: io.StringIO) -> None:
-    logs.bind_process(app="shop", worker_id="worker-1", incarnation="f00d")
-    with logs.bound(task="4_0", commit_epoch=7):
+    logs.bind_process_log_keys(app="shop", worker_id="worker-1", incarnation="f00d")
+    with logs.bind_log_keys(task="4_0", commit_epoch=7):
         logs.EventLogger("onceflow.engine.adapter.app").info(LogEvent.TASK_RUNNING, duration_s=0.5)
     logs.EventLogger("onceflow.engine.adapter.app").warning(LogEvent.EPOCH_ABORTED)
     first, second = lines(stream)
@@ -56,9 +56,9 @@ def test_a_line_has_the_promised_keys(stream: io.StringIO) -> None:
 
 
 def test_other_threads_carry_the_process_keys_but_not_the_tasks(stream: io.StringIO) -> None:
-    logs.bind_process(app="shop", worker_id="worker-1", incarnation="f00d")
+    logs.bind_process_log_keys(app="shop", worker_id="worker-1", incarnation="f00d")
     log = logs.EventLogger("onceflow.kafka.poll_thread")
-    with logs.bound(task="4_0"):
+    with logs.bind_log_keys(task="4_0"):
         thread = threading.Thread(target=log.info, args=(LogEvent.WORKER_STARTED,))
         thread.start()
         thread.join()
@@ -67,14 +67,14 @@ def test_other_threads_carry_the_process_keys_but_not_the_tasks(stream: io.Strin
     assert "task" not in line
 
 
-def test_with_several_applications_a_line_names_that_which_it_is_about(
+def test_with_several_applications_a_line_names_its_application(
     stream: io.StringIO,
 ) -> None:
     log = logs.EventLogger("onceflow.kafka.poll_thread")
 
     def start(app: str) -> threading.Thread:
-        logs.bind_process(app=app, worker_id="-", incarnation=f"of-{app}")
-        main = logs.keeping_keys(lambda: log.info(LogEvent.WORKER_STARTED))
+        logs.bind_process_log_keys(app=app, worker_id="-", incarnation=f"of-{app}")
+        main = logs.with_current_log_keys(lambda: log.info(LogEvent.WORKER_STARTED))
         return threading.Thread(target=main)
 
     threads = [copy_context().run(start, app) for app in ("orders", "visits")]
@@ -88,7 +88,7 @@ def test_with_several_applications_a_line_names_that_which_it_is_about(
 
 def test_a_librarys_sentence_is_a_message_under_a_constant_event(stream: io.StringIO) -> None:
     logging.getLogger("faust.app").warning("Joined %s with kafka://u:hunter2@h:9092", "group")
-    logs.librdkafka_logger().error("FAIL [thrd:app]: sasl.password=hunter2 refused")
+    logs.get_librdkafka_logger().error("FAIL [thrd:app]: sasl.password=hunter2 refused")
     faust, librdkafka = lines(stream)
     assert faust["event"] == librdkafka["event"] == "library_log"
     assert faust["message"] == "Joined group with kafka://u:***@h:9092"
@@ -111,7 +111,7 @@ def test_below_the_level_nothing_is_written(stream: io.StringIO) -> None:
     assert stream.getvalue() == ""
 
 
-def test_what_json_does_not_know_is_written_as_text(stream: io.StringIO) -> None:
+def test_values_that_json_cannot_encode_are_logged_as_strings(stream: io.StringIO) -> None:
     log = logs.EventLogger("x")
     log.info(LogEvent.WORKER_STARTED, odd=object(), raw=b"\xff", keys={1: 2})
     log.info(LogEvent.WORKER_STARTED, large=2**70, half="\ud800")
@@ -123,13 +123,13 @@ def test_what_json_does_not_know_is_written_as_text(stream: io.StringIO) -> None
 
 def for_people(level: str = "INFO") -> io.StringIO:
     out = io.StringIO()
-    logs.configure(level=level, log_format=logs.LogFormat.CONSOLE, stream=out)
+    logs.configure_logging(level=level, log_format=logs.LogFormat.CONSOLE, stream=out)
     return out
 
 
-def test_for_people_a_line_has_time_event_and_what_it_is_about(stream: io.StringIO) -> None:
+def test_a_console_line_has_time_event_and_context(stream: io.StringIO) -> None:
     out = for_people()
-    logs.bind_process(app="shop", worker_id="worker-1", incarnation="f00d")
+    logs.bind_process_log_keys(app="shop", worker_id="worker-1", incarnation="f00d")
     log = logs.EventLogger("onceflow.engine.adapter.app")
     log.info(LogEvent.TOPIC_CREATED, topic="orders", partitions=8, password="hunter2")
     log.warning(LogEvent.PARTITIONS_LOST, partitions=["a-0", "a-1", "a-2", "a-3", "a-4"])
@@ -143,18 +143,18 @@ def test_for_people_a_line_has_time_event_and_what_it_is_about(stream: io.String
     assert third[-1] == "    ValueError: not 'x'"
 
 
-def test_an_error_of_a_library_says_all_that_it_says() -> None:
-    error = f'{STACK_BEGINS}\n  File "{INSTALLED[0]}/x.py", line 1, in f\n    f()\nE: a\n  b'
-    assert without_libraries(error) == "E: a\n  b"
-    assert without_libraries(f"{error}\n\nDuring handling of it\n\n{error}") == "E: a\n  b"
+def test_a_library_error_is_logged_in_full() -> None:
+    error = f'{STACK_BEGINS}\n  File "{LIBRARY_PATHS[0]}/x.py", line 1, in f\n    f()\nE: a\n  b'
+    assert strip_library_frames(error) == "E: a\n  b"
+    assert strip_library_frames(f"{error}\n\nDuring handling of it\n\n{error}") == "E: a\n  b"
 
 
-def test_people_are_not_shown_what_happens_at_each_start(stream: io.StringIO) -> None:
+def test_console_logs_omit_routine_startup_events(stream: io.StringIO) -> None:
     def log_all() -> None:
         logs.EventLogger("onceflow.x").info(LogEvent.TASK_RUNNING, task="4_0")
         logging.getLogger("faust.worker").info("Starting...")
         logging.getLogger("shop").info("mine")
-        logs.announce("shop runs.")
+        logs.print_to_console("shop runs.")
 
     out = for_people()
     log_all()
@@ -165,14 +165,14 @@ def test_people_are_not_shown_what_happens_at_each_start(stream: io.StringIO) ->
     out = for_people("WARNING")
     log_all()
     assert [line[10:] for line in out.getvalue().splitlines()] == ["shop runs."]
-    logs.configure(log_format=logs.LogFormat.JSON, stream=stream)
+    logs.configure_logging(log_format=logs.LogFormat.JSON, stream=stream)
     log_all()
     assert len(lines(stream)) == 3
 
 
 def test_a_configuration_for_faust_keeps_the_pipeline(stream: io.StringIO) -> None:
     out = io.StringIO()
-    config = logs.logging_config(log_format=logs.LogFormat.JSON, stream=out)
+    config = logs.build_logging_config(log_format=logs.LogFormat.JSON, stream=out)
     logging.getLogger().handlers.clear()
     logging.config.dictConfig(config)
     logging.getLogger("faust").error("late")
@@ -193,12 +193,12 @@ def test_event_names_are_snake_case_constants() -> None:
     ],
 )
 def test_names_of_secrets_are_known(name: str) -> None:
-    assert is_secret(name)
+    assert is_secret_name(name)
 
 
 @pytest.mark.parametrize("name", ["topic", "key", "partition", "bootstrap.servers", "task"])
 def test_ordinary_names_are_not_secret(name: str) -> None:
-    assert not is_secret(name)
+    assert not is_secret_name(name)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ import pytest
 
 import onceflow
 from harness.sinks.small_apps import sample
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
 FEW, MANY = 15, 1500
@@ -63,7 +63,7 @@ async def measured(calls, directory, records):
     app = make_app(f"measured-{records}")
     async with TopologyDriver(app, directory) as driver:
         # What is measured once a second is not what this is about.
-        runtime_of(app).measure = lambda: None
+        get_runtime(app).measure = lambda: None
         for number in range(records):
             await driver.feed("words", 1, key=f"k{number % 7}", timestamp=STARTED_S + number / 100)
         calls.clear()
@@ -80,16 +80,16 @@ async def test_a_hundred_times_the_records_are_measured_by_as_many_calls(calls, 
         assert many[kind] <= few[kind] + 20, (kind, few, many)
 
 
-async def test_an_application_tells_its_event_time_windows_stores_and_records(tmp_path):
+async def test_an_application_exports_event_time_window_store_and_record_metrics(tmp_path):
     app = make_app("windows")
     async with TopologyDriver(app, tmp_path) as driver:
         for after_s in (0, 5, 100):
             await driver.feed("words", 1, key="a", timestamp=STARTED_S + after_s)
             await driver.settle()
-        runtime_of(app).measure()
+        get_runtime(app).measure()
         watermark = "onceflow_event_time_watermark_timestamp_seconds"
         assert sample(app, watermark, store="recent", task="1_0") == STARTED_S + 100
-        text = runtime_of(app).context.metrics.exposition().decode()
+        text = get_runtime(app).context.metrics.render_prometheus().decode()
         assert f'{watermark}{{store="totals"' not in text
         assert sample(app, "onceflow_windows_closed_total", store="recent") == 1
         assert sample(app, "onceflow_data_directory_free_bytes") > 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import LIBRDKAFKA_LOGGER, EventLine, OutageFilter
+from onceflow.observe.logs import LIBRDKAFKA_LOGGER, EventLine, RepeatedOutageLogFilter
 
 
 def record(at_s: float, message: object, name: str = LIBRDKAFKA_LOGGER) -> logging.LogRecord:
@@ -17,13 +17,13 @@ def refused(at_s: int, broker: str) -> logging.LogRecord:
 
 
 def test_a_failed_connection_passes_once_for_each_broker_and_again_later():
-    passes = OutageFilter().filter
+    passes = RepeatedOutageLogFilter().filter
     lines = [refused(0, "a"), refused(1, "a"), refused(2, "b"), refused(29, "a"), refused(31, "a")]
     assert [*map(passes, lines)] == [True, False, True, False, True]
 
 
 def test_only_the_event_of_an_outage_is_limited():
-    passes = OutageFilter().filter
+    passes = RepeatedOutageLogFilter().filter
     events = [LogEvent.KAFKA_UNREACHABLE] * 2 + [LogEvent.EPOCH_ABORTED] * 2
     lines = [record(0, EventLine(event, {"error": "down"}), "onceflow") for event in events]
     assert [*map(passes, lines)] == [True, False, True, True]

@@ -1,4 +1,4 @@
-"""INFO is silent in steady state: epochs come and go without a line."""
+"""In steady state, epochs log nothing at INFO level."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from onceflow.testing import TopologyDriver
 EPOCHS = 5
 
 
-async def test_epochs_without_trouble_log_nothing(tmp_path, caplog):
+async def test_successful_epochs_log_nothing(tmp_path, caplog):
     app = onceflow.App("quiet", topic_partitions=2)
     words = app.topic("words", key_type=str, value_type=int)
     totals = app.Table("totals", default=int)

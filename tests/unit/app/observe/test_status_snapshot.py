@@ -1,4 +1,4 @@
-"""What a worker and a member show: bounded, replaced as a whole, and of a stable form."""
+"""Worker and node status snapshots are bounded, replaced atomically, and have a stable format."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ import threading
 import orjson
 
 from harness.monitoring.page_documents import (
-    calm_worker,
-    ended_epochs,
+    add_ended_epochs,
+    healthy_worker,
     leading_member,
     troubled_worker,
 )
 from onceflow.limits import PAGE_EPOCHS_KEPT, PAGE_ROWS_MAX, PAGE_TEXT_CHARS_MAX
-from onceflow.observe.health import Health
-from onceflow.observe.node_monitoring import LeaderChange, MemberFacts
+from onceflow.observe.health import WorkerHealth
+from onceflow.observe.node_monitoring import LeaderChange, NodeReport
 from onceflow.observe.status_snapshot import (
     DOCUMENT_FORMAT,
     EndedEpoch,
-    WorkerBoard,
     WorkerFacts,
-    first_of,
-    shortened,
+    WorkerStatusBoard,
+    redact_and_truncate,
+    truncate_rows,
 )
 
 WORKER_FIELDS = {
@@ -71,7 +71,7 @@ def as_json(document: object) -> dict:
 
 def test_the_document_of_a_worker_has_these_fields():
     assert DOCUMENT_FORMAT == 1
-    found = as_json(troubled_worker().document())
+    found = as_json(troubled_worker().build_document())
     assert list(found) == list(WORKER_FIELDS)
     assert (found["kind"], found["format"]) == ("worker", 1)
     for name, fields in WORKER_FIELDS.items():
@@ -88,7 +88,7 @@ def test_the_document_of_a_worker_has_these_fields():
 
 
 def test_the_document_of_a_member_has_these_fields():
-    found = as_json(leading_member().document())
+    found = as_json(leading_member().build_document())
     assert " ".join(found) == (
         "kind format is_live is_ready reasons uptime_s facts_age_s member leader_changes"
     )
@@ -99,91 +99,93 @@ def test_the_document_of_a_member_has_these_fields():
     assert list(found["leader_changes"][0]) == ["at_unix_s", "term", "raft_leader"]
 
 
-def test_a_change_of_leader_is_noted_once_and_the_last_comes_first():
+def test_a_leader_change_is_recorded_once_and_listed_newest_first():
     board = leading_member()
-    seen = board.document().member
+    seen = board.build_document().member
     assert seen is not None
-    board.publish(MemberFacts({}, 2, 0, seen=seen), 5.0)
-    changes = board.document().leader_changes
+    board.publish(NodeReport({}, 2, 0, seen=seen), 5.0)
+    changes = board.build_document().leader_changes
     assert [(each.term, each.raft_leader) for each in changes] == [(14, 2), (13, None), (12, 1)]
     seen = dataclasses.replace(seen, term=15, raft_leader=3)
-    board.publish(MemberFacts({}, 3, 0, seen=seen), 6.0)
-    assert board.document().leader_changes[0] == LeaderChange(6.0, 15, 3)
+    board.publish(NodeReport({}, 3, 0, seen=seen), 6.0)
+    assert board.build_document().leader_changes[0] == LeaderChange(6.0, 15, 3)
 
 
-def test_lists_are_bounded_and_tell_how_many_there_are():
-    rows = first_of(range(1_000))
+def test_lists_are_bounded_and_include_the_total_count():
+    rows = truncate_rows(range(1_000))
     assert (rows.count, len(rows.rows)) == (1_000, PAGE_ROWS_MAX)
-    board = calm_worker()
-    ended_epochs(board, 100)
-    epochs = board.document().epochs
+    board = healthy_worker()
+    add_ended_epochs(board, 100)
+    epochs = board.build_document().epochs
     assert len(epochs) == PAGE_EPOCHS_KEPT
     assert epochs[0].number > epochs[-1].number
 
 
 def test_a_restore_shows_its_progress_until_nothing_is_left():
     now_s = [100.0]
-    board = WorkerBoard(Health(), clock=lambda: now_s[0])
-    board.restoring("8_3", "totals", 1_000)
-    [row] = board.document().restores.rows
+    board = WorkerStatusBoard(WorkerHealth(), clock=lambda: now_s[0])
+    board.update_restore_progress("8_3", "totals", 1_000)
+    [row] = board.build_document().restores.rows
     assert (row.remaining_records, row.total_records, row.left_s) == (1_000, 1_000, None)
     now_s[0] += 6
-    board.restoring("8_3", "totals", 400)
-    [row] = board.document().restores.rows
+    board.update_restore_progress("8_3", "totals", 400)
+    [row] = board.build_document().restores.rows
     assert (row.remaining_records, row.total_records, row.for_s, row.left_s) == (400, 1_000, 6, 4)
-    board.restoring("8_3", "totals", 0)
-    assert board.document().restores.count == 0
+    board.update_restore_progress("8_3", "totals", 0)
+    assert board.build_document().restores.count == 0
 
 
 def test_a_task_that_leaves_is_not_restored_any_more():
-    board = WorkerBoard(Health())
-    board.restoring("8_3", "totals", 10)
-    board.restoring("8_4", "totals", 10)
-    board.task_closed("8_3")
-    assert [row.task for row in board.document().restores.rows] == ["8_4"]
+    board = WorkerStatusBoard(WorkerHealth())
+    board.update_restore_progress("8_3", "totals", 10)
+    board.update_restore_progress("8_4", "totals", 10)
+    board.remove_task_restores("8_3")
+    assert [row.task for row in board.build_document().restores.rows] == ["8_4"]
 
 
 def test_dead_letters_are_counted_by_topic_with_the_last_one():
-    board = WorkerBoard(Health())
-    board.dead_letter("orders", 1, 7, "ship", "ValueError: first", 1.0)
-    board.dead_letter("orders", 2, 9, "ship", "password=hunter2 " + "x" * 1_000, 2.0)
-    document = board.document()
+    board = WorkerStatusBoard(WorkerHealth())
+    board.record_dead_letter("orders", 1, 7, "ship", "ValueError: first", 1.0)
+    board.record_dead_letter("orders", 2, 9, "ship", "password=hunter2 " + "x" * 1_000, 2.0)
+    document = board.build_document()
     [row] = document.dead_letters.rows
     assert (row.topic, row.records, row.last_partition, row.last_offset) == ("orders", 2, 2, 9)
     assert document.dead_letters_total == 2
     assert len(row.last_error) == PAGE_TEXT_CHARS_MAX
     assert "hunter2" not in row.last_error
-    assert shortened("short") == "short"
+    assert redact_and_truncate("short") == "short"
 
 
-def test_the_age_of_what_is_shown_is_told():
+def test_the_age_of_the_snapshot_is_reported():
     now_s = [100.0]
-    board = WorkerBoard(Health(clock=lambda: now_s[0]), clock=lambda: now_s[0])
-    assert board.document().facts_age_s is None
+    board = WorkerStatusBoard(WorkerHealth(clock=lambda: now_s[0]), clock=lambda: now_s[0])
+    assert board.build_document().facts_age_s is None
     board.publish(WorkerFacts(offset_lag=3))
     now_s[0] += 2.5
-    document = board.document()
+    document = board.build_document()
     assert (document.facts_age_s, document.uptime_s, document.offset_lag) == (2.5, 2.5, 3)
 
 
-def test_documents_are_whole_while_the_main_loop_goes_on():
-    board = calm_worker()
+def test_documents_are_consistent_while_the_main_loop_runs():
+    board = healthy_worker()
     is_over = threading.Event()
     failures: list[BaseException] = []
 
     def ask() -> None:
         try:
             while not is_over.is_set():
-                orjson.dumps(board.document())
+                orjson.dumps(board.build_document())
         except BaseException as error:  # noqa: BLE001 - told to the test
             failures.append(error)
 
     asking = threading.Thread(target=ask)
     asking.start()
     for number in range(2_000):
-        board.ended(EndedEpoch(number, "committed", 0.0, 0.1, 0.0, {"process": 0.1}))
-        board.restoring(f"8_{number % 7}", "totals", number % 5)
-        board.dead_letter(f"topic-{number % 9}", 0, number, f"agent-{number % 5}", "error", 0.0)
+        board.record_epoch(EndedEpoch(number, "committed", 0.0, 0.1, 0.0, {"process": 0.1}))
+        board.update_restore_progress(f"8_{number % 7}", "totals", number % 5)
+        board.record_dead_letter(
+            f"topic-{number % 9}", 0, number, f"agent-{number % 5}", "error", 0.0
+        )
     is_over.set()
     asking.join()
     assert failures == []

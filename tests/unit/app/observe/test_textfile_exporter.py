@@ -1,4 +1,4 @@
-"""What a command measures is written as node_exporter reads it."""
+"""A command's metrics are written in node_exporter's textfile format."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ class Clock:
 
 
 def samples(metrics: WorkerMetrics) -> dict[tuple[str, ...], float]:
-    families = text_string_to_metric_families(metrics.exposition().decode())
+    families = text_string_to_metric_families(metrics.render_prometheus().decode())
     return {
         (sample.name, *(f"{k}={v}" for k, v in sorted(sample.labels.items()))): sample.value
         for family in families
@@ -44,7 +44,7 @@ def test_an_update_adds_to_a_counter_sets_a_gauge_and_observes_in_a_histogram() 
 
 
 def test_each_metric_says_what_it_measures() -> None:
-    lines = WorkerMetrics().exposition().decode().splitlines()
+    lines = WorkerMetrics().render_prometheus().decode().splitlines()
     said = {line.split(" ", 3)[2]: line.split(" ", 3)[3] for line in lines if "# HELP" in line}
     for spec in CATALOGUE:
         assert said[spec.name] == spec.meaning
@@ -55,13 +55,13 @@ def test_wrong_labels_are_an_error() -> None:
     for spec, labels in (
         (catalogue.DEAD_LETTERS, ()),
         (catalogue.DEAD_LETTERS, ("flights", 3)),
-        (catalogue.STANDSTILL, ("flights",)),
+        (catalogue.STALL_SECONDS, ("flights",)),
     ):
         with pytest.raises(ValueError, match="label"):
             metrics.update(spec, 1, *labels)
 
 
-def test_what_an_enum_counts_begins_at_0() -> None:
+def test_counters_labelled_by_an_enum_start_at_0() -> None:
     seen = samples(WorkerMetrics())
     assert seen["onceflow_transactions_total", "outcome=fenced"] == 0
     assert seen["onceflow_rebalances_total", "kind=lost"] == 0
@@ -70,14 +70,14 @@ def test_what_an_enum_counts_begins_at_0() -> None:
     assert seen["onceflow_tasks", "role=active", "state=taking_over"] == 0
 
 
-def test_the_lag_of_a_partition_goes_with_it_and_its_counts_stay() -> None:
+def test_the_lag_of_a_revoked_partition_is_removed_and_its_counters_stay() -> None:
     metrics = WorkerMetrics()
     for number in (0, 1):
         metrics.update(catalogue.OFFSET_LAG, 40, "flights", number)
         metrics.update(catalogue.TIME_LAG, 1.5, "flights", number)
         metrics.update(catalogue.RECORDS_CONSUMED, 7, "flights", number)
-    metrics.forget(topic="flights", partition=0)
-    metrics.forget(topic="flights", partition=0)
+    metrics.remove_gauges(topic="flights", partition=0)
+    metrics.remove_gauges(topic="flights", partition=0)
     left = {key[0] for key in samples(metrics) if "partition=0" in key}
     assert left == {"onceflow_records_consumed_total"}
     left = {key[0] for key in samples(metrics) if "partition=1" in key}
@@ -87,10 +87,10 @@ def test_the_lag_of_a_partition_goes_with_it_and_its_counts_stay() -> None:
 def test_a_commit_counts_its_outcome_phases_and_gate_time() -> None:
     clock = Clock()
     metrics = WorkerMetrics(clock=clock)
-    metrics.transaction_empty()
+    metrics.mark_transaction_empty()
     clock.at_s += 2.0
     assert samples(metrics)["onceflow_transaction_open_age_seconds",] == 2.0
-    metrics.commit_finished("committed", {"process": 1.9, "flush": 0.1}, 0.5)
+    metrics.record_epoch_end("committed", {"process": 1.9, "flush": 0.1}, 0.5)
     seen = samples(metrics)
     assert seen["onceflow_transactions_total", "outcome=committed"] == 1
     assert seen["onceflow_transactions_total", "outcome=fenced"] == 0
@@ -101,29 +101,29 @@ def test_a_commit_counts_its_outcome_phases_and_gate_time() -> None:
     assert seen["onceflow_transaction_open_age_seconds",] == 0
 
 
-def test_the_closed_share_forgets_what_is_older_than_its_window() -> None:
+def test_the_gate_closed_ratio_covers_only_its_window() -> None:
     clock = Clock()
     metrics = WorkerMetrics(clock=clock)
     clock.at_s += 50.0
-    metrics.commit_finished("aborted", {}, 1.0)
+    metrics.record_epoch_end("aborted", {}, 1.0)
     assert samples(metrics)["onceflow_gate_closed_ratio",] == pytest.approx(0.1)
     clock.at_s += 10.1
     assert samples(metrics)["onceflow_gate_closed_ratio",] == 0
 
 
-def test_the_gauges_of_a_task_go_with_it() -> None:
+def test_the_gauges_of_a_task_are_removed_with_it() -> None:
     metrics = WorkerMetrics()
     of_tasks = [spec for spec in CATALOGUE if spec.labels[:1] == ("task",)]
     for task in ("4_1", "4_2"):
         for spec in of_tasks:
             metrics.update(spec, 5, *(task, "counts")[: len(spec.labels)])
-    metrics.forget(task="4_1")
+    metrics.remove_gauges(task="4_1")
     assert [key for key in samples(metrics) if "task=4_1" in key] == []
     left = {key[0] for key in samples(metrics) if "task=4_2" in key}
     assert left == {spec.name for spec in of_tasks}
 
 
-def test_a_metric_with_its_most_series_folds_the_rest_and_says_so(
+def test_series_beyond_the_limit_are_folded_into_other_and_counted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     metrics = WorkerMetrics()
@@ -139,7 +139,9 @@ def test_a_metric_with_its_most_series_folds_the_rest_and_says_so(
 
 def test_every_catalogued_metric_is_in_the_exposition_with_its_help() -> None:
     metrics = WorkerMetrics()
-    families = {f.name: f for f in text_string_to_metric_families(metrics.exposition().decode())}
+    families = {
+        f.name: f for f in text_string_to_metric_families(metrics.render_prometheus().decode())
+    }
     for spec in CATALOGUE:
         family = families.get(spec.name) or families[spec.name.removesuffix("_total")]
         assert family.documentation == spec.meaning
@@ -153,14 +155,14 @@ def test_scrapes_meanwhile_neither_lose_counts_nor_fail() -> None:
     def count() -> None:
         for number in range(2_000):
             metrics.update(catalogue.RECORDS_CONSUMED, 1, "flights", number % 50)
-            metrics.commit_finished("committed", {"flush": 0.001}, 0.001)
-            metrics.forget(topic="flights", partition=number % 50)
+            metrics.record_epoch_end("committed", {"flush": 0.001}, 0.001)
+            metrics.remove_gauges(topic="flights", partition=number % 50)
 
     threads = [threading.Thread(target=count) for _ in range(2)]
     for thread in threads:
         thread.start()
     while any(thread.is_alive() for thread in threads):
-        metrics.exposition()
+        metrics.render_prometheus()
     seen = samples(metrics)
     consumed = [v for k, v in seen.items() if k[0] == "onceflow_records_consumed_total"]
     assert sum(consumed) == 4_000
@@ -196,7 +198,7 @@ def test_librdkafkas_statistics_become_metrics_in_base_units(document: dict | st
     assert not any("partition=-1" in key for key in seen)
 
 
-def test_a_consumer_shows_what_it_fetched_and_not_what_it_would_send() -> None:
+def test_a_consumer_exports_fetch_metrics_and_no_producer_metrics() -> None:
     metrics = WorkerMetrics()
     metrics.statistics.update("consumer", {**STATISTICS, "type": "consumer"})
     names = {key[0] for key in samples(metrics) if "topic=flights" in key}
@@ -207,6 +209,6 @@ def test_a_closed_clients_statistics_vanish() -> None:
     metrics = WorkerMetrics()
     metrics.statistics.update("producer-0", STATISTICS)
     metrics.statistics.update("consumer", {})
-    metrics.statistics.forget("producer-0")
-    metrics.statistics.forget("producer-0")
+    metrics.statistics.remove_client("producer-0")
+    metrics.statistics.remove_client("producer-0")
     assert not any(key[0].startswith("rdkafka_") for key in samples(metrics))

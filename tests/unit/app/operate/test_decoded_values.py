@@ -1,4 +1,4 @@
-"""What commands show of values that name a schema."""
+"""How commands display values that reference a schema."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import json
 
 import pytest
 
-from onceflow.operate.schema_decoding import decoded
-from onceflow.schemas.registered_schema import SchemaText, of_number
-from onceflow.schemas.schema_cache import Schemas
+from onceflow.operate.schema_decoding import decode_with_schema
+from onceflow.schemas.registered_schema import SchemaText, encode_schema_prefix
+from onceflow.schemas.schema_cache import SchemaCache
 
 
 class Known:
     """A registry that has one schema."""
 
-    def named(self, _):
+    def fetch_by_prefix(self, _):
         return SchemaText("JSON", "{}", {})
 
 
@@ -22,5 +22,5 @@ class Known:
     "text", ["1" + "0" * 40, '"\\ud800"', "[" * 300 + "]" * 300, '{"a": [1.5, null]}']
 )
 def test_values_of_json_are_shown_whatever_they_hold(text):
-    shown = decoded(Schemas(Known), of_number(1) + text.encode())
+    shown = decode_with_schema(SchemaCache(Known), encode_schema_prefix(1) + text.encode())
     assert shown == json.loads(text)

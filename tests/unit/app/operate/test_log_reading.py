@@ -1,30 +1,30 @@
-"""What was written behind the end of a reading is left out."""
+"""Records written after the end offset of a read are left out."""
 
 from __future__ import annotations
 
 from onceflow.ids import Partition
-from onceflow.kafka import producer
-from onceflow.kafka.changelog_reader import before
-from onceflow.kafka.records import Run
-from onceflow.limits import LOG_SILENCE_S
+from onceflow.kafka import command_writer
+from onceflow.kafka.changelog_reader import truncate_runs
+from onceflow.kafka.records import RecordRun
+from onceflow.limits import LOG_IDLE_TIMEOUT_S
 
 
 def run(offsets, headers=None):
     keys = [b"k%d" % n for n in offsets]
-    return Run(Partition("t", 0), offsets, keys, [b"v"] * len(keys), offsets, headers, 9, 0)
+    return RecordRun(Partition("t", 0), offsets, keys, [b"v"] * len(keys), offsets, headers, 9, 0)
 
 
 def test_runs_are_cut_at_the_end():
     whole, cut, behind = run([1, 2]), run([3, 7], [None, [("h", b"1")]]), run([8])
-    assert before([whole, cut, behind], 7)[0] is whole
-    (_, part) = before([whole, cut, behind], 7)
+    assert truncate_runs([whole, cut, behind], 7)[0] is whole
+    (_, part) = truncate_runs([whole, cut, behind], 7)
     assert (part.offsets, part.keys, part.values) == ([3], [b"k3"], [b"v"])
     assert (part.kafka_timestamps, part.headers, part.size_bytes) == ([3], [None], 3)
-    assert before([behind], 8) == []
-    assert before([behind], 9) == [behind]
-    assert before([run([1, 9])], 5)[0].headers is None
+    assert truncate_runs([behind], 8) == []
+    assert truncate_runs([behind], 9) == [behind]
+    assert truncate_runs([run([1, 9])], 5)[0].headers is None
 
 
-def test_whoever_reads_outlasts_the_transaction_of_a_command_that_was_killed():
-    """Brokers look every 10 s for transactions that are over their timeout."""
-    assert LOG_SILENCE_S * 1000 > producer._TIMEOUT_MS + 10_000
+def test_a_reader_waits_out_the_transaction_of_a_killed_command():
+    """Brokers check for timed-out transactions every 10 s."""
+    assert LOG_IDLE_TIMEOUT_S * 1000 > command_writer._TIMEOUT_MS + 10_000

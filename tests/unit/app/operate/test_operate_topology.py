@@ -1,4 +1,4 @@
-"""What an application consists of, read off its import."""
+"""The topology of an application, derived by importing it."""
 
 from __future__ import annotations
 
@@ -10,19 +10,24 @@ import pytest
 
 import onceflow
 from onceflow.cli import main
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.status_collector import diagram_of
-from onceflow.engine.runtime.topology_description import EdgeKind, TopicRole, topology_of
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.status_collector import build_topology_diagram
+from onceflow.engine.runtime.topology_description import EdgeKind, TopicRole, describe_topology
 from onceflow.errors import ConfigError
-from onceflow.operate.target import bootstrap_of, runtime_in, target_of_app, target_of_broker
+from onceflow.operate.target import (
+    bootstrap_of,
+    build_app_target,
+    build_broker_target,
+    prepare_runtime,
+)
 from onceflow.operate.topology import (
-    NeededBy,
-    Pattern,
+    AclNeededBy,
+    AclPatternType,
     ResourceType,
-    commands_of,
-    mermaid_of,
-    resources_of,
-    with_prefixes,
+    format_setup_commands,
+    list_required_resources,
+    render_mermaid,
+    use_prefixed_acls,
 )
 from onceflow.settings import Settings
 
@@ -39,14 +44,14 @@ def shop(monkeypatch, tmp_path):
 
 @pytest.fixture
 def topology(shop):
-    return topology_of(runtime_in(shop))
+    return describe_topology(prepare_runtime(shop))
 
 
 def ends(topology, start, kind):
     return [edge.end for edge in topology.edges if edge.start == start and edge.kind is kind]
 
 
-def test_each_topic_has_its_roles_and_how_it_is_made(topology):
+def test_each_topic_has_its_roles_and_creation_settings(topology):
     topics = {each.name: each for each in topology.topics}
     regrouped = "regroup-shop-orders-Order.customer-repartition"
     assert {name: each.roles[0] for name, each in topics.items()} == {
@@ -77,11 +82,11 @@ def test_a_next_version_has_its_id_in_the_names_of_topics_between_its_agents():
         async for _ in stream.group_by(len, name="size"):
             pass
 
-    names = {each.name for each in topology_of(runtime_of(app)).topics}
+    names = {each.name for each in describe_topology(get_runtime(app)).topics}
     assert "shop-v2-regroup-orders-size-repartition" in names
 
 
-def test_code_tells_which_tables_an_agent_uses_and_where_it_sends(topology):
+def test_agent_code_reveals_its_tables_and_output_topics(topology):
     assert ends(topology, "agent:add", EdgeKind.USES) == ["table:hourly", "table:totals"]
     # The send stands in a function that the agent calls.
     assert "topic:shop-results" in ends(topology, "agent:add", EdgeKind.SENDS)
@@ -95,18 +100,18 @@ def test_tables_know_their_windows_and_the_topics_that_feed_them(topology):
     assert (tables["hourly"].windows.size_s, tables["hourly"].windows.expires_s) == (3600.0, 7200.0)
     assert tables["totals"].windows is None
     assert tables["tags"].is_log_of_operations
-    assert topology.sources_of(tables["hourly"]) == {"shop-orders"}
+    assert topology.get_table_source_topics(tables["hourly"]) == {"shop-orders"}
     regrouped = "regroup-shop-orders-Order.customer-repartition"
     assert topology.read_topics == {"shop-orders", regrouped}
 
 
-def test_windows_with_grace_are_kept_for_as_long():
+def test_window_retention_includes_the_grace_period():
     app = onceflow.App("shop")
     app.Table("minutes", default=int).tumbling(60, grace=10)
     app.Table("recent", default=int).sliding(600, merge=max, grace=5)
     app.windowed_aggregate("columns", onceflow.Windows(60, grace=0))
     app.finalize()
-    tables = {each.name: each.windows for each in topology_of(runtime_of(app)).tables}
+    tables = {each.name: each.windows for each in describe_topology(get_runtime(app)).tables}
     kept = {name: (each.size_s, each.expires_s) for name, each in tables.items()}
     assert kept == {"minutes": (60, 10), "recent": (600, 5), "columns": (60, 0)}
 
@@ -119,8 +124,8 @@ def test_agents_show_their_own_policy_or_that_of_the_settings(topology):
     assert rows.called == "rows (SQLite rows.db)"
 
 
-def test_the_drawing_names_every_part_once_and_connects_them(topology):
-    drawn = mermaid_of(topology)
+def test_the_diagram_shows_every_component_once_and_connects_them(topology):
+    drawn = render_mermaid(topology)
     assert drawn.startswith("flowchart LR\n")
     for each in (*topology.topics, *topology.agents, *topology.tables):
         assert f'"{each.name}"' in drawn
@@ -128,24 +133,26 @@ def test_the_drawing_names_every_part_once_and_connects_them(topology):
     assert len(drawn.splitlines()) == 1 + 11 + 3 + 4 + 1 + len(topology.edges)
 
 
-def test_rights_are_the_least_that_a_worker_needs(shop, topology):
-    resources = resources_of(topology, runtime_of(shop).context.settings)
+def test_acls_are_the_minimum_that_a_worker_needs(shop, topology):
+    resources = list_required_resources(topology, get_runtime(shop).context.settings)
     rights = {
         (each.resource, each.name): each
         for each in resources.rights
-        if each.needed_by is NeededBy.WORKERS
+        if each.needed_by is AclNeededBy.WORKERS
     }
     assert "WRITE" not in rights[ResourceType.TOPIC, "shop-orders"].operations
     assert "READ" not in rights[ResourceType.TOPIC, "shop-results"].operations
     assert "DELETE" in rights[ResourceType.TOPIC, "shop-rows-outbox"].operations
-    assert rights[ResourceType.TRANSACTIONAL_ID, "shop."].pattern is Pattern.PREFIXED
+    assert rights[ResourceType.TRANSACTIONAL_ID, "shop."].pattern is AclPatternType.PREFIXED
     assert rights[ResourceType.GROUP, "shop"].operations == ("DESCRIBE", "READ")
 
 
-def test_a_new_version_needs_rights_on_the_old_one(shop, topology):
-    settings = runtime_of(shop).context.settings.model_copy(update={"after": "former"})
-    alone = resources_of(topology, runtime_of(shop).context.settings).rights
-    more = [each for each in resources_of(topology, settings).rights if each not in alone]
+def test_a_new_version_needs_acls_on_the_old_one(shop, topology):
+    settings = get_runtime(shop).context.settings.model_copy(update={"after": "former"})
+    alone = list_required_resources(topology, get_runtime(shop).context.settings).rights
+    more = [
+        each for each in list_required_resources(topology, settings).rights if each not in alone
+    ]
     of_workers = [each for each in more if each.needed_by == "workers"]
     assert {(each.resource.value, each.name): each.operations for each in of_workers} == {
         ("topic", "former-"): ("DESCRIBE", "DESCRIBE_CONFIGS", "READ"),
@@ -157,11 +164,11 @@ def test_a_new_version_needs_rights_on_the_old_one(shop, topology):
     }
 
 
-def test_a_kept_past_needs_a_topic_and_a_right_and_its_cost_may_not_be_known(
+def test_state_history_needs_a_topic_and_an_acl_and_its_cost_may_be_unknown(
     shop, capsys, monkeypatch
 ):
-    settings = runtime_of(shop).context.settings.model_copy(update={"keep_past": "1d"})
-    monkeypatch.setattr(runtime_of(shop).context, "settings", settings)
+    settings = get_runtime(shop).context.settings.model_copy(update={"keep_past": "1d"})
+    monkeypatch.setattr(get_runtime(shop).context, "settings", settings)
     with pytest.raises(SystemExit):
         main(["topology", "harness.driver.shop_app:app", "--resources", "-o", "json"])
     found, said = capsys.readouterr()
@@ -175,9 +182,9 @@ def test_a_kept_past_needs_a_topic_and_a_right_and_its_cost_may_not_be_known(
     assert "Cannot estimate the cost of keep_past" in said
 
 
-def test_sending_letters_back_needs_rights_that_workers_do_without(shop, topology):
-    resources = resources_of(topology, runtime_of(shop).context.settings)
-    beyond = {e.name: e.operations for e in resources.rights if e.needed_by is NeededBy.COMMANDS}
+def test_dlq_replay_needs_acls_that_workers_do_not(shop, topology):
+    resources = list_required_resources(topology, get_runtime(shop).context.settings)
+    beyond = {e.name: e.operations for e in resources.rights if e.needed_by is AclNeededBy.COMMANDS}
     assert beyond == {
         "shop-dead-letter-replayed": ("DESCRIBE", "DESCRIBE_CONFIGS", "READ", "WRITE"),
         "shop-orders": ("WRITE",),
@@ -185,7 +192,9 @@ def test_sending_letters_back_needs_rights_that_workers_do_without(shop, topolog
 
 
 def test_one_rule_covers_all_topics_that_begin_with_the_applications_name(shop, topology):
-    resources = with_prefixes(resources_of(topology, runtime_of(shop).context.settings))
+    resources = use_prefixed_acls(
+        list_required_resources(topology, get_runtime(shop).context.settings)
+    )
     topics = [each for each in resources.rights if each.resource is ResourceType.TOPIC]
     assert [(each.name, each.pattern.value) for each in topics] == [
         ("shop-", "prefixed"),
@@ -197,9 +206,9 @@ def test_one_rule_covers_all_topics_that_begin_with_the_applications_name(shop, 
     assert {"READ", "WRITE", "DELETE", "DESCRIBE_CONFIGS"} < set(topics[0].operations)
 
 
-def test_commands_make_every_topic_and_give_every_right(shop, topology):
-    resources = resources_of(topology, runtime_of(shop).context.settings)
-    commands = list(commands_of(resources, "User:the shop"))
+def test_generated_commands_create_every_topic_and_grant_every_acl(shop, topology):
+    resources = list_required_resources(topology, get_runtime(shop).context.settings)
+    commands = list(format_setup_commands(resources, "User:the shop"))
     assert len(commands) == len(resources.topics) + len(resources.rights)
     assert (
         'kafka-topics.sh --bootstrap-server "$BOOTSTRAP" --create --if-not-exists --topic '
@@ -228,15 +237,15 @@ def test_brokers_are_read_with_and_without_scheme_and_port(broker, bootstrap):
 
 
 @pytest.mark.parametrize("broker", ["", "a:1?x=y", "user@host", "a b"])
-def test_what_is_no_broker_is_refused(broker):
+def test_an_invalid_broker_address_is_rejected(broker):
     with pytest.raises(ConfigError, match=r"host:port|No Kafka cluster was specified"):
-        target_of_broker(broker, Settings.load({}, {}))
+        build_broker_target(broker, Settings.load({}, {}))
 
 
-def test_a_broker_that_is_given_goes_before_the_applications_own(shop):
-    assert target_of_app(shop, None).config.bootstrap_servers == "localhost:9"
-    assert target_of_app(shop, "other:7").config.bootstrap_servers == "other:7"
-    assert target_of_app(shop, None).app is shop
+def test_an_explicit_broker_overrides_the_applications_broker(shop):
+    assert build_app_target(shop, None).config.bootstrap_servers == "localhost:9"
+    assert build_app_target(shop, "other:7").config.bootstrap_servers == "other:7"
+    assert build_app_target(shop, None).app is shop
 
 
 @pytest.mark.parametrize(
@@ -273,14 +282,14 @@ def test_documents_have_their_fields(shop, capsys, arguments, fields):
         (["-o", "commands"], "kafka-acls.sh"),
     ],
 )
-def test_every_form_is_shown(shop, capsys, arguments, shown):
+def test_every_output_format_is_printed(shop, capsys, arguments, shown):
     with pytest.raises(SystemExit) as left:
         main(["topology", "harness.driver.shop_app:app", *arguments])
     assert left.value.code == 0
     assert shown in capsys.readouterr().out
 
 
-def test_an_application_of_another_kind_is_refused():
+def test_an_application_of_another_kind_is_rejected():
     class Foreign:
         transport = None
 
@@ -289,10 +298,12 @@ def test_an_application_of_another_kind_is_refused():
             broker = "kafka://y"
 
     with pytest.raises(ConfigError, match="does not use onceflow"):
-        runtime_in(Foreign())
+        prepare_runtime(Foreign())
 
 
-def test_a_join_is_shown_as_one_between_what_it_joins_and_its_reader(capsys, monkeypatch, tmp_path):
+def test_a_join_is_shown_as_one_node_between_its_inputs_and_its_reader(
+    capsys, monkeypatch, tmp_path
+):
     (tmp_path / "joinedshop.py").write_text(
         """
 import onceflow
@@ -329,7 +340,7 @@ for name in pairs:
         "near": ("left", "key, -5 to 900 s later"),
     }
     app = sys.modules.pop("joinedshop").app
-    topology = topology_of(runtime_in(app)).folded()
+    topology = describe_topology(prepare_runtime(app)).with_joins_collapsed()
     for name, sides in {
         "named": ("table:customers", "table:orders"),
         "near": ("topic:clicks", "topic:views"),
@@ -344,8 +355,8 @@ for name in pairs:
         "orders": ("changes",),
         "customers": ("people",),
     }
-    assert '{{"near"}}' in mermaid_of(topology)
-    drawn = diagram_of(runtime_of(app))
+    assert '{{"near"}}' in render_mermaid(topology)
+    drawn = build_topology_diagram(get_runtime(app))
     assert {node.id: node.detail for node in drawn.nodes if node.kind == "join"} == {
         "join:named": "inner join by customer",
         "join:equal": "outer join by key",

@@ -5,8 +5,8 @@ from __future__ import annotations
 import operator
 
 import onceflow
-from harness.commands.in_memory import World, state, topic
-from onceflow.engine.tables.row_layouts import RowWish, forms_of_key, forms_of_prefix
+from harness.commands.in_memory import RestartableApp, read_table_entries, topic
+from onceflow.engine.tables.row_layouts import RowFilter, iter_key_encodings, prefix_encodings
 
 
 def tables(app):
@@ -43,12 +43,12 @@ STARTS = {
 """By table the moments, and when the windows began that have them."""
 
 
-async def test_a_moment_is_in_the_window_that_counts_it(tmp_path, monkeypatch):
-    world = World(tmp_path, monkeypatch, tables)
+async def test_a_timestamp_selects_the_window_that_contains_it(tmp_path, monkeypatch):
+    world = RestartableApp(tmp_path, monkeypatch, tables)
     await world.live(("clicks", 1, 1000), ("clicks", 2, 1010))
     for name, starts in STARTS.items():
         for at_ms, wanted in starts.items():
-            rows = state(world, name, RowWish(moment_ms=at_ms))
+            rows = read_table_entries(world, name, RowFilter(timestamp_ms=at_ms))
             assert [row.window.start_ms // 1000 for row in rows] == wanted, (name, at_ms)
 
 
@@ -57,13 +57,15 @@ def join(app):
     app.join(topic(app, "left"), topic(app, "right"), within=(-5, 10))
 
 
-async def test_who_waits_in_a_join_is_found_by_its_key(tmp_path, monkeypatch):
-    world = World(tmp_path, monkeypatch, join)
+async def test_buffered_join_records_are_found_by_key(tmp_path, monkeypatch):
+    world = RestartableApp(tmp_path, monkeypatch, join)
     await world.live(("left", {"n": 1}, 1000), ("right", 2, 2000))
-    found = state(world, "left-right", RowWish(keys=frozenset(forms_of_key("a"))))
+    found = read_table_entries(
+        world, "left-right", RowFilter(keys=frozenset(iter_key_encodings("a")))
+    )
     assert [row[1:] for row in found] == [
         ("a", (995_000, 1_010_000), {"left": {"n": 1}}),
         ("a", (1_990_000, 2_005_000), {"right": 2}),
     ]
-    assert state(world, "left-right", RowWish(prefixes=forms_of_prefix("b"))) == []
-    assert len(state(world, "left-right", RowWish(moment_ms=2_005_000))) == 1
+    assert read_table_entries(world, "left-right", RowFilter(prefixes=prefix_encodings("b"))) == []
+    assert len(read_table_entries(world, "left-right", RowFilter(timestamp_ms=2_005_000))) == 1

@@ -1,4 +1,4 @@
-"""Avro: what others write is read as it is, and what we write they read so, for each type."""
+"""Avro interoperability with other libraries, in both directions, for each type."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from uuid import UUID
 import faust
 import pytest
 
-from harness.schemas.serializers import Confluent, Ours
+from harness.schemas.serializers import ConfluentSerde, OnceflowSerde
 
 NOW = datetime(2026, 7, 1, 12, 0, 0, 123000, tzinfo=UTC)
 
@@ -100,15 +100,15 @@ def in_berlin(monkeypatch):
 
 @pytest.mark.parametrize("name", TYPES)
 @pytest.mark.usefixtures("in_berlin")
-def test_a_value_of_each_type_goes_both_ways(name):
+def test_a_value_of_each_type_round_trips(name):
     schema, values = TYPES[name]
-    ours = Ours("AVRO", json.dumps(schema))
+    ours = OnceflowSerde("AVRO", json.dumps(schema))
     for value in values:
         written = ours.write(value)
         assert ours.read(written) == value
         if name.startswith("a decimal"):
             continue  # Confluent's for Python cannot read these schemas, and that for Java does.
-        confluent = Confluent("AVRO", ours)
+        confluent = ConfluentSerde("AVRO", ours)
         assert confluent.read(written) == value
         assert confluent.write(value) == written
 
@@ -123,29 +123,29 @@ def test_a_value_of_each_type_goes_both_ways(name):
         ({"type": "array", "items": "int"}, {}, [1]),
     ],
 )
-def test_a_default_of_another_type_keeps_nobody_from_a_value(kind, default, value):
+def test_a_default_of_the_wrong_type_does_not_prevent_reading_or_writing(kind, default, value):
     schema = record("R", ("a", kind), ("b", "int"))
     schema["fields"][0]["default"] = default
-    ours = Ours("AVRO", json.dumps(schema))
+    ours = OnceflowSerde("AVRO", json.dumps(schema))
     assert ours.read(ours.write({"a": value, "b": 1})) == {"a": value, "b": 1}
 
 
 @pytest.mark.parametrize("value", [b"", b"hello", b"\x08four"])
-def test_whole_bytes_have_no_length_in_front(value):
-    ours = Ours("AVRO", '"bytes"')
-    confluent = Confluent("AVRO", ours)
+def test_a_top_level_bytes_value_has_no_length_prefix(value):
+    ours = OnceflowSerde("AVRO", '"bytes"')
+    confluent = ConfluentSerde("AVRO", ours)
     written = confluent.write(value)
     assert ours.read(written) == value
     # Whole bytes are sent as they are: they may have been read with a schema.
     assert ours.write(value) == value
     assert ours.write(bytearray(value)) == written
-    decimals = Ours("AVRO", json.dumps(logical("bytes", "decimal", precision=9, scale=2)))
+    decimals = OnceflowSerde("AVRO", json.dumps(logical("bytes", "decimal", precision=9, scale=2)))
     assert decimals.write(Decimal("1.25"))[5:] == b"\x7d"
     assert decimals.read(decimals.write(Decimal("1.25"))) == Decimal("1.25")
 
 
 def test_a_decimal_keeps_digits_that_its_schema_did_not_promise():
-    ours = Ours("AVRO", json.dumps(logical("bytes", "decimal", precision=3, scale=2)))
+    ours = OnceflowSerde("AVRO", json.dumps(logical("bytes", "decimal", precision=3, scale=2)))
     assert ours.read(ours.prefix + (12345678).to_bytes(4, "big")) == Decimal("123456.78")
 
 
@@ -153,7 +153,7 @@ def test_a_decimal_keeps_digits_that_its_schema_did_not_promise():
 def test_a_time_without_a_zone_is_utc():
     plain = datetime(2026, 7, 1, 12, 0)  # noqa: DTZ001 - the point
     for name in ("timestamp-millis", "timestamp-micros"):
-        ours = Ours("AVRO", json.dumps(["null", logical("long", name)]))
+        ours = OnceflowSerde("AVRO", json.dumps(["null", logical("long", name)]))
         assert ours.read(ours.write(plain)) == plain.replace(tzinfo=UTC)
         there = plain.replace(tzinfo=timezone(timedelta(hours=2)))
         assert ours.read(ours.write(there)) == there
@@ -168,8 +168,8 @@ def test_a_time_without_a_zone_is_utc():
         (logical("bytes", "decimal", precision=4, scale=2), Decimal("1.505"), "[Ss]cale"),
     ],
 )
-def test_a_value_that_would_come_back_as_another_is_refused(kind, value, why):
-    ours = Ours("AVRO", json.dumps(record("R", ("a", kind))))
+def test_a_value_that_would_come_back_as_another_is_rejected(kind, value, why):
+    ours = OnceflowSerde("AVRO", json.dumps(record("R", ("a", kind))))
     with pytest.raises(ValueError, match=why):
         ours.write({"a": value})
 
@@ -202,7 +202,7 @@ class Event(faust.Record):
 @pytest.mark.parametrize("name", UNIONS)
 def test_records_of_a_union_keep_their_types(name):
     schema, around = UNIONS[name]
-    ours = Ours("AVRO", json.dumps(schema))
+    ours = OnceflowSerde("AVRO", json.dumps(schema))
     opened, closed = ({"id": 3, "-type": f"bank.{each}"} for each in ("Opened", "Closed"))
     written = [ours.write(around(each)) for each in (opened, closed)]
     assert [ours.read(each) for each in written] == [around(opened), around(closed)]
@@ -214,12 +214,12 @@ def test_records_of_a_union_keep_their_types(name):
 
 
 def test_a_class_for_all_records_of_a_union_passes_each_on_as_it_came():
-    plain = Ours("AVRO", json.dumps([OPENED, CLOSED]))
+    plain = OnceflowSerde("AVRO", json.dumps([OPENED, CLOSED]))
     written = plain.write({"id": 3, "-type": "bank.Closed"})
-    typed = Ours("AVRO", json.dumps([OPENED, CLOSED]), Event)
+    typed = OnceflowSerde("AVRO", json.dumps([OPENED, CLOSED]), Event)
     assert typed.read(written) == Event(3)
     assert typed.write(typed.read(typed.prefix + written[5:]))[5:] == written[5:]
-    single = Ours("AVRO", json.dumps(record("Other", ("id", "int"))))
+    single = OnceflowSerde("AVRO", json.dumps(record("Other", ("id", "int"))))
     assert single.read(single.write(plain.read(written))) == {"id": 3}
 
 
@@ -230,20 +230,20 @@ class Offer(faust.Record):
     parts: dict[str, Decimal]
 
 
-def test_a_class_may_have_types_that_no_schema_is_made_of():
+def test_a_class_may_have_types_that_have_no_schema_mapping():
     price = logical("bytes", "decimal", precision=9, scale=2)
     fields = ("price", price), ("day", logical("int", "date"))
     more = ("number", logical("string", "uuid")), ("parts", {"type": "map", "values": price})
-    ours = Ours("AVRO", json.dumps(record("Offer", *fields, *more)), Offer)
+    ours = OnceflowSerde("AVRO", json.dumps(record("Offer", *fields, *more)), Offer)
     offer = Offer(Decimal("1.50"), date(2026, 7, 1), UUID(int=7), {"a": Decimal("0.01")})
     assert ours.read(ours.write(offer)) == offer
 
 
 def test_a_union_of_references_is_written():
     references = {"bank.Opened": json.dumps(OPENED), "bank.Closed": json.dumps(CLOSED)}
-    ours = Ours("AVRO", json.dumps(["bank.Opened", "bank.Closed"]), references=references)
+    ours = OnceflowSerde("AVRO", json.dumps(["bank.Opened", "bank.Closed"]), references=references)
     value = {"id": 3, "-type": "bank.Closed"}
     written = ours.write(value)
     assert written[5:] == b"\x02\x06"
     assert ours.read(written) == value
-    assert Confluent("AVRO", ours).read(written) == {"id": 3}
+    assert ConfluentSerde("AVRO", ours).read(written) == {"id": 3}

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.schemas import serializers
-from harness.schemas.serializers import Ours
+from harness.schemas.serializers import OnceflowSerde
 
 LINES = (Path(serializers.__file__).parent / "connect" / "values.tsv").read_text().splitlines()
 ANY = Context(prec=200)
@@ -62,7 +62,7 @@ VALUES = {"AVRO": AVRO, "JSON": JSON, "PROTOBUF": PROTOBUF}
 def test_values_of_all_types_are_read_and_written_again(line):
     kind, name, place, schema, data = line.split("\t")
     kind, _, option = kind.partition(" ")
-    ours = Ours(kind, b64decode(schema).decode())
+    ours = OnceflowSerde(kind, b64decode(schema).decode())
     value = VALUES[kind][name]
     written = ours.prefix + b64decode(data)
     if place == "fields":

@@ -1,4 +1,4 @@
-"""JSON with schemas: what others write is read as it is, and what we write others take."""
+"""JSON Schema interoperability with other libraries, in both directions."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import faust
 import pytest
 from confluent_kafka.schema_registry import Schema
 
-from harness.schemas.serializers import Confluent, Ours
-from onceflow.schemas.schema_generation import fitting_json
+from harness.schemas.serializers import ConfluentSerde, OnceflowSerde
+from onceflow.schemas.schema_generation import make_json_schema_compatible
 
 AMOUNT = {"type": "number", "multipleOf": 0.01}
 CENTS = json.dumps({"type": "integer", "multipleOf": 5})
@@ -39,8 +39,8 @@ def refers(**more: str) -> dict[str, object]:
     ],
 )
 def test_values_are_written_and_read_as_they_are(schema, references, values, wrong):
-    ours = Ours("JSON", json.dumps(schema), references=references)
-    confluent = None if "$id" in schema else Confluent("JSON", ours)
+    ours = OnceflowSerde("JSON", json.dumps(schema), references=references)
+    confluent = None if "$id" in schema else ConfluentSerde("JSON", ours)
     for value in values:
         written = ours.write(value)
         assert ours.read(written) == value
@@ -78,20 +78,20 @@ def photo(at: str = "2026-07-01T12:00:00Z") -> Photo:
 
 
 def test_the_fields_of_a_class_come_back_as_they_were():
-    ours = Ours("JSON", None, Photo)
+    ours = OnceflowSerde("JSON", None, Photo)
     written = ours.write(photo())
     found = ours.read(written)
     assert found == photo()
     assert (found.pages[1].scan, found.within.data, found.thumb) == (b"\0", b"", None)
     # Java's serializers and Kafka Connect write bytes so as well.
-    other = Confluent("JSON", ours)
+    other = ConfluentSerde("JSON", ours)
     plain = other.read(written)
     assert plain["data"] == b64encode(b"\xff\xd8").decode()
     assert ours.read(other.write(plain)) == photo()
 
 
 def test_bytes_have_no_form_where_the_schema_does_not_say_so():
-    ours = Ours("JSON", json.dumps({"properties": {"scan": {"type": "string"}}}))
+    ours = OnceflowSerde("JSON", json.dumps({"properties": {"scan": {"type": "string"}}}))
     with pytest.raises(ValueError, match=r'add "connect\.type": "bytes"'):
         ours.write(Page(b"\xff"))
 
@@ -103,16 +103,16 @@ class Order(faust.Record):
 
 
 def test_the_schema_of_a_class_is_closed_unless_an_earlier_version_registered_an_open_one():
-    ours = Ours("JSON", None, Order)
+    ours = OnceflowSerde("JSON", None, Order)
     ours.write(Order("ann", Page(b"")))
     closed = ours.client.get_latest_version(ours.subject).schema.schema_str
     page = json.loads(closed)["definitions"]["Page"]
     assert json.loads(closed)["additionalProperties"] is page["additionalProperties"] is False
-    assert fitting_json(closed, closed) == closed
+    assert make_json_schema_compatible(closed, closed) == closed
 
-    opened = fitting_json(closed, "{}")
+    opened = make_json_schema_compatible(closed, "{}")
     assert "additionalProperties" not in opened
-    earlier = Ours("JSON", opened, Order)
+    earlier = OnceflowSerde("JSON", opened, Order)
     earlier.write(Order("ann", Page(b"")))
     assert earlier.client.get_versions(earlier.subject) == [1]
     assert earlier.client.lookup_schema(earlier.subject, Schema(opened, "JSON")).version == 1

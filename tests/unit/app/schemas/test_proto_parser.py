@@ -1,11 +1,11 @@
-"""Texts of Protobuf are read as protoc reads them."""
+"""``.proto`` files are parsed as protoc parses them."""
 
 from __future__ import annotations
 
 import pytest
 
-from harness.schemas.protoc import INCLUDED, descriptors_of, pool_of
-from onceflow.schemas.proto_parser import file_of
+from harness.schemas.protoc import INCLUDED, build_descriptor_pool, compile_descriptors
+from onceflow.schemas.proto_parser import parse_proto_file
 
 GOOGLES = sorted(
     str(path.relative_to(folder))
@@ -117,17 +117,17 @@ def _field(field):
 
 def check(name, text, files):
     *imported, _ = files
-    assert described(pool_of([*imported, file_of(text, name)]), name) == described(
-        pool_of(files), name
-    )
+    assert described(
+        build_descriptor_pool([*imported, parse_proto_file(text, name)]), name
+    ) == described(build_descriptor_pool(files), name)
 
 
 @pytest.mark.parametrize("name", GOOGLES)
 def test_a_file_of_google_is_read_as_protoc_reads_it(name):
     path = next(folder / name for folder in INCLUDED if (folder / name).exists())
-    check(name, path.read_text(), descriptors_of({}, name))
+    check(name, path.read_text(), compile_descriptors({}, name))
 
 
 @pytest.mark.parametrize("syntax", OWN)
 def test_all_that_values_depend_on_is_read_as_protoc_reads_it(syntax):
-    check("own.proto", OWN[syntax], descriptors_of({"own.proto": OWN[syntax]}))
+    check("own.proto", OWN[syntax], compile_descriptors({"own.proto": OWN[syntax]}))

@@ -1,4 +1,4 @@
-"""Values that Protobuf would change without a word, and messages that may be one or another."""
+"""Values that Protobuf would alter silently, and ambiguous message references."""
 
 from __future__ import annotations
 
@@ -8,8 +8,13 @@ from decimal import Decimal
 import pytest
 
 from onceflow.schemas.protobuf import ProtobufSchema
-from onceflow.schemas.registered_schema import PROTOBUF, Registered, SchemaText, of_number
-from onceflow.schemas.schema_cache import Schemas, Wish
+from onceflow.schemas.registered_schema import (
+    PROTOBUF,
+    RegisteredSchema,
+    SchemaText,
+    encode_schema_prefix,
+)
+from onceflow.schemas.schema_cache import SchemaCache, SchemaWriterSpec
 
 PROTO = """
 syntax = "proto3";
@@ -34,16 +39,18 @@ message Tree {
 class Known:
     """A registry that has one schema."""
 
-    def latest(self, _):
-        return Registered(1, SchemaText(PROTOBUF, PROTO, {}))
+    def fetch_latest(self, _):
+        return RegisteredSchema(1, SchemaText(PROTOBUF, PROTO, {}))
 
-    def named(self, _):
-        return self.latest(_).schema
+    def fetch_by_prefix(self, _):
+        return self.fetch_latest(_).schema
 
 
-SCHEMAS = Schemas(Known)
-SCHEMAS.learn(of_number(1))
-WRITE = SCHEMAS.writer(Wish("numbers", "value", PROTOBUF, None, None, lambda _: None, bytes))
+SCHEMAS = SchemaCache(Known)
+SCHEMAS.fetch_schema(encode_schema_prefix(1))
+WRITE = SCHEMAS.create_writer(
+    SchemaWriterSpec("numbers", "value", PROTOBUF, None, None, lambda _: None, bytes)
+)
 
 
 @pytest.mark.parametrize(
@@ -56,7 +63,7 @@ WRITE = SCHEMAS.writer(Wish("numbers", "value", PROTOBUF, None, None, lambda _: 
         lambda number: {"trees": {"a": {"inner": [{"some": [number]}]}}},
     ],
 )
-def test_a_number_without_room_is_refused_and_no_other(wrap):
+def test_only_numbers_that_overflow_a_float_are_rejected(wrap):
     for number in (1e300, -1e300, 10**50):
         with pytest.raises(
             ValueError, match=r"(one|some|named): .* is too large for a 32-bit float"
@@ -82,24 +89,24 @@ def test_a_number_without_room_is_refused_and_no_other(wrap):
         ({"price": 1.5}, "is not a finite decimal"),
     ],
 )
-def test_what_would_come_back_as_another_value_is_refused(value, reason):
+def test_a_value_that_would_not_round_trip_is_rejected(value, reason):
     with pytest.raises(ValueError, match=reason):
         WRITE(value)
 
 
-def test_members_of_a_oneof_that_are_none_exclude_no_other():
+def test_oneof_members_set_to_none_do_not_conflict():
     read = SCHEMAS.read(WRITE({"card": None, "iban": "", "price": 3}))
     assert (read["card"], read["iban"], str(read["price"])) == (None, "", "3.00")
 
 
-def test_fields_that_the_schema_lacks_are_refused_at_any_depth():
+def test_fields_that_the_schema_lacks_are_rejected_at_any_depth():
     text = (
         'syntax = "proto3"; '
         "message A {{ repeated B b = 1; map<int32, B> c = 2; }} message B {{ {} }}"
     )
-    write = ProtobufSchema(text.format("int32 x = 1;"), {}).writer(None)
-    newer, _ = ProtobufSchema(text.format("int32 x = 1; string y = 2;"), {}).message(None)
-    other, _ = ProtobufSchema(text.format("string x = 1;"), {}).message(None)
+    write = ProtobufSchema(text.format("int32 x = 1;"), {}).create_writer(None)
+    newer, _ = ProtobufSchema(text.format("int32 x = 1; string y = 2;"), {}).find_message(None)
+    other, _ = ProtobufSchema(text.format("string x = 1;"), {}).find_message(None)
     assert write(newer(b=[{"x": 1}])) == b"\0\x0a\x02\x08\x01"
     for message, lost in (
         (newer(b=[{"x": 1, "y": "a"}]), r"b\.y"),
@@ -112,10 +119,10 @@ def test_fields_that_the_schema_lacks_are_refused_at_any_depth():
 
 def test_fields_that_a_class_does_not_know_stay_in_its_messages():
     text = 'syntax = "proto3"; message A {{ {} }}'
-    older, _ = ProtobufSchema(text.format("int32 x = 1;"), {}).message(None)
+    older, _ = ProtobufSchema(text.format("int32 x = 1;"), {}).find_message(None)
     newer = ProtobufSchema(text.format("int32 x = 1; string y = 2;"), {})
-    written = newer.writer(None)({"x": 1, "y": "a"})
-    assert newer.writer(None)(older.FromString(written[1:])) == written
+    written = newer.create_writer(None)({"x": 1, "y": "a"})
+    assert newer.create_writer(None)(older.FromString(written[1:])) == written
 
 
 TWO = """
@@ -130,14 +137,14 @@ def test_messages_beside_a_map_are_found_as_java_and_as_python_count_them(place,
     before = bytes([4, 0, 2 * place])
     schema = ProtobufSchema(TWO % "int32 count = 2;", {})
     for content, fits in ((b"\x0a\x01x", "A"), (b"\x10\x07", "B")):
-        found, _ = schema.locate(before + content, 0)
+        found, _ = schema.locate_message(before + content, 0)
         assert found.name == (name or fits)
     if name is None:  # Only a class tells which it is.
         with pytest.raises(ValueError, match=r"a Shop\.B or a Shop\.A"):
             schema.read(before, 0)
-        assert schema.locate(before, 0, "Shop.A")[0].name == "A"
+        assert schema.locate_message(before, 0, "Shop.A")[0].name == "A"
     else:
-        assert schema.message(f"Shop.{name}")[1] == bytes([4, 0, 2 * "AB".index(name)])
+        assert schema.find_message(f"Shop.{name}")[1] == bytes([4, 0, 2 * "AB".index(name)])
 
 
 def test_a_message_is_found_by_its_name_as_apicurios_serializers_write_it():
@@ -148,14 +155,14 @@ def test_a_message_is_found_by_its_name_as_apicurios_serializers_write_it():
         schema.read(b"\x07\x0a\x05Other" + b"\x0a\x017", 0)
 
 
-def test_a_file_that_only_passes_another_one_on_has_its_messages():
+def test_a_public_import_exposes_its_messages():
     schema = ProtobufSchema('import public "a.proto";', {"a.proto": TWO % ""})
-    assert schema.message(None)[0].DESCRIPTOR.name == "Shop"
-    assert schema.message("Shop.B")[1] == b"\4\0\2"
+    assert schema.find_message(None)[0].DESCRIPTOR.name == "Shop"
+    assert schema.find_message("Shop.B")[1] == b"\4\0\2"
 
 
 def test_a_decimal_takes_no_more_time_than_its_bytes():
-    message, _ = ProtobufSchema(PROTO, {}).message(None)
+    message, _ = ProtobufSchema(PROTO, {}).find_message(None)
     large = message(price={"value": bytes(4097)}).SerializeToString()
     with pytest.raises(ValueError, match="a decimal has 4,097 bytes"):
         ProtobufSchema(PROTO, {}).read(b"\0" + large, 0)

@@ -1,4 +1,4 @@
-"""The client of the schema registry shows its token, and trusts only its own authority."""
+"""The Schema Registry client sends its token and trusts only the configured CA."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from harness.programs.certificates import Authority
+from harness.programs.certificates import CertificateAuthority
 from onceflow.errors import ConfigError, Unreachable
-from onceflow.schemas.registry import Registry
+from onceflow.schemas.registry import RegistryClient
 
 
 @contextmanager
@@ -42,7 +42,7 @@ def server(answer: bytes, context: ssl.SSLContext | None = None):
 
 
 def test_tls_and_the_token_are_used(tmp_path):
-    ours, others = Authority(tmp_path, "ours"), Authority(tmp_path, "others")
+    ours, others = CertificateAuthority(tmp_path, "ours"), CertificateAuthority(tmp_path, "others")
     files = ours.files("registry")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files.certificate, files.key)
@@ -51,35 +51,35 @@ def test_tls_and_the_token_are_used(tmp_path):
             folder = tmp_path / f"of-{authority.certificate.stem}"
             folder.mkdir()
             shutil.copy(authority.certificate, folder / "ca.crt")
-            client = Registry(f"https://127.0.0.1:{port}", "a-token", str(folder))
+            client = RegistryClient(f"https://127.0.0.1:{port}", "a-token", str(folder))
             if authority is ours:
-                client.check()
+                client.check_connection()
             else:
                 with pytest.raises(Unreachable, match="certificate"):
-                    client.check()
+                    client.check_connection()
             client.close()
     assert shown == ["Bearer a-token"]
 
 
-def test_what_is_no_registry_is_told():
+def test_a_server_that_is_not_a_registry_is_reported():
     with server(b"<html>") as (port, _):
-        client = Registry(f"http://me:hunter2@127.0.0.1:{port}")
+        client = RegistryClient(f"http://me:hunter2@127.0.0.1:{port}")
         with pytest.raises(Unreachable, match=str(port)) as failed:
-            client.check()
+            client.check_connection()
         client.close()
         assert "hunter2" not in str(failed.value)
 
 
-def test_a_folder_without_certificates_is_told(tmp_path):
+def test_a_folder_without_certificates_is_reported(tmp_path):
     with pytest.raises(ConfigError, match="schema_registry_tls"):
-        Registry("https://127.0.0.1:1", tls=str(tmp_path))
+        RegistryClient("https://127.0.0.1:1", tls=str(tmp_path))
 
 
 @pytest.mark.parametrize(
     "password", ["hunter2/x", "12/hunter2", "x@y/hunter2", "a,hunter2", "#hunter2"]
 )
-def test_a_login_that_would_be_misread_is_refused_and_not_quoted(password):
+def test_a_login_that_would_be_misread_is_rejected_and_not_quoted(password):
     with pytest.raises(ConfigError, match="percent-encode") as refused:
-        Registry(f"https://me:{password}@127.0.0.1:1")
+        RegistryClient(f"https://me:{password}@127.0.0.1:1")
     assert "hunter2" not in str(refused.value)
     assert refused.value.__context__ is None

@@ -1,4 +1,6 @@
-"""Schemas with rules that onceflow does not carry out are refused by name, as by Confluent."""
+"""Schemas with rules that onceflow does not execute are rejected, and the rule is named, as by
+Confluent.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +12,11 @@ import pytest
 from confluent_kafka.schema_registry import RuleSet, Schema
 
 import onceflow
-from onceflow.engine.clients.context import context_of
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.operate.check.rules import Level
-from onceflow.operate.check.schemas import check_schemas
-from onceflow.schemas.registered_schema import Use, rule_in_the_way
+from onceflow.engine.clients.context import get_context
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.operate.check.rules import FindingLevel
+from onceflow.operate.check.schemas import check_schema_compatibility
+from onceflow.schemas.registered_schema import SchemaUsage, find_required_data_rule
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 ENCRYPT = {"name": "cards", "kind": "TRANSFORM", "type": "ENCRYPT", "mode": "WRITEREAD"}
@@ -38,8 +40,8 @@ PERSON = json.dumps(
         ({"migrationRules": [ENCRYPT | {"mode": "UPGRADE"}]}, False, False),
     ],
 )
-def test_rules_are_in_the_way_where_clients_carry_them_out(rules, write, read):
-    found = [rule_in_the_way(rules, use) for use in (Use.WRITE, Use.READ)]
+def test_a_rule_blocks_only_the_operations_that_would_execute_it(rules, write, read):
+    found = [find_required_data_rule(rules, use) for use in (SchemaUsage.WRITE, SchemaUsage.READ)]
     assert found == ["cards (ENCRYPT)" if each else None for each in (write, read)]
 
 
@@ -51,7 +53,7 @@ def app_with(mode: str, registration: str) -> onceflow.App:
         schema_registry="mock://tests",
         schema_registration=registration,
     )
-    client = context_of(app).schemas.registry._client
+    client = get_context(app).schemas.registry._client
     rules = RuleSet.from_dict({"domainRules": [ENCRYPT | {"mode": mode}]})
     client.register_schema("people-value", Schema(PERSON, "AVRO", rule_set=rules))
     return app
@@ -86,7 +88,11 @@ async def test_a_worker_does_not_start_with_a_rule_that_it_ignores(
 def test_the_command_check_names_the_rule():
     app = app_with("WRITEREAD", "refuse")
     app.topic("people", value_serializer="avro")
-    [found] = [each for each in check_schemas(runtime_of(app)) if each.level is Level.FAILURE]
+    [found] = [
+        each
+        for each in check_schema_compatibility(get_runtime(app))
+        if each.level is FindingLevel.FAILURE
+    ]
     assert "cards (ENCRYPT)" in found.message
 
 
@@ -95,13 +101,13 @@ class Card(faust.Record):
 
 
 @pytest.mark.parametrize(
-    ("registration", "level"), [("refuse", Level.OK), ("allow", Level.FAILURE)]
+    ("registration", "level"), [("refuse", FindingLevel.OK), ("allow", FindingLevel.FAILURE)]
 )
-def test_types_without_a_form_matter_only_to_who_registers_schemas(registration, level):
+def test_unmappable_types_matter_only_when_registering_schemas(registration, level):
     app = app_with("READ", registration)
     app.topic("cards", value_type=Card, value_serializer="avro")
-    context_of(app).schemas.registry.register("cards-value", "AVRO", PERSON)
-    assert check_schemas(runtime_of(app))[-1].level is level
+    get_context(app).schemas.registry.register("cards-value", "AVRO", PERSON)
+    assert check_schema_compatibility(get_runtime(app))[-1].level is level
 
 
 async def test_a_rule_is_found_at_the_first_send_where_no_agent_names_the_topic(tmp_path):
@@ -120,7 +126,7 @@ async def test_a_rule_is_found_at_the_first_send_where_no_agent_names_the_topic(
         assert driver.outputs("people") == []
 
 
-async def test_a_rule_for_writers_does_not_keep_readers_away(tmp_path):
+async def test_a_write_rule_does_not_block_readers(tmp_path):
     app = app_with("WRITE", "refuse")
     seen = []
 

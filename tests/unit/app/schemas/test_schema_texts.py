@@ -1,4 +1,4 @@
-"""Schemas of classes, and texts of Protobuf."""
+"""Schemas derived from classes, and ``.proto`` text."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from datetime import datetime
 import faust
 import pytest
 
-from onceflow.engine.serde.schema_codec import model_of, plain_of
+from onceflow.engine.serde.schema_codec import describe_model_fields, to_plain_data
 from onceflow.errors import ConfigError
 from onceflow.schemas import schema_generation
-from onceflow.schemas.proto_parser import file_of
-from onceflow.schemas.protobuf import ProtobufSchema, files_of
+from onceflow.schemas.proto_parser import parse_proto_file
+from onceflow.schemas.protobuf import ProtobufSchema, collect_schema_files
 from onceflow.schemas.registered_schema import (
-    prefix_of,
-    prefixes,
-    take_from_headers,
-    without_prefix,
+    collect_schema_prefixes,
+    get_schema_prefix,
+    prepend_header_schema_ids,
+    strip_schema_prefix,
 )
 
 
@@ -36,7 +36,9 @@ class Order(faust.Record):
 
 
 def test_a_record_becomes_an_avro_schema():
-    fields = json.loads(schema_generation.avro_text(model_of(Order), model_of))["fields"]
+    fields = json.loads(
+        schema_generation.generate_avro_schema(describe_model_fields(Order), describe_model_fields)
+    )["fields"]
     assert [(each["name"], each["type"]) for each in fields] == [
         ("customer", "string"),
         ("at", {"type": "long", "logicalType": "timestamp-micros"}),
@@ -60,23 +62,25 @@ def test_a_record_becomes_an_avro_schema():
 
 
 def test_a_record_becomes_a_json_schema():
-    schema = json.loads(schema_generation.json_text(model_of(Order), model_of))
+    schema = json.loads(
+        schema_generation.generate_json_schema(describe_model_fields(Order), describe_model_fields)
+    )
     assert schema["required"] == ["customer", "at", "lines", "again"]
     assert schema["properties"]["lines"]["items"] == {"$ref": "#/definitions/Line"}
     assert schema["definitions"]["Line"]["properties"] == {"count": {"type": "integer"}}
 
 
-def test_a_type_without_a_form_is_refused():
+def test_a_type_without_a_schema_mapping_is_rejected():
     class Odd(faust.Record):
         what: int | str
 
     with pytest.raises(ConfigError, match=r"Odd\.what"):
-        schema_generation.avro_text(model_of(Odd), model_of)
+        schema_generation.generate_avro_schema(describe_model_fields(Odd), describe_model_fields)
 
 
 def test_records_are_written_without_the_names_of_their_classes():
     order = {"lines": [Line(3)], "again": {"a": Line(4)}}
-    assert plain_of(order) == {"lines": [{"count": 3}], "again": {"a": {"count": 4}}}
+    assert to_plain_data(order) == {"lines": [{"count": 3}], "again": {"a": {"count": 4}}}
 
 
 TEXT = """
@@ -107,7 +111,7 @@ MONEY = 'syntax = "proto3"; package shop.v1; message Money { int64 cents = 1; }'
 
 def test_the_text_of_a_protobuf_schema_describes_its_messages():
     schema = ProtobufSchema(TEXT, {"money.proto": MONEY})
-    order, place = schema.message("shop.v1.Order")
+    order, place = schema.find_message("shop.v1.Order")
     assert place == b"\0"
     message = order(
         customer="ann",
@@ -132,36 +136,36 @@ def test_the_text_of_a_protobuf_schema_describes_its_messages():
     }
 
 
-def test_a_message_within_another_is_found_by_its_place():
+def test_a_nested_message_is_found_by_its_index_path():
     schema = ProtobufSchema(TEXT, {"money.proto": MONEY})
-    line, place = schema.message("shop.v1.Order.Line")
+    line, place = schema.find_message("shop.v1.Order.Line")
     assert place == b"\4\0\0"
     assert schema.read(b"\0\0\0\0\1" + place + line(count=2).SerializeToString(), 5) == {"count": 2}
     with pytest.raises(ValueError, match="no message at"):
-        schema.locate(b"\2\x0e", 0)
+        schema.locate_message(b"\2\x0e", 0)
 
 
 def test_the_schema_of_a_class_is_read_as_it_is_registered():
-    money, _ = ProtobufSchema(MONEY, {}).message(None)
-    [text] = files_of(money).values()
-    assert ProtobufSchema(text, {}).message("shop.v1.Money")[1] == b"\0"
+    money, _ = ProtobufSchema(MONEY, {}).find_message(None)
+    [text] = collect_schema_files(money).values()
+    assert ProtobufSchema(text, {}).find_message("shop.v1.Money")[1] == b"\0"
 
 
 @pytest.mark.parametrize("text", ["", "message A {", "message A { int32 a; }", "what?"])
-def test_a_text_that_is_none_fails(text):
+def test_invalid_proto_text_fails(text):
     with pytest.raises((ValueError, KeyError), match=r"schema|message"):
-        ProtobufSchema(text, {}).message(None)
-    assert file_of("", "a").name == "a"
+        ProtobufSchema(text, {}).find_message(None)
+    assert parse_proto_file("", "a").name == "a"
 
 
-def test_names_of_schemas_stand_in_front_or_in_headers():
+def test_schema_ids_are_read_from_the_prefix_or_from_headers():
     by_number, by_guid = b"\0\0\0\0\7", b"\1" + bytes(range(16))
     values = [by_number + b"a", b"b", None, b"\0", b"{}"]
     older = ("__value_schema_id", by_number)
     headers = [None, [older, ("__value_schema_id", by_guid), ("x", b"")]]
     headers.append([("__value_schema_id", b"?")])
-    take_from_headers(values, [*headers, None, None], "__value_schema_id")
+    prepend_header_schema_ids(values, [*headers, None, None], "__value_schema_id")
     assert values == [by_number + b"a", by_guid + b"b", None, b"\0", b"{}"]
-    assert prefixes(values) == {by_number, by_guid}
-    assert [prefix_of(each) for each in values if each] == [by_number, by_guid, None, None]
-    assert [without_prefix(each) for each in values if each] == [b"a", b"b", b"\0", b"{}"]
+    assert collect_schema_prefixes(values) == {by_number, by_guid}
+    assert [get_schema_prefix(each) for each in values if each] == [by_number, by_guid, None, None]
+    assert [strip_schema_prefix(each) for each in values if each] == [b"a", b"b", b"\0", b"{}"]

@@ -5,9 +5,9 @@ from __future__ import annotations
 import faust
 
 import onceflow
-from onceflow.operate.records.line_encoder import LineForm
-from onceflow.operate.records.line_parser import Fields, Line
-from onceflow.operate.records.trial_run import Sent, Trial
+from onceflow.operate.records.line_encoder import LineFormat
+from onceflow.operate.records.line_parser import InputLine, KeyTimeExtractor
+from onceflow.operate.records.trial_run import InMemoryAppRun, SentRecord
 from onceflow.testing import TopologyDriver
 
 
@@ -40,7 +40,7 @@ async def test_a_test_needs_no_registry(tmp_path):
 
 async def test_lines_of_text_are_json_in_place_of_values_with_schemas(tmp_path):
     app = make_app("json-schema", schema_registry="http://registry:8081")
-    async with Trial(app, tmp_path, LineForm(Fields())) as trial:
-        await trial.process("orders", [Line(1, '{"customer": "ann", "cents": 5}')])
-        [sent] = [each for each in trial.news() if isinstance(each, Sent)]
+    async with InMemoryAppRun(app, tmp_path, LineFormat(KeyTimeExtractor())) as trial:
+        await trial.process_lines("orders", [InputLine(1, '{"customer": "ann", "cents": 5}')])
+        [sent] = [each for each in trial.take_new_results() if isinstance(each, SentRecord)]
     assert (sent.topic, sent.value["customer"], sent.value["cents"]) == ("copies", "ann", 5)

@@ -7,9 +7,9 @@ import pytest
 
 from onceflow.environment import env
 from onceflow.errors import OutcomeUnknown
-from onceflow.kafka.admin import Admin
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.threads import CallThread
+from onceflow.kafka.threads import BlockingCallThread
 from onceflow.simulation.simulation import Simulation
 
 
@@ -19,7 +19,7 @@ def run(tmp_path, command):
         return simulation.run(lambda: simulation.run_command(lambda: command(simulation.scheduler)))
 
 
-def test_a_suspended_process_does_not_take_its_call_for_stuck(tmp_path):
+def test_a_suspended_process_does_not_treat_its_call_as_stuck(tmp_path):
     async def command(scheduler):
         def call():
             for _ in range(5):
@@ -28,7 +28,7 @@ def test_a_suspended_process_does_not_take_its_call_for_stuck(tmp_path):
 
         scheduler.call_later(0.5, scheduler.current.pause)
         scheduler.call_later(100, scheduler.current.resume)
-        return await CallThread().run(call, timeout_s=30)
+        return await BlockingCallThread().run(call, timeout_s=30)
 
     assert run(tmp_path, command) == "done"
 
@@ -36,7 +36,7 @@ def test_a_suspended_process_does_not_take_its_call_for_stuck(tmp_path):
 def test_a_call_that_does_not_return_is_stuck_after_its_timeout(tmp_path):
     async def command(scheduler):
         with pytest.raises(OutcomeUnknown):
-            await CallThread().run(env.sleep, 1000, timeout_s=30.5)
+            await BlockingCallThread().run(env.sleep, 1000, timeout_s=30.5)
         return scheduler.now
 
     assert run(tmp_path, command) == pytest.approx(30.5, abs=0.2)
@@ -44,9 +44,9 @@ def test_a_call_that_does_not_return_is_stuck_after_its_timeout(tmp_path):
 
 def test_a_request_to_a_closed_admin_client_is_cancelled(tmp_path):
     async def command(_):
-        admin = Admin(ClientConfig("kafka:9092"))
+        admin = KafkaAdmin(ClientConfig("kafka:9092"))
         admin.close()
-        request = asyncio.ensure_future(admin.cluster_id())
+        request = asyncio.ensure_future(admin.fetch_cluster_id())
         await asyncio.wait([request])
         return request.cancelled()
 

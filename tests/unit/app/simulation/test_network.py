@@ -7,8 +7,13 @@ from typing import Any
 import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
-from onceflow.kafka.configuration import ClientConfig, Hooks, producer_config, reader_config
-from onceflow.kafka.errors import OnlyLogged
+from onceflow.kafka.configuration import (
+    ClientConfig,
+    ClientHooks,
+    build_producer_config,
+    build_reader_config,
+)
+from onceflow.kafka.errors import ProducerLogMonitor
 from onceflow.simulation.kafka import Cluster, Fate
 from onceflow.simulation.scheduler import Scheduler
 
@@ -25,9 +30,11 @@ class World:
         self.errors: list[KafkaError] = []
         self.cluster.create_topic("events", 1)
 
-    def producer(self) -> tuple[Any, OnlyLogged]:
-        settings = producer_config(CONFIG, "writer", hooks=Hooks(on_error=self.errors.append))
-        logged = OnlyLogged(settings)
+    def producer(self) -> tuple[Any, ProducerLogMonitor]:
+        settings = build_producer_config(
+            CONFIG, "writer", hooks=ClientHooks(on_error=self.errors.append)
+        )
+        logged = ProducerLogMonitor(settings)
         producer = self.cluster.client(Producer, settings)
         producer.init_transactions(5)
         return producer, logged
@@ -132,7 +139,7 @@ def test_network_outage_ends_a_timed_out_commit_unless_the_producer_is_dropped(
 
 def test_network_isolation_holds_records_back_until_it_is_healed(world: World) -> None:
     def scenario() -> None:
-        consumer = world.cluster.client(Consumer, reader_config(CONFIG))
+        consumer = world.cluster.client(Consumer, build_reader_config(CONFIG))
         consumer.assign([TopicPartition("events", 0, 0)])
         assert consumer.poll(1).error().code() == KafkaError._PARTITION_EOF
         world.network.isolate(world.scheduler.current)
@@ -158,7 +165,7 @@ def test_network_paused_process_loses_its_session(world: World) -> None:
         consumer.poll()
 
     def scenario() -> None:
-        process = world.scheduler.process("zombie")
+        process = world.scheduler.create_process("zombie")
         process.spawn(consume, "poll")
         world.scheduler.sleep(20)
         assert not world.scheduler.paths["kafka.session_expired"]
@@ -173,7 +180,7 @@ def test_network_paused_process_loses_its_session(world: World) -> None:
 
 
 def test_debug_lines_about_connections_are_no_disconnects() -> None:
-    logged = OnlyLogged(producer_config(CONFIG, "writer") | {"debug": "broker"})
+    logged = ProducerLogMonitor(build_producer_config(CONFIG, "writer") | {"debug": "broker"})
     logged.log(logging.DEBUG, "%s [%s] %s", "FAIL", "producer", "Closing connection")
     assert logged.disconnects == 0
     logged.log(logging.INFO, "%s [%s] %s", "FAIL", "producer", "Disconnected")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from onceflow.simulation.runner import Crash, run_in_subprocesses
+from onceflow.simulation.runner import CrashedRunResult, run_in_subprocesses
 
 TARGET = """
 import os, signal
@@ -35,15 +35,15 @@ def test_all_runs_hash_alike_and_children_are_replaced():
 def test_an_exception_or_a_crash_fails_only_its_own_run():
     results = dict(run_in_subprocesses("runner_target:run", ["raise", "crash", "fine"]))
     assert "ValueError: broken" in results["raise"].message
-    assert results["crash"] == Crash("The process of the run exited with code -9.")
+    assert results["crash"] == CrashedRunResult("The process of the run exited with code -9.")
     assert isinstance(results["fine"], list)
 
 
 @pytest.mark.timeout(60)
 def test_a_run_that_exits_with_a_common_code_is_a_crash():
     results = dict(run_in_subprocesses("runner_target:run", ["exit 0", "exit 3", "fine"]))
-    assert results["exit 0"] == Crash("The process of the run exited with code 0.")
-    assert results["exit 3"] == Crash("The process of the run exited with code 3.")
+    assert results["exit 0"] == CrashedRunResult("The process of the run exited with code 0.")
+    assert results["exit 3"] == CrashedRunResult("The process of the run exited with code 3.")
     assert isinstance(results["fine"], list)
 
 

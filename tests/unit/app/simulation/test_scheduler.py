@@ -52,7 +52,7 @@ def test_waiting_advances_the_clock_and_runs_timers_in_order(scheduler):
 
 def test_an_event_ends_a_wait_and_a_timeout_is_reported(scheduler):
     def main():
-        event = scheduler.event()
+        event = scheduler.create_event()
         scheduler.call_later(5, event.set)
         return event.wait(2), round(scheduler.now), event.wait(10), round(scheduler.now)
 
@@ -64,7 +64,7 @@ def test_the_seed_decides_the_order_of_threads():
         scheduler, started = Scheduler(seed), []
 
         def main():
-            process = scheduler.process("p")
+            process = scheduler.create_process("p")
             for thread in [process.spawn(lambda n=n: started.append(n), "t") for n in range(8)]:
                 thread.join()
 
@@ -85,7 +85,7 @@ def test_a_killed_process_runs_neither_timers_nor_finally_blocks(scheduler):
             seen.append("finally")
 
     def main():
-        process = scheduler.process("victim")
+        process = scheduler.create_process("victim")
         process.on_exit.append(lambda: seen.append("released"))
         process.spawn(victim, "t")
         scheduler.sleep(1)
@@ -105,7 +105,7 @@ def test_a_paused_process_continues_when_it_is_resumed(scheduler):
         seen.append(("thread", round(scheduler.now)))
 
     def main():
-        process = scheduler.process("zombie")
+        process = scheduler.create_process("zombie")
         thread = process.spawn(zombie, "t")
         scheduler.sleep(30)
         process.resume()
@@ -118,14 +118,14 @@ def test_a_paused_process_continues_when_it_is_resumed(scheduler):
 
 def test_a_deadlock_is_an_error(scheduler):
     with pytest.raises(SimulationError, match="Deadlock"):
-        scheduler.run(scheduler.event().wait)
+        scheduler.run(scheduler.create_event().wait)
 
 
 @pytest.mark.parametrize("where", ["thread", "callback"])
 def test_an_unhandled_exception_ends_the_run(scheduler, where):
     def main():
         if where == "thread":
-            scheduler.process("p").spawn(lambda: 1 / 0, "t")
+            scheduler.create_process("p").spawn(lambda: 1 / 0, "t")
         else:
             scheduler.call_later(0, lambda: 1 / 0)
         scheduler.sleep(1)

@@ -1,4 +1,4 @@
-"""Names of branches: read back exactly, bounded, and nobody else's are taken for ours."""
+"""Branch ids round-trip exactly, have a bounded length, and are not confused with foreign ids."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from onceflow.errors import ConfigError, InvariantViolation
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import GID_BYTES_MAX
-from onceflow.sinks.gid import Scope, branch_of, checked_name, derived_name, gid_of
+from onceflow.sinks.gid import Scope, derive_sink_name, format_gid, parse_gid, validate_sink_name
 
 SCOPE = Scope.of("cluster-1", "app")
 
@@ -36,10 +36,10 @@ def test_a_branch_is_read_back_from_its_name(random: bytes, commit_epoch: int, n
 
     incarnation = base64.urlsafe_b64encode(random).decode()
     mine = branch(incarnation, commit_epoch)
-    gid = gid_of(SCOPE, mine, name)
+    gid = format_gid(SCOPE, mine, name)
     assert len(gid.encode()) <= GID_BYTES_MAX
     assert gid.startswith(SCOPE.gid_prefix)
-    assert branch_of(gid, SCOPE, name) == mine
+    assert parse_gid(gid, SCOPE, name) == mine
 
 
 @pytest.mark.parametrize(
@@ -53,16 +53,16 @@ def test_a_branch_is_read_back_from_its_name(random: bytes, commit_epoch: int, n
         (branch("w", 1), "pg\n"),
     ],
 )
-def test_inv_gid_a_name_that_would_not_be_read_back_is_refused(mine: BranchId, name: str):
+def test_inv_gid_a_name_that_would_not_be_read_back_is_rejected(mine: BranchId, name: str):
     with pytest.raises(InvariantViolation, match="INV-GID"):
-        gid_of(SCOPE, mine, name)
+        format_gid(SCOPE, mine, name)
 
 
 def test_other_names_are_not_ours():
-    gid = gid_of(SCOPE, branch("w", 7), "pg")
+    gid = format_gid(SCOPE, branch("w", 7), "pg")
     other = Scope.of("cluster-1", "app2")
-    assert branch_of(gid, other, "pg") is None
-    assert branch_of(gid, SCOPE, "pg2") is None
+    assert parse_gid(gid, other, "pg") is None
+    assert parse_gid(gid, SCOPE, "pg2") is None
     foreign = [
         "",
         "by hand",
@@ -71,7 +71,7 @@ def test_other_names_are_not_ours():
         gid.replace("of1", "of2"),
         gid.replace(".7.", ".07."),
     ]
-    assert [branch_of(each, SCOPE, "pg") for each in foreign] == [None] * len(foreign)
+    assert [parse_gid(each, SCOPE, "pg") for each in foreign] == [None] * len(foreign)
 
 
 def test_scopes_differ_by_cluster_and_by_application():
@@ -81,16 +81,16 @@ def test_scopes_differ_by_cluster_and_by_application():
 
 
 def test_a_derived_name_is_the_same_everywhere_and_differs_by_identity():
-    assert derived_name("pg", "totals") == derived_name("pg", "totals")
-    assert derived_name("pg", "totals") != derived_name("pg", "sums")
-    assert derived_name("pg", "a", "b") != derived_name("pg", "ab")
-    assert checked_name(derived_name("pg", "totals")).startswith("pg_")
+    assert derive_sink_name("pg", "totals") == derive_sink_name("pg", "totals")
+    assert derive_sink_name("pg", "totals") != derive_sink_name("pg", "sums")
+    assert derive_sink_name("pg", "a", "b") != derive_sink_name("pg", "ab")
+    assert validate_sink_name(derive_sink_name("pg", "totals")).startswith("pg_")
 
 
 @pytest.mark.parametrize("name", ["", "Totals", "a" * 17, "a.b", "a-b", "ä"])
 def test_a_name_that_does_not_fit_is_a_configuration_error(name: str):
     with pytest.raises(ConfigError, match="not a valid sink name"):
-        checked_name(name)
+        validate_sink_name(name)
 
 
 def test_branches_are_ordered_by_incarnation_and_epoch():

@@ -1,4 +1,4 @@
-"""The protocol's shape: what an implementation must bring, and how its errors are classed."""
+"""The participant protocol: required methods and error classification."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from onceflow import errors, sinks
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
 
 
-def test_a_participant_that_lacks_a_method_cannot_be_made():
+def test_a_participant_that_lacks_a_method_cannot_be_instantiated():
     class Half(sinks.Participant):
         name = "half"
 
@@ -20,7 +20,7 @@ def test_a_participant_that_lacks_a_method_cannot_be_made():
     assert sinks.Participant is Participant
 
 
-def test_errors_ask_for_the_reaction_that_they_need():
+def test_errors_declare_the_reaction_that_they_require():
     refused = errors.RowsRefused("duplicate key", culprit=2)
     assert isinstance(refused, errors.RecordError)
     assert refused.culprit == 2
@@ -30,7 +30,7 @@ def test_errors_ask_for_the_reaction_that_they_need():
     assert errors.Superseded.exit_code == 1
 
 
-def test_a_marker_row_tells_the_last_branch_and_whether_more_may_come():
+def test_a_marker_row_has_the_last_branch_and_whether_it_is_fenced():
     row = MarkerRow(7, Standing.RAISED)
     assert (row.commit_epoch, row.raised) == (7, "raised")
     assert set(FinishOutcome) == {"done", "missing"}

@@ -1,18 +1,18 @@
-"""Finding the rows that a database refuses."""
+"""Identifying the rows that a database rejects."""
 
 from __future__ import annotations
 
 import pytest
 
-from onceflow.sinks.mysql.rows import Shape
+from onceflow.sinks.mysql.rows import StatementShape
 from onceflow.sinks.participant import EncodedRows
-from onceflow.sinks.rows import refusals
+from onceflow.sinks.rows import bisect_rejected_rows
 
 COUNT = 5_000
 
 
 def row(number, *columns):
-    return EncodedRows(1, 8, [(Shape(columns), number)])
+    return EncodedRows(1, 8, [(StatementShape(columns), number)])
 
 
 class Table:
@@ -36,7 +36,7 @@ class Table:
 def test_rows_that_lack_a_column_are_found_together(of_columns, parts):
     rows = [row(n, "id", "word") if n % 2 else row(n, "id") for n in range(COUNT)]
     table = Table(lambda columns, _: "word" in columns)
-    found = dict(refusals(rows, table.write, lambda _: of_columns))
+    found = dict(bisect_rejected_rows(rows, table.write, lambda _: of_columns))
     assert sorted(found) == list(range(1, COUNT, 2))
     assert table.written == list(range(0, COUNT, 2))
     assert table.parts < parts
@@ -45,5 +45,9 @@ def test_rows_that_lack_a_column_are_found_together(of_columns, parts):
 def test_other_rows_are_found_one_by_one():
     rows = [row(n, "id") for n in range(COUNT)]
     table = Table(lambda _, number: number in {7, 8, 4_000})
-    assert [at for at, _ in refusals(rows, table.write, lambda _: False)] == [7, 8, 4_000]
+    assert [at for at, _ in bisect_rejected_rows(rows, table.write, lambda _: False)] == [
+        7,
+        8,
+        4_000,
+    ]
     assert table.parts < 100

@@ -1,4 +1,4 @@
-"""What may be yielded to a sink, and what a deletion names."""
+"""The values that may be yielded to a sink, and how a deletion specifies its key."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from onceflow.errors import SerializationError
 from onceflow.sinks import Delete
-from onceflow.sinks.rows import items_of, key_values
+from onceflow.sinks.rows import extract_key_values, to_row_items
 
 
 class Pair(NamedTuple):
@@ -45,23 +45,23 @@ class Record:  # as faust.Record
         ([], []),
     ],
 )
-def test_what_tells_its_fields_is_a_row(value, expected):
-    assert list(items_of(value)) == expected
+def test_an_object_that_exposes_its_fields_is_a_row(value, expected):
+    assert list(to_row_items(value)) == expected
 
 
 @pytest.mark.parametrize("value", ["text", 5, None, object(), Slotted, [["nested"]]])
-def test_anything_else_is_refused(value):
+def test_anything_else_is_rejected(value):
     with pytest.raises(SerializationError, match=r"cannot convert .* to a row"):
-        items_of(value)
+        to_row_items(value)
 
 
 def test_a_deletion_names_its_key_in_any_of_three_ways():
-    assert key_values(Delete(1), ["a"], "t") == (1,)
-    assert key_values(Delete((1, 2)), ["a", "b"], "t") == (1, 2)
-    assert key_values(Delete({"b": 2, "a": 1}), ["a", "b"], "t") == (1, 2)
+    assert extract_key_values(Delete(1), ["a"], "t") == (1,)
+    assert extract_key_values(Delete((1, 2)), ["a", "b"], "t") == (1, 2)
+    assert extract_key_values(Delete({"b": 2, "a": 1}), ["a", "b"], "t") == (1, 2)
 
 
 @pytest.mark.parametrize("key", [None, (1,), (1, None), (1, 2, 3), {"a": 1}, {"a": 1, "c": 2}])
-def test_a_deletion_that_does_not_fit_the_key_is_refused(key):
+def test_a_deletion_that_does_not_fit_the_key_is_rejected(key):
     with pytest.raises(SerializationError):
-        key_values(Delete(key), ["a", "b"], "t")
+        extract_key_values(Delete(key), ["a", "b"], "t")

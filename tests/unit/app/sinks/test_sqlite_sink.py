@@ -1,4 +1,4 @@
-"""SQLite as a sink: what its tables take, keys, and what is refused at the start."""
+"""The SQLite sink: accepted values, upserts, and startup checks."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def keyed(path):
     applied.sink.close()
 
 
-def test_rows_with_a_key_replace_and_keep_what_they_do_not_have(keyed):
+def test_an_upsert_replaces_given_columns_and_keeps_absent_ones(keyed):
     keyed.apply({"k": "x", "a": 1, "b": "one"}, {"k": "y", "a": 2}, {"k": "x", "a": 3})
     assert keyed.rows() == [("x", 3, "one"), ("y", 2, None)]
     keyed.apply([Delete("x"), {"k": "z"}], Delete({"k": "none"}), {"k": "z", "a": 9}, {"k": "z"})
@@ -131,7 +131,7 @@ def test_values_are_stored_as_documented(path, value, stored):
     ],
     ids=repr,
 )
-def test_what_cannot_be_a_row_is_refused_when_it_is_yielded(keyed, value, why):
+def test_a_non_row_value_is_rejected_when_it_is_yielded(keyed, value, why):
     with pytest.raises(SerializationError, match=why):
         keyed.sink.encode(value)
 
@@ -149,7 +149,7 @@ def test_what_cannot_be_a_row_is_refused_when_it_is_yielded(keyed, value, why):
         ("VARCHAR(9)", "007", "007"),
     ],
 )
-def test_a_column_of_numbers_changes_no_text_without_a_word(path, declared, value, stored):
+def test_a_numeric_column_never_alters_a_string_silently(path, declared, value, stored):
     applied = Applied(path, table="t", create_table={"v": declared})
     if stored is None:
         with pytest.raises(SerializationError, match="Declare the column as TEXT"):
@@ -169,7 +169,7 @@ def test_a_sink_without_a_key_appends_and_deletes_nothing(path):
     applied.sink.close()
 
 
-def test_constraints_foreign_keys_and_triggers_refuse_rows_and_name_them(path):
+def test_constraints_foreign_keys_and_triggers_reject_rows_and_name_them(path):
     connection = sqlite3.connect(path)
     connection.executescript("""
         CREATE TABLE parent (id INTEGER PRIMARY KEY);
@@ -203,7 +203,7 @@ def test_constraints_foreign_keys_and_triggers_refuse_rows_and_name_them(path):
     ],
     ids=str,
 )
-def test_tables_that_do_not_fit_are_refused_at_the_start(keyed, options, why):
+def test_tables_that_do_not_fit_are_rejected_at_the_start(keyed, options, why):
     connection = sqlite3.connect(keyed.path)
     connection.execute("CREATE VIEW view AS SELECT * FROM t")
     connection.close()
@@ -223,7 +223,7 @@ def test_a_unique_index_serves_as_a_key(path):
     applied.sink.close()
 
 
-def test_a_sink_that_is_not_open_or_not_meant_is_refused(path):
+def test_an_unopened_or_misconfigured_sink_is_rejected(path):
     with pytest.raises(ConfigError, match="before it was opened"):
         SQLite(path, table="t").encode({"a": 1})
     with pytest.raises(ConfigError, match="missing from create_table"):
@@ -232,7 +232,7 @@ def test_a_sink_that_is_not_open_or_not_meant_is_refused(path):
         SQLite(path / "none" / "x.db", table="t").open(SCOPE)
 
 
-def test_what_the_table_computes_of_a_row_blames_it_and_a_missing_column_does_not(path):
+def test_an_expression_error_is_attributed_to_its_row_but_a_missing_column_is_not(path):
     applied = Applied(path, table="t", create_table={"id": "INT", "j": "TEXT"})
     other = sqlite3.connect(path, isolation_level=None)
     other.execute("CREATE INDEX by_name ON t (json_extract(j, '$.name'))")
@@ -249,7 +249,7 @@ def test_what_the_table_computes_of_a_row_blames_it_and_a_missing_column_does_no
     applied.sink.close()
 
 
-def test_a_missing_parent_table_blames_no_row(path):
+def test_a_missing_parent_table_is_not_attributed_to_a_row(path):
     other = sqlite3.connect(path, isolation_level=None)
     other.execute("CREATE TABLE parent (id INTEGER PRIMARY KEY)")
     applied = Applied(path, table="t", create_table={"id": "INT REFERENCES parent (id)"})
@@ -260,7 +260,7 @@ def test_a_missing_parent_table_blames_no_row(path):
     applied.sink.close()
 
 
-def test_a_file_that_somebody_locks_or_loses_is_tried_again(keyed, monkeypatch):
+def test_a_locked_or_missing_file_is_retried(keyed, monkeypatch):
     monkeypatch.setattr("onceflow.sinks.sqlite.PARTICIPANT_LOCK_S_MAX", 0.05)
     keyed.sink.close()
     other = sqlite3.connect(keyed.path, isolation_level=None)

@@ -13,9 +13,13 @@ from harness.state.task_stores import BUDGET_BYTES, open_store
 from harness.waiting import until
 from onceflow.limits import STORE_OPEN_FILES_MAX, STORE_OPEN_FILES_MIN
 from onceflow.state import database
-from onceflow.state.database import MemoryBudget
-from onceflow.state.open_file_budget import files_needed, files_per_store, raise_limit
-from onceflow.state.task_store import Changes
+from onceflow.state.database import StoreMemoryBudget
+from onceflow.state.open_file_budget import (
+    files_per_store,
+    min_open_file_limit,
+    raise_open_file_limit,
+)
+from onceflow.state.task_store import TableChanges
 
 
 @pytest.mark.parametrize(
@@ -24,7 +28,7 @@ from onceflow.state.task_store import Changes
         (65_536, 300, 217),
         (1_024, 300, STORE_OPEN_FILES_MIN),
         (2**31, 1, STORE_OPEN_FILES_MAX),
-        (files_needed(12), 12, STORE_OPEN_FILES_MIN),
+        (min_open_file_limit(12), 12, STORE_OPEN_FILES_MIN),
     ],
 )
 def test_stores_share_the_files_that_a_process_may_open(allowed, stores_max, files):
@@ -35,7 +39,7 @@ def test_the_limit_is_raised_as_far_as_the_user_may():
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(512, soft), hard))
     try:
-        assert raise_limit() > 512
+        assert raise_open_file_limit() > 512
         assert resource.getrlimit(resource.RLIMIT_NOFILE) == (hard, hard)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
@@ -44,11 +48,11 @@ def test_the_limit_is_raised_as_far_as_the_user_may():
 def test_a_store_with_many_table_files_keeps_them_open(tmp_path, monkeypatch):
     monkeypatch.setattr(database, "_FILE_BYTES", 16 * 1024)
     monkeypatch.setattr(database, "_MEMTABLE_BYTES", 64 * 1024)
-    store = open_store(tmp_path / "0", budget=MemoryBudget(BUDGET_BYTES, 500))
+    store = open_store(tmp_path / "0", budget=StoreMemoryBudget(BUDGET_BYTES, 500))
     keys = [os.urandom(16) for _ in range(20_000)]
     for number in range(20):
         rows = [(key, os.urandom(60)) for key in keys[number * 1_000 : (number + 1) * 1_000]]
-        store.apply({"counts": Changes(rows, (), number)}, now_ms=2_000 + number)
+        store.apply({"counts": TableChanges(rows, (), number)}, now_ms=2_000 + number)
     store.flush()
 
     def are_all_open():

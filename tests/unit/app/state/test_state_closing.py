@@ -5,15 +5,20 @@ from __future__ import annotations
 import json
 
 from onceflow.state import database
-from onceflow.state.database import MemoryBudget
-from onceflow.state.task_store import Changes, StoreIdentity, TaskStore
+from onceflow.state.database import StoreMemoryBudget
+from onceflow.state.task_store import StoreIdentity, TableChanges, TaskStore
 
 IDENTITY = StoreIdentity("app", "cluster", {"orders": "id-1", "sums": "id-2"})
 
 
 def opened(path):
     return TaskStore.open(
-        path, IDENTITY, ["orders", "sums"], MemoryBudget(32 << 20), now_ms=1, trusted_for_ms=10**9
+        path,
+        IDENTITY,
+        ["orders", "sums"],
+        StoreMemoryBudget(32 << 20),
+        now_ms=1,
+        trusted_for_ms=10**9,
     )
 
 
@@ -34,8 +39,8 @@ def test_closing_flushes_all_tables_at_once_before_rocksdict_does_so_one_by_one(
     path = tmp_path / "store"
     store = opened(path)
     changes = {
-        "orders": Changes([(b"k", b"v")])._replace(position=5),
-        "sums": Changes([(b"k", b"v"), (b"l", b"w")])._replace(position=7),
+        "orders": TableChanges([(b"k", b"v")])._replace(position=5),
+        "sums": TableChanges([(b"k", b"v"), (b"l", b"w")])._replace(position=7),
     }
     store.apply(changes, now_ms=2)
     store.close()

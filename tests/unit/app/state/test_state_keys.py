@@ -13,12 +13,12 @@ from onceflow.limits import WINDOW_CODES_MAX
 from onceflow.state.keys import (
     decode_seconds,
     encode_seconds,
-    expired_ranges,
-    from_changelog,
-    from_changelog_many,
+    expired_key_range,
+    from_changelog_key,
+    from_changelog_keys,
     split_window_key,
-    to_changelog,
-    to_changelog_many,
+    to_changelog_key,
+    to_changelog_keys,
     window_bounds,
     window_key,
 )
@@ -38,9 +38,9 @@ def test_every_key_that_stock_faust_writes_round_trips(key, timestamp_s):
     for start_s, end_s in windows:
         changelog_key = Registry().dumps_key(None, (key, (start_s, end_s)), serializer="json")
         inner = Registry().dumps_key(None, [key], serializer="json")[1:-1]
-        store_key = from_changelog(changelog_key)
+        store_key = from_changelog_key(changelog_key)
         assert store_key == window_key(inner, start_s, end_s)
-        assert to_changelog(store_key) == changelog_key
+        assert to_changelog_key(store_key) == changelog_key
         assert split_window_key(store_key) == (inner, start_s, end_s)
 
 
@@ -73,13 +73,13 @@ def test_seconds_keep_the_sign_of_zero():
         b'["k",[123456789012345678,2.0]]',
     ],
 )
-def test_a_foreign_spelling_stays_a_key_of_its_own(key):
-    store_key = from_changelog(key)
-    assert to_changelog(store_key) == key
+def test_a_differently_formatted_window_key_stays_a_distinct_key(key):
+    store_key = from_changelog_key(key)
+    assert to_changelog_key(store_key) == key
     assert split_window_key(store_key).inner == b'"k"'
     parsed = orjson.loads(key)[1]
     usual = b'["k",' + orjson.dumps([float(bound) for bound in parsed]) + b"]"
-    assert (from_changelog(usual) == store_key) == (usual == key)
+    assert (from_changelog_key(usual) == store_key) == (usual == key)
 
 
 @pytest.mark.parametrize(
@@ -99,30 +99,30 @@ def test_a_foreign_spelling_stays_a_key_of_its_own(key):
         b'["k",[1.0,2.0]',
     ],
 )
-def test_a_key_that_is_not_windowed_is_refused_by_name(key):
+def test_a_key_that_is_not_windowed_is_rejected_by_name(key):
     with pytest.raises(DeserializationError, match="format of a windowed table"):
-        from_changelog(key)
+        from_changelog_key(key)
 
 
-def test_a_refused_key_stays_refused_after_its_bounds_were_seen():
-    from_changelog(b'["k",[1.0,2.0]]')
+def test_a_rejected_key_stays_rejected_after_its_bounds_were_seen():
+    from_changelog_key(b'["k",[1.0,2.0]]')
     with pytest.raises(DeserializationError):
-        from_changelog(b'"k",[1.0,2.0]]')
+        from_changelog_key(b'"k",[1.0,2.0]]')
 
 
-def test_columns_are_the_single_conversions():
+def test_bulk_key_conversion_matches_single_conversion():
     keys = [b'["k%d",[%d.0,%d.9]]' % (n, n % 3 * 60, n % 3 * 60 + 59) for n in range(100)]
-    assert from_changelog_many(keys) == [from_changelog(key) for key in keys]
-    assert to_changelog_many(from_changelog_many(keys)) == keys
+    assert from_changelog_keys(keys) == [from_changelog_key(key) for key in keys]
+    assert to_changelog_keys(from_changelog_keys(keys)) == keys
 
 
 def test_more_windows_than_are_remembered_still_round_trip():
     keys = [b'["k",[%d.0,%d.9]]' % (n, n + 59) for n in range(WINDOW_CODES_MAX + 10)]
-    assert to_changelog_many(from_changelog_many(keys)) == keys
+    assert to_changelog_keys(from_changelog_keys(keys)) == keys
 
 
 def test_expired_range_holds_exactly_the_windows_that_start_before_the_horizon():
-    start, stop = expired_ranges("counts", 60.0)
+    start, stop = expired_key_range("counts", 60.0)
     before = [window_key(b"1", bound, bound + 59.9) for bound in (-60.0, 0.0, 59.999)]
     after = [window_key(b"1", bound, bound + 59.9) for bound in (60.0, 120.0)]
     assert all(start <= key < stop for key in before)
@@ -134,4 +134,4 @@ def test_a_window_bound_must_be_finite(bound):
     with pytest.raises(InvariantViolation, match="INV-KEY-1"):
         window_bounds(0.0, bound)
     with pytest.raises(InvariantViolation, match="INV-KEY-1"):
-        expired_ranges("counts", bound)
+        expired_key_range("counts", bound)

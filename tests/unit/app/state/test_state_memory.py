@@ -8,21 +8,21 @@ from harness.state.task_stores import BUDGET_BYTES, open_store
 from onceflow.errors import ConfigError
 from onceflow.limits import STORE_MEMORY_BYTES_MIN
 from onceflow.state import database
-from onceflow.state.database import MemoryBudget
-from onceflow.state.task_store import Changes
+from onceflow.state.database import StoreMemoryBudget
+from onceflow.state.task_store import TableChanges
 
 
-def test_a_budget_that_is_too_small_is_refused():
+def test_a_budget_that_is_too_small_is_rejected():
     with pytest.raises(ConfigError, match=str(STORE_MEMORY_BYTES_MIN)):
-        MemoryBudget(STORE_MEMORY_BYTES_MIN - 1)
+        StoreMemoryBudget(STORE_MEMORY_BYTES_MIN - 1)
 
 
 def test_stores_share_one_budget_and_give_their_memory_back(tmp_path):
-    budget = MemoryBudget(STORE_MEMORY_BYTES_MIN)
+    budget = StoreMemoryBudget(STORE_MEMORY_BYTES_MIN)
     stores = [open_store(tmp_path / str(n), budget=budget) for n in range(3)]
     before_bytes = budget.memtable_bytes()
     for store in stores:
-        store.apply({"counts": Changes([(b"a", bytes(100_000))], (), 1)}, now_ms=2_000)
+        store.apply({"counts": TableChanges([(b"a", bytes(100_000))], (), 1)}, now_ms=2_000)
     assert budget.memtable_bytes() - before_bytes >= 300_000
     assert budget.cache_bytes() >= budget.memtable_bytes() - before_bytes
     for store in stores:
@@ -34,12 +34,12 @@ def test_memtables_stay_below_their_share(tmp_path, monkeypatch):
     monkeypatch.setattr(
         database.limits, "STORE_STALL_S_MAX", 60.0
     )  # a slow disk is waited for here
-    budget = MemoryBudget(STORE_MEMORY_BYTES_MIN)
+    budget = StoreMemoryBudget(STORE_MEMORY_BYTES_MIN)
     stores = [open_store(tmp_path / str(n), budget=budget) for n in range(3)]
     highest_bytes = 0
     for step in range(40):
         rows = [(b"%d-%06d" % (step, n), bytes(200)) for n in range(1_000)]
-        stores[step % 3].apply({"totals": Changes(rows, (), step)}, now_ms=2_000)
+        stores[step % 3].apply({"totals": TableChanges(rows, (), step)}, now_ms=2_000)
         highest_bytes = max(highest_bytes, budget.memtable_bytes())
     for store in stores:
         store.close()
@@ -47,8 +47,11 @@ def test_memtables_stay_below_their_share(tmp_path, monkeypatch):
     assert highest_bytes < budget.memtable_bytes_max * 1.5
 
 
-def test_filters_of_idle_memtables_leave_room_for_rows(tmp_path):
-    few, many = MemoryBudget(BUDGET_BYTES, families=3), MemoryBudget(BUDGET_BYTES, families=5_000)
+def test_bloom_filters_of_idle_memtables_shrink_with_many_tables(tmp_path):
+    few, many = (
+        StoreMemoryBudget(BUDGET_BYTES, families=3),
+        StoreMemoryBudget(BUDGET_BYTES, families=5_000),
+    )
     idle_bytes = []
     for number, budget in enumerate((few, many)):
         store = open_store(tmp_path / str(number), budget=budget)
@@ -60,17 +63,17 @@ def test_filters_of_idle_memtables_leave_room_for_rows(tmp_path):
 
 @pytest.mark.parametrize(("families", "first_level_mib"), [(8, 64), (16, 32), (1_000, 16)])
 def test_few_tables_are_merged_in_larger_steps(tmp_path, families, first_level_mib):
-    open_store(tmp_path, budget=MemoryBudget(BUDGET_BYTES, families=families)).close()
+    open_store(tmp_path, budget=StoreMemoryBudget(BUDGET_BYTES, families=families)).close()
     [options, *_] = tmp_path.rglob("OPTIONS-*")
     assert f"max_bytes_for_level_base={first_level_mib << 20}\n" in options.read_text()
 
 
-def test_a_row_in_each_of_many_stores_leaves_room(tmp_path, monkeypatch):
+def test_one_entry_in_each_of_many_stores_stays_within_the_memtable_budget(tmp_path, monkeypatch):
     monkeypatch.setattr(database.limits, "STORE_STALL_S_MAX", 0.0)
-    budget = MemoryBudget(STORE_MEMORY_BYTES_MIN, families=300)
+    budget = StoreMemoryBudget(STORE_MEMORY_BYTES_MIN, families=300)
     stores = [open_store(tmp_path / str(number), budget=budget) for number in range(100)]
     for store in stores:
-        store.apply({"counts": Changes([(b"a", b"1")], (), 1)}, now_ms=2_000)
+        store.apply({"counts": TableChanges([(b"a", b"1")], (), 1)}, now_ms=2_000)
     assert budget.memtable_bytes() < budget.memtable_bytes_max
     for store in stores:
         store.close()
@@ -83,13 +86,13 @@ def test_the_cache_has_one_shard_and_the_whole_budget(tmp_path):
     assert f"capacity : {BUDGET_BYTES}\n" in log.read_text()
 
 
-def test_a_commit_looks_at_the_age_of_each_store_once(tmp_path):
-    budget, looks = MemoryBudget(BUDGET_BYTES), []
+def test_a_commit_checks_the_age_of_each_store_once(tmp_path):
+    budget, looks = StoreMemoryBudget(BUDGET_BYTES), []
     stores = [open_store(tmp_path / str(n), budget=budget) for n in range(3)]
     budget.register(lambda: None, looks.append)
     for now_ms in (2_000, 2_100):
         for store in stores:
-            store.apply({"counts": Changes([(b"a", b"1")], (), 1)}, now_ms=now_ms)
+            store.apply({"counts": TableChanges([(b"a", b"1")], (), 1)}, now_ms=now_ms)
     for store in stores:
         store.close()
     assert looks == [2_000, 2_100]

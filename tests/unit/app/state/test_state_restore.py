@@ -1,4 +1,4 @@
-"""Bulk loading: pieces, positions, both key layouts."""
+"""Bulk loading: chunks, positions, and both key layouts."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ def test_windowed_keys_are_stored_in_window_order(store):
     ]
 
 
-def test_pieces_are_bounded_in_records_and_bring_their_own_positions(store):
+def test_chunks_are_bounded_in_records_and_carry_their_own_positions(store):
     count = 2 * RESTORE_CHUNK_RECORDS + 5
     offsets = range(100, 100 + 2 * count, 2)
     keys = [b"%08d" % n for n in range(count)]
     loader = RestoreLoader(store, "counts", KeyLayout.PLAIN)
     positions = []
-    for position in loader.load_pieces(keys, keys, offsets, now_ms=2_000):
+    for position in loader.load_in_chunks(keys, keys, offsets, now_ms=2_000):
         positions.append(position)
         assert store.changelog_position("counts") == position
     at = RESTORE_CHUNK_RECORDS
@@ -49,11 +49,11 @@ def test_pieces_are_bounded_in_records_and_bring_their_own_positions(store):
     assert sum(1 for _ in store.scan_keys("counts")) == count
 
 
-def test_pieces_are_bounded_in_bytes_but_never_empty(store):
+def test_chunks_are_bounded_in_bytes_but_never_empty(store):
     large = bytes(RESTORE_CHUNK_BYTES)
     loader = RestoreLoader(store, "counts", KeyLayout.PLAIN)
     keys = [b"a", b"b", b"c"]
-    assert list(loader.load_pieces(keys, [large] * 3, range(3), now_ms=2_000)) == [1, 2, 3]
+    assert list(loader.load_in_chunks(keys, [large] * 3, range(3), now_ms=2_000)) == [1, 2, 3]
     assert store.get_many("counts", keys) == [large] * 3
 
 
@@ -65,7 +65,7 @@ def test_a_record_without_key_stops_the_restore_before_anything_is_written(store
     assert list(store.scan("counts")) == []
 
 
-def test_columns_of_different_length_are_refused(store):
+def test_columns_of_different_length_are_rejected(store):
     loader = RestoreLoader(store, "counts", KeyLayout.PLAIN)
     with pytest.raises(ValueError, match="shorter"):
         loader.load([b"a", b"b"], [b"1"], 2, now_ms=2_000)
@@ -74,5 +74,5 @@ def test_columns_of_different_length_are_refused(store):
 def test_caught_up_keeps_the_position(store):
     loader = RestoreLoader(store, "counts", KeyLayout.PLAIN)
     loader.load([b"a"], [b"1"], 1, now_ms=2_000)
-    loader.caught_up(now_ms=3_000)
+    loader.mark_caught_up(now_ms=3_000)
     assert store.changelog_position("counts") == 1

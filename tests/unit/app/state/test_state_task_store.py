@@ -12,9 +12,9 @@ from harness.awaiting import until
 from harness.state.task_stores import BUDGET_BYTES, IDENTITY, TRUSTED_FOR_MS, open_store
 from onceflow.errors import ConfigError, InvariantViolation, StorageFailed, TaskCorrupted
 from onceflow.limits import STORE_CLOCK_SKEW_MS, STORE_FLUSH_MS
-from onceflow.state.database import MemoryBudget
+from onceflow.state.database import StoreMemoryBudget
 from onceflow.state.directory import MARKER_NAME, StoreDirectory
-from onceflow.state.task_store import Changes, Reason
+from onceflow.state.task_store import RebuildCause, TableChanges
 
 
 @pytest.fixture
@@ -26,8 +26,8 @@ def fill(path, *, now_ms=2_000):
     store = open_store(path)
     store.apply(
         {
-            "counts": Changes([(b"a", b"1"), (b"b", b"2"), (b"c", b"3")], (), 30),
-            "totals": Changes([(b"x", b"")], (), 7),
+            "counts": TableChanges([(b"a", b"1"), (b"b", b"2"), (b"c", b"3")], (), 30),
+            "totals": TableChanges([(b"x", b"")], (), 7),
         },
         now_ms=now_ms,
     )
@@ -79,7 +79,7 @@ def test_a_scan_does_not_see_applies_made_meanwhile(path):
     store = open_store(path)
     scan = store.scan("counts")
     assert next(scan) == (b"a", b"1")
-    store.apply({"counts": Changes([(b"b", None), (b"bb", b"new")], (), 32)}, now_ms=3_000)
+    store.apply({"counts": TableChanges([(b"b", None), (b"bb", b"new")], (), 32)}, now_ms=3_000)
     assert list(scan) == [(b"b", b"2"), (b"c", b"3")]
     assert list(store.scan_keys("counts")) == [b"a", b"bb", b"c"]
     store.close()
@@ -88,7 +88,7 @@ def test_a_scan_does_not_see_applies_made_meanwhile(path):
 def test_a_range_delete_comes_before_the_rows_of_its_changes(path):
     fill(path)
     store = open_store(path)
-    store.apply({"counts": Changes([(b"b", b"9")], [(b"a", b"c")], 33)}, now_ms=3_000)
+    store.apply({"counts": TableChanges([(b"b", b"9")], [(b"a", b"c")], 33)}, now_ms=3_000)
     assert list(store.scan("counts")) == [(b"b", b"9"), (b"c", b"3")]
     assert list(store.scan("totals")) == [(b"x", b"")]
     store.close()
@@ -98,7 +98,7 @@ def test_a_position_never_goes_back(path):
     fill(path)
     store = open_store(path)
     with pytest.raises(InvariantViolation, match="INV-STATE-2"):
-        store.apply({"counts": Changes([(b"a", b"0")], (), 29)}, now_ms=3_000)
+        store.apply({"counts": TableChanges([(b"a", b"0")], (), 29)}, now_ms=3_000)
     assert store.get("counts", b"a") == b"1"
     store.close()
 
@@ -116,7 +116,7 @@ def test_close_is_idempotent_ends_scans_and_frees_the_directory(path):
     open_store(path).close()
 
 
-def test_a_table_of_another_task_is_refused(path):
+def test_a_table_of_another_task_is_rejected(path):
     store = open_store(path)
     for read in (store.changelog_position, store.first_key, lambda name: store.get(name, b"a")):
         with pytest.raises(InvariantViolation, match="INV-STATE-3"):
@@ -124,7 +124,7 @@ def test_a_table_of_another_task_is_refused(path):
     store.close()
 
 
-def test_a_table_without_topic_id_is_refused(path):
+def test_a_table_without_topic_id_is_rejected(path):
     with pytest.raises(InvariantViolation, match="INV-STATE-4"):
         open_store(path, tables=["strangers"])
 
@@ -132,8 +132,8 @@ def test_a_table_without_topic_id_is_refused(path):
 @pytest.mark.parametrize(
     ("identity", "reason"),
     [
-        (IDENTITY._replace(app="bank"), Reason.OTHER_APP),
-        (IDENTITY._replace(cluster_id="cluster-2"), Reason.OTHER_CLUSTER),
+        (IDENTITY._replace(app="bank"), RebuildCause.OTHER_APP),
+        (IDENTITY._replace(cluster_id="cluster-2"), RebuildCause.OTHER_CLUSTER),
     ],
 )
 def test_another_apps_or_clusters_store_is_rebuilt_whole(path, identity, reason):
@@ -152,7 +152,7 @@ def test_a_recreated_changelog_topic_rebuilds_its_table_alone(path):
     fill(path)
     recreated = IDENTITY._replace(changelog_topic_ids={"counts": "id-new", "totals": "id-totals"})
     store = open_store(path, identity=recreated)
-    assert reasons_of(store) == {"counts": Reason.OTHER_TOPIC}
+    assert reasons_of(store) == {"counts": RebuildCause.OTHER_TOPIC}
     assert store.changelog_position("counts") is None
     assert list(store.scan("counts")) == []
     assert store.changelog_position("totals") == 7
@@ -163,7 +163,7 @@ def test_another_format_version_is_rebuilt_without_being_opened(path):
     fill(path)
     (path / MARKER_NAME).write_text('{"format": 999}')
     store = open_store(path)
-    assert reasons_of(store) == {"*": Reason.OTHER_FORMAT}
+    assert reasons_of(store) == {"*": RebuildCause.OTHER_FORMAT}
     assert store.changelog_position("counts") is None
     store.close()
 
@@ -172,7 +172,7 @@ def test_a_torn_marker_is_an_unknown_format(path):
     fill(path)
     (path / MARKER_NAME).write_text('{"for')
     store = open_store(path)
-    assert reasons_of(store) == {"*": Reason.OTHER_FORMAT}
+    assert reasons_of(store) == {"*": RebuildCause.OTHER_FORMAT}
     store.close()
 
 
@@ -182,7 +182,7 @@ def test_a_torn_marker_is_an_unknown_format(path):
 def test_a_store_is_trusted_for_half_of_the_tombstones_life(path, age_ms, trusted):
     fill(path, now_ms=2_000)
     store = open_store(path, now_ms=2_000 + age_ms)
-    expected = {} if trusted else {"counts": Reason.TOO_OLD, "totals": Reason.TOO_OLD}
+    expected = {} if trusted else {"counts": RebuildCause.TOO_OLD, "totals": RebuildCause.TOO_OLD}
     assert reasons_of(store) == expected
     assert store.changelog_position("counts") == (30 if trusted else None)
     store.close()
@@ -194,7 +194,7 @@ def test_a_store_from_the_future_is_rebuilt(path):
     assert store.rebuild_reasons == {}
     store.close()
     store = open_store(path, now_ms=4_999)
-    assert reasons_of(store) == {"counts": Reason.CLOCK, "totals": Reason.CLOCK}
+    assert reasons_of(store) == {"counts": RebuildCause.CLOCK, "totals": RebuildCause.CLOCK}
     store.close()
 
 
@@ -211,21 +211,21 @@ def test_an_epoch_without_changes_keeps_a_store_young(path):
 def test_an_interrupted_restore_does_not_make_a_table_younger(path):
     fill(path, now_ms=2_000)
     store = open_store(path, now_ms=900_000)
-    store.replay("counts", Changes([(b"d", b"4")], (), 40), now_ms=900_000)
+    store.replay("counts", TableChanges([(b"d", b"4")], (), 40), now_ms=900_000)
     store.close()
     store = open_store(path, now_ms=1_002_000)
-    assert reasons_of(store) == {"counts": Reason.TOO_OLD, "totals": Reason.TOO_OLD}
+    assert reasons_of(store) == {"counts": RebuildCause.TOO_OLD, "totals": RebuildCause.TOO_OLD}
     store.close()
 
 
 def test_a_table_that_caught_up_is_young_again_and_its_neighbour_is_not(path):
     fill(path, now_ms=2_000)
     store = open_store(path, now_ms=900_000)
-    store.replay("counts", Changes([(b"d", b"4")], (), 40), now_ms=900_000)
-    store.caught_up("counts", now_ms=900_000)
+    store.replay("counts", TableChanges([(b"d", b"4")], (), 40), now_ms=900_000)
+    store.mark_caught_up("counts", now_ms=900_000)
     store.close()
     store = open_store(path, now_ms=1_002_000)
-    assert reasons_of(store) == {"totals": Reason.TOO_OLD}
+    assert reasons_of(store) == {"totals": RebuildCause.TOO_OLD}
     assert store.changelog_position("counts") == 40
     store.close()
 
@@ -233,36 +233,36 @@ def test_a_table_that_caught_up_is_young_again_and_its_neighbour_is_not(path):
 def test_the_first_epoch_after_a_restore_makes_all_tables_young(path):
     fill(path, now_ms=2_000)
     store = open_store(path, now_ms=900_000)
-    store.replay("counts", Changes([(b"d", b"4")], (), 40), now_ms=900_000)
-    store.apply({"counts": Changes([], (), 41)}, now_ms=900_500)
+    store.replay("counts", TableChanges([(b"d", b"4")], (), 40), now_ms=900_000)
+    store.apply({"counts": TableChanges([], (), 41)}, now_ms=900_500)
     store.close()
     store = open_store(path, now_ms=1_002_000)
     assert store.rebuild_reasons == {}
     store.close()
 
 
-def test_a_fresh_restore_that_was_interrupted_goes_on(path):
+def test_a_fresh_restore_that_was_interrupted_continues(path):
     store = open_store(path, now_ms=1_000)
-    store.replay("counts", Changes([(b"a", b"1")], (), 10), now_ms=2_000)
+    store.replay("counts", TableChanges([(b"a", b"1")], (), 10), now_ms=2_000)
     store.close()
     store = open_store(path, now_ms=3_000)
     assert store.rebuild_reasons == {}
     assert store.changelog_position("counts") == 10
     store.close()
     store = open_store(path, now_ms=1_000 + TRUSTED_FOR_MS)
-    assert reasons_of(store) == {"counts": Reason.TOO_OLD}
+    assert reasons_of(store) == {"counts": RebuildCause.TOO_OLD}
     store.close()
 
 
 def test_a_store_ahead_of_its_changelog_is_cleared_with_the_reason(path):
     fill(path)
     store = open_store(path)
-    assert store.check_position("counts", 30)
-    assert not store.check_position("counts", 29)
-    assert reasons_of(store) == {"counts": Reason.AHEAD_OF_CHANGELOG}
+    assert store.validate_position_or_clear("counts", 30)
+    assert not store.validate_position_or_clear("counts", 29)
+    assert reasons_of(store) == {"counts": RebuildCause.AHEAD_OF_CHANGELOG}
     assert store.changelog_position("counts") is None
     assert list(store.scan("counts")) == []
-    assert store.check_position("totals", 7)
+    assert store.validate_position_or_clear("totals", 7)
     store.close()
 
 
@@ -277,10 +277,10 @@ def test_a_table_added_between_runs_has_no_position_and_the_others_stay(path):
     store.close()
 
 
-def test_a_removed_table_stays_until_it_is_asked_for(path):
+def test_a_removed_table_keeps_its_data_until_it_is_cleared(path):
     fill(path)
     store = open_store(path, tables=["counts"])
-    store.apply({"counts": Changes([(b"a", b"2")], (), 31)}, now_ms=2_500)
+    store.apply({"counts": TableChanges([(b"a", b"2")], (), 31)}, now_ms=2_500)
     store.close()
     store = open_store(path)
     assert store.changelog_position("totals") == 7
@@ -301,7 +301,7 @@ def test_a_removed_table_that_comes_back_late_is_too_old(path):
     store.apply({}, now_ms=900_000)
     store.close()
     store = open_store(path, now_ms=1_100_000)
-    assert reasons_of(store) == {"totals": Reason.TOO_OLD}
+    assert reasons_of(store) == {"totals": RebuildCause.TOO_OLD}
     store.close()
 
 
@@ -315,7 +315,7 @@ def test_a_directory_that_is_not_a_store_is_never_emptied(path):
     assert (path / "thesis.txt").read_text() == "three years of work"
 
 
-def test_removing_takes_a_closed_store_and_refuses_an_open_one(path):
+def test_removing_takes_a_closed_store_and_rejects_an_open_one(path):
     fill(path)
     store = open_store(path)
     with pytest.raises(ConfigError, match="already open"):
@@ -326,7 +326,7 @@ def test_removing_takes_a_closed_store_and_refuses_an_open_one(path):
     assert not path.exists()
 
 
-def test_a_store_of_another_process_is_refused_by_path(path):
+def test_a_store_of_another_process_is_rejected_by_path(path):
     fill(path)
     script = (
         "import sys; from pathlib import Path; from harness.state.task_stores import open_store\n"
@@ -360,21 +360,21 @@ def test_an_unwritable_data_directory_is_a_storage_failure(tmp_path):
 def test_sizes_count_rows(path):
     fill(path)
     store = open_store(path)
-    sizes = store.sizes()
+    sizes = store.read_table_sizes()
     assert sizes["counts"].sst_bytes > 0
-    store.apply({"counts": Changes([(b"d", bytes(5_000))], (), 40)}, now_ms=3_000)
-    assert store.sizes()["counts"].memtable_bytes > sizes["counts"].memtable_bytes
+    store.apply({"counts": TableChanges([(b"d", bytes(5_000))], (), 40)}, now_ms=3_000)
+    assert store.read_table_sizes()["counts"].memtable_bytes > sizes["counts"].memtable_bytes
     store.close()
 
 
 def unflushed_bytes(store):
-    return store.sizes()["counts"].memtable_bytes
+    return store.read_table_sizes()["counts"].memtable_bytes
 
 
 async def test_rows_are_flushed_by_age_also_of_an_idle_store(tmp_path):
-    budget = MemoryBudget(BUDGET_BYTES)
+    budget = StoreMemoryBudget(BUDGET_BYTES)
     idle, busy = (open_store(tmp_path / name, budget=budget) for name in ("idle", "busy"))
-    idle.apply({"counts": Changes([(b"a", bytes(50_000))], (), 1)}, now_ms=2_000)
+    idle.apply({"counts": TableChanges([(b"a", bytes(50_000))], (), 1)}, now_ms=2_000)
     busy.apply({}, now_ms=1_000 + STORE_FLUSH_MS - 1)
     assert unflushed_bytes(idle) > 50_000
     busy.apply({}, now_ms=1_000 + STORE_FLUSH_MS)
@@ -395,7 +395,7 @@ def damage(path, pattern):
 def fill_large(path):
     store = open_store(path)
     rows = [(b"%06d" % n, b"%032d" % (n * 7919)) for n in range(20_000)]
-    store.apply({"counts": Changes(rows, (), 20_000)}, now_ms=2_000)
+    store.apply({"counts": TableChanges(rows, (), 20_000)}, now_ms=2_000)
     store.close()
 
 
@@ -411,7 +411,7 @@ def test_a_damaged_block_is_never_read_silently_and_rebuilds_at_the_next_open(pa
         store.get_many("counts", [b"%06d" % n for n in range(20_000)])
     store.close()
     store = open_store(path)
-    assert reasons_of(store) == {"*": Reason.CORRUPT}
+    assert reasons_of(store) == {"*": RebuildCause.CORRUPT}
     assert store.changelog_position("counts") is None
     assert list(store.scan("counts")) == []
     store.close()
@@ -422,7 +422,7 @@ def test_damaged_files_at_open_rebuild_the_store(path, pattern):
     fill_large(path)
     damage(path, pattern)
     store = open_store(path)
-    assert reasons_of(store) == {"*": Reason.CORRUPT}
+    assert reasons_of(store) == {"*": RebuildCause.CORRUPT}
     assert store.changelog_position("counts") is None
     store.close()
 
@@ -433,7 +433,7 @@ def test_missing_files_at_open_rebuild_the_store(path, pattern):
     for file in path.glob(pattern):
         file.unlink()
     store = open_store(path)
-    assert reasons_of(store) == {"*": Reason.CORRUPT}
+    assert reasons_of(store) == {"*": RebuildCause.CORRUPT}
     assert store.changelog_position("counts") is None
     assert list(store.scan("counts")) == []
     store.close()
@@ -448,13 +448,13 @@ def test_damage_met_while_a_table_is_cleared_rebuilds_the_store(path):
         file.write_bytes(content)
     recreated = IDENTITY._replace(changelog_topic_ids={"counts": "id-new", "totals": "id-totals"})
     store = open_store(path, identity=recreated)
-    assert reasons_of(store) == {"*": Reason.CORRUPT}
+    assert reasons_of(store) == {"*": RebuildCause.CORRUPT}
     store.close()
 
 
 async def test_a_clock_that_was_set_back_does_not_hold_back_flushes(path):
     store = open_store(path, now_ms=1_000_000)
-    store.apply({"counts": Changes([(b"a", bytes(50_000))], (), 1)}, now_ms=1_000_000)
+    store.apply({"counts": TableChanges([(b"a", bytes(50_000))], (), 1)}, now_ms=1_000_000)
     assert unflushed_bytes(store) > 50_000
     store.apply({}, now_ms=500_000)
     await until(lambda: unflushed_bytes(store) < 50_000)
@@ -462,13 +462,13 @@ async def test_a_clock_that_was_set_back_does_not_hold_back_flushes(path):
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_flipped_byte_anywhere_is_never_believed(path, seed):
+def test_a_flipped_byte_anywhere_is_never_returned_as_data(path, seed):
     chance = random.Random(seed)
     store = open_store(path)
     expected = {}
     for number in range(4):
         rows = [(b"%04d" % chance.randrange(3_000), chance.randbytes(40)) for _ in range(800)]
-        store.apply({"counts": Changes(rows, (), 800 * (number + 1))}, now_ms=2_000)
+        store.apply({"counts": TableChanges(rows, (), 800 * (number + 1))}, now_ms=2_000)
         store.flush()
         expected.update(rows)
     store.close()
@@ -483,7 +483,7 @@ def test_a_flipped_byte_anywhere_is_never_believed(path, seed):
     except TaskCorrupted:
         rows = None
     if store.changelog_position("counts") is None:
-        assert reasons_of(store) == {"*": Reason.CORRUPT}
+        assert reasons_of(store) == {"*": RebuildCause.CORRUPT}
         assert not rows
     elif rows is not None:
         assert rows == expected

@@ -7,15 +7,19 @@ from dataclasses import replace
 import pytest
 
 from onceflow.settings import Settings
-from onceflow.supervisor.worker_supervisor import WORKER_PROGRAM, Fleet, plan_child
+from onceflow.supervisor.worker_supervisor import (
+    WORKER_PROGRAM,
+    WorkerPoolConfig,
+    build_worker_command,
+)
 
 
-def fleet(environ: dict[str, str]) -> Fleet:
-    return Fleet("shop:app", "info", Settings.load({}, environ), environ)
+def fleet(environ: dict[str, str]) -> WorkerPoolConfig:
+    return WorkerPoolConfig("shop:app", "info", Settings.load({}, environ), environ)
 
 
-def test_a_worker_is_told_its_number_lifeline_and_drain_bound():
-    child = plan_child(fleet({"PATH": "/bin"}), 2, 7)
+def test_a_worker_is_passed_its_number_lifeline_and_drain_timeout():
+    child = build_worker_command(fleet({"PATH": "/bin"}), 2, 7)
     assert child.command[: len(WORKER_PROGRAM)] == WORKER_PROGRAM
     assert child.command[len(WORKER_PROGRAM) :] == (
         "shop:app",
@@ -26,19 +30,19 @@ def test_a_worker_is_told_its_number_lifeline_and_drain_bound():
     )
 
 
-def test_a_worker_is_told_of_a_hosted_group():
+def test_a_worker_is_passed_the_embedded_coordinator():
     hosted = replace(fleet({}), coordinator="127.0.0.1:7000")
-    assert plan_child(hosted, 0, 7).command[-1] == "--coordinator=127.0.0.1:7000"
+    assert build_worker_command(hosted, 0, 7).command[-1] == "--coordinator=127.0.0.1:7000"
 
 
-def test_a_worker_is_told_of_a_kafka_that_was_started_for_it():
+def test_a_worker_is_passed_the_kafka_that_was_started_for_it():
     local = replace(fleet({}), broker="127.0.0.1:7000")
-    assert plan_child(local, 0, 7).command[-1] == "--broker=127.0.0.1:7000"
+    assert build_worker_command(local, 0, 7).command[-1] == "--broker=127.0.0.1:7000"
 
 
 def test_the_first_worker_of_a_bounded_run_closes_the_windows():
     bounded = replace(fleet({}), is_bounded=True)
-    assert [plan_child(bounded, part, 7).command[-1] for part in (0, 1, 2)] == [
+    assert [build_worker_command(bounded, part, 7).command[-1] for part in (0, 1, 2)] == [
         "--until=closed",
         "--until=read",
         "--until=read",
@@ -46,7 +50,7 @@ def test_the_first_worker_of_a_bounded_run_closes_the_windows():
 
 
 def test_defaults_leave_the_environment_alone():
-    assert plan_child(fleet({"PATH": "/bin"}), 1, 3).environ == {"PATH": "/bin"}
+    assert build_worker_command(fleet({"PATH": "/bin"}), 1, 3).environ == {"PATH": "/bin"}
 
 
 @pytest.mark.parametrize(
@@ -59,9 +63,14 @@ def test_defaults_leave_the_environment_alone():
     ],
 )
 def test_an_explicit_http_port_counts_up(http: str, expected: str):
-    assert plan_child(fleet({"ONCEFLOW_HTTP": http}), 3, 5).environ["ONCEFLOW_HTTP"] == expected
+    assert (
+        build_worker_command(fleet({"ONCEFLOW_HTTP": http}), 3, 5).environ["ONCEFLOW_HTTP"]
+        == expected
+    )
 
 
 def test_each_worker_has_a_membership_of_its_own():
-    planned = [plan_child(fleet({"ONCEFLOW_WORKER_ID": "pod-1"}), part, 5) for part in range(2)]
+    planned = [
+        build_worker_command(fleet({"ONCEFLOW_WORKER_ID": "pod-1"}), part, 5) for part in range(2)
+    ]
     assert [child.environ["ONCEFLOW_WORKER_ID"] for child in planned] == ["pod-1-0", "pod-1-1"]

@@ -1,4 +1,4 @@
-"""A hosted group of one: kept alive, found again, gone with its host."""
+"""The embedded single-node coordinator is restarted, can be discovered, and exits with its host."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ import pytest
 from harness.waiting import until
 from onceflow.coordinator.client import CoordinatorClient
 from onceflow.coordinator.connection_options import DEFAULT_CLUSTER
-from onceflow.coordinator.messages import Aborted, ChangeResult, Told, TxnStanding
+from onceflow.coordinator.messages import Aborted, ChangeBatch, ChangeResult, TxnCategory
 from onceflow.supervisor.embedded_coordinator import (
     ADDRESS_FILE,
-    for_app,
-    hosted_group,
-    in_directory,
-    present_address,
+    build_coordinator_app_args,
+    build_directory_arguments,
+    find_running_coordinator,
+    run_embedded_coordinator,
 )
 from onceflow_consensus.client import ClientOptions
 from onceflow_consensus.transport.addresses import parse_address
@@ -35,22 +35,22 @@ def client(address):
     )
 
 
-async def test_what_was_recorded_outlives_the_groups_process_and_its_host(tmp_path):
-    """INV-META-1, across restarts of a group of one."""
-    told = Told("s", "app", 1, [Aborted("w", 1, "w")])
-    with hosted_group(in_directory(tmp_path)) as address:
+async def test_the_transaction_log_survives_restarts_of_the_coordinator_and_its_host(tmp_path):
+    """INV-META-1, across restarts of a single-node cluster."""
+    told = ChangeBatch("s", "app", 1, [Aborted("w", 1, "w")])
+    with run_embedded_coordinator(build_directory_arguments(tmp_path)) as address:
         async with client(address) as group:
-            assert await group.tell(told) == [ChangeResult.APPLIED]
+            assert await group.submit_changes(told) == [ChangeResult.APPLIED]
             assert (tmp_path / ADDRESS_FILE).read_text().strip() == address
             (pid,) = pids_with(f"--dir={tmp_path}")
             os.kill(pid, signal.SIGKILL)
             until(lambda: pids_with(f"--dir={tmp_path}") not in ([], [pid]))
-            assert await group.tell(told) == [ChangeResult.ALREADY]
+            assert await group.submit_changes(told) == [ChangeResult.ALREADY]
     assert not pids_with(f"--dir={tmp_path}")
     assert not (tmp_path / ADDRESS_FILE).exists()
-    with hosted_group(in_directory(tmp_path)) as address:
+    with run_embedded_coordinator(build_directory_arguments(tmp_path)) as address:
         async with client(address) as group:
-            assert len(await group.transactions("app", TxnStanding.OPEN)) == 1
+            assert len(await group.transactions("app", TxnCategory.OPEN)) == 1
 
 
 def pids_with(word):
@@ -66,12 +66,13 @@ def pids_with(word):
     return found
 
 
-def test_a_group_ends_with_its_host_however_that_ends(tmp_path):
+def test_the_coordinator_exits_when_its_host_is_killed(tmp_path):
     host = textwrap.dedent(
         """
         import sys, time
-        from onceflow.supervisor.embedded_coordinator import hosted_group, in_directory
-        with hosted_group(in_directory(sys.argv[1])):
+        from onceflow.supervisor.embedded_coordinator import \
+run_embedded_coordinator, build_directory_arguments
+        with run_embedded_coordinator(build_directory_arguments(sys.argv[1])):
             time.sleep(60)
         """
     )
@@ -82,10 +83,10 @@ def test_a_group_ends_with_its_host_however_that_ends(tmp_path):
     until(lambda: not pids_with(f"--dir={tmp_path}"))
 
 
-def test_a_group_that_is_just_starting_is_none_yet(tmp_path):
-    assert present_address(tmp_path) is None
+def test_a_starting_coordinator_has_no_address_yet(tmp_path):
+    assert find_running_coordinator(tmp_path) is None
     (tmp_path / ADDRESS_FILE).touch()
-    assert present_address(tmp_path) is None
+    assert find_running_coordinator(tmp_path) is None
 
 
 @pytest.fixture
@@ -118,9 +119,9 @@ def counted(tmp_path):
     return make, starts
 
 
-def test_a_group_that_fails_is_started_again_at_the_same_port(counted, capfd):
+def test_a_failed_coordinator_is_restarted_on_the_same_port(counted, capfd):
     make, starts = counted
-    with hosted_group(for_app("shop:app"), make(2)) as address:
+    with run_embedded_coordinator(build_coordinator_app_args("shop:app"), make(2)) as address:
         until(lambda: len(starts()) == 2)
     first, second = starts()
     assert first == second
@@ -130,8 +131,8 @@ def test_a_group_that_fails_is_started_again_at_the_same_port(counted, capfd):
     assert "exited with code 2" in capfd.readouterr().err
 
 
-def test_a_group_that_cannot_be_started_is_tried_again(capfd):
-    with hosted_group(for_app("shop:app"), ["/no/such/program"]):
+def test_a_coordinator_that_fails_to_start_is_retried(capfd):
+    with run_embedded_coordinator(build_coordinator_app_args("shop:app"), ["/no/such/program"]):
         told = []
 
         def is_tried_again():
@@ -141,9 +142,9 @@ def test_a_group_that_cannot_be_started_is_tried_again(capfd):
         until(is_tried_again)
 
 
-def test_a_group_that_is_not_needed_is_left_alone(counted):
+def test_a_coordinator_that_is_not_needed_is_left_alone(counted):
     make, starts = counted
-    with hosted_group(for_app("shop:app"), make(0)):
+    with run_embedded_coordinator(build_coordinator_app_args("shop:app"), make(0)):
         # Nobody else would start it again.
         until(lambda: "coordinator-host" not in {each.name for each in threading.enumerate()})
     assert len(starts()) == 1

@@ -1,4 +1,4 @@
-"""Which values of modules each worker needs for itself."""
+"""Detection of import-time values that forked workers must not share."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 import numpy as np
 import pytest
 
-from onceflow.supervisor.fork_safety import noticed
+from onceflow.supervisor.fork_safety import trace_import_for_fork_safety
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def notice(tmp_path, monkeypatch):
         # Each test begins with a seed, which counts as use of numpy's own generator.
         np.random.set_state(np.random.RandomState().get_state())  # noqa: NPY002 - it is looked at
         try:
-            with noticed("shop.workers:app") as found:
+            with trace_import_for_fork_safety("shop.workers:app") as found:
                 importlib.import_module("noticed_program")
         finally:
             sys.modules.pop("noticed_program", None)
@@ -50,7 +50,7 @@ def notice(tmp_path, monkeypatch):
         ("import datetime\nBEGUN = datetime.datetime.now(datetime.UTC)", "reads the clock"),
     ],
 )
-def test_what_differs_in_each_process_is_noticed(notice, text, why):
+def test_per_process_values_are_detected(notice, text, why):
     found = notice(text)
     assert why in found.why
     line = text.count("\n") + 1
@@ -62,8 +62,8 @@ def test_a_number_from_numpys_own_generator_is_noticed(notice):
     assert "numpy" in notice("import numpy\nNUMBER = numpy.random.rand()").why
 
 
-def test_libraries_may_ask_for_the_time_but_not_draw(notice):
-    """Unless the application is installed like one."""
+def test_libraries_may_read_the_clock_but_not_draw_random_numbers(notice):
+    """The exception is an application that is installed like a library."""
     libraries = "lib/site-packages"
     assert not notice("import time\nLOADED = time.time()", libraries).why
     assert notice("import random\nnumbers = random.Random()", libraries).why
@@ -103,7 +103,7 @@ async def tick():
 """
 
 
-def test_an_ordinary_module_has_nothing_of_its_own(notice):
+def test_an_ordinary_module_is_fork_safe(notice):
     found = notice(ORDINARY)
     assert not found.why
     assert found.variables == {"CITY"}

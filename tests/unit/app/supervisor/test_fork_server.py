@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 import onceflow
-from onceflow.engine.adapter.worker import begin_anew
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.supervisor.fork_server import Prepared
+from onceflow.engine.adapter.worker import reinitialize_after_fork
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.supervisor.fork_server import ForkServerClient
 from onceflow.supervisor.worker_supervisor import WORKER_PROGRAM
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets workers be forked")
@@ -28,11 +28,11 @@ async def prepared(folder, program):
     reading, writing = os.pipe()
     path = os.pathsep.join([str(folder), os.environ.get("PYTHONPATH", "")])
     environ = {**os.environ, "PYTHONPATH": path, "OWN": "0"}
-    process = Prepared([*WORKER_PROGRAM, "program:app"], environ, reading)
+    process = ForkServerClient([*WORKER_PROGRAM, "program:app"], environ, reading)
     try:
         yield process
     finally:
-        await process.end()
+        await process.kill_server()
         os.close(reading)
         os.close(writing)
 
@@ -46,7 +46,7 @@ async def test_workers_are_children_whose_exit_codes_are_known(tmp_path):
         # A module that has changed is imported anew.
         (tmp_path / "program.py").write_text(f"{PROGRAM}file = open(__file__)\n")
         assert await process.fork(REFUSED, {}) is None
-        assert "program.py" in process.why_not
+        assert "program.py" in process.unavailable_reason
 
 
 @pytest.mark.parametrize(
@@ -62,17 +62,17 @@ async def test_workers_are_children_whose_exit_codes_are_known(tmp_path):
         ("import os\nNAME = os.environ['OWN']", "at import time: OWN"),
     ],
 )
-async def test_what_would_break_in_two_is_not_forked(tmp_path, more, why):
+async def test_a_program_that_is_not_fork_safe_is_not_forked(tmp_path, more, why):
     async with prepared(tmp_path, f"{PROGRAM}{more}\n") as process:
         assert await process.fork(REFUSED, {"OWN": "1"}) is None
-        assert why in process.why_not
+        assert why in process.unavailable_reason
 
 
 def test_a_forked_worker_has_names_and_settings_of_its_own(monkeypatch):
     app = onceflow.App("forked")
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     before = runtime.context.incarnation, app.conf.reply_to
     monkeypatch.setenv("ONCEFLOW_WORKER_ID", "pod-1")
-    begin_anew(app)
+    reinitialize_after_fork(app)
     assert {runtime.context.incarnation, app.conf.reply_to}.isdisjoint(before)
     assert runtime.context.settings.worker_id == "pod-1"

@@ -8,20 +8,20 @@ import sys
 from pathlib import Path
 
 import onceflow
-from onceflow.supervisor.worker_process import separate
+from onceflow.supervisor.worker_process import assign_worker_port_and_datadir
 from onceflow.supervisor.worker_supervisor import WORKER_PROGRAM
 
 
 def test_workers_share_neither_a_chosen_web_port_nor_data_directory():
     app = onceflow.App("shop", web_host="localhost", web_port=7000, datadir="shop-data")
-    assert separate(app, 3) == Path("shop-data/worker-3")
+    assert assign_worker_port_and_datadir(app, 3) == Path("shop-data/worker-3")
     assert app.conf.web_port == 7003
     assert str(app.conf.canonical_url) == "http://localhost:7003"
 
 
 def test_the_default_web_port_is_left_to_each_worker():
     app = onceflow.App("shop")
-    separate(app, 3)
+    assign_worker_port_and_datadir(app, 3)
     assert app.conf.web_port == 6066
 
 

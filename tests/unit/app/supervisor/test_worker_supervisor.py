@@ -1,4 +1,4 @@
-"""The supervisor with real processes: small scripts stand where the worker's program would."""
+"""The supervisor with real processes, using small scripts in place of the worker program."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ WAIT_S = 600.0
 SUPERVISOR = """
 import os, sys
 from onceflow.settings import Settings
-from onceflow.supervisor.worker_supervisor import Fleet
+from onceflow.supervisor.worker_supervisor import WorkerPoolConfig
 from onceflow.supervisor.worker_supervisor import supervise
 settings = Settings.load({"record_bound_s": float(sys.argv[2]), "processes": 2}, {})
 program = (sys.executable, sys.argv[1])
-sys.exit(supervise(Fleet("shop:app", "info", settings, os.environ, program)))
+sys.exit(supervise(WorkerPoolConfig("shop:app", "info", settings, os.environ, program)))
 """
 
 WORKER = """
@@ -150,7 +150,7 @@ def test_exit_code_4_stops_all_without_a_restart(
     assert (tmp_path / "drained-0").exists() or not run.pids(0)
 
 
-def test_a_worker_that_does_not_drain_is_killed_after_the_bound(
+def test_a_worker_that_does_not_drain_is_killed_after_the_timeout(
     supervised: Callable[..., Supervised],
 ):
     deaf = WORKER + (

@@ -13,7 +13,7 @@ import faust
 import pytest
 
 import onceflow
-from harness.driver.rebalancing import Rebalancing
+from harness.driver.rebalancing import RebalanceDriver
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
@@ -323,7 +323,7 @@ async def test_driver_reads_global_tables(tmp_path):
         assert driver.table("current") == {"eur": 3, "usd": 2}
 
 
-async def test_driver_answers_questions_to_agents(tmp_path):
+async def test_driver_answers_requests_to_agents(tmp_path):
     app = new_app()
 
     @app.agent(app.topic("numbers", value_type=int))
@@ -353,7 +353,7 @@ async def test_driver_keeps_sends_outside_of_records_for_the_next_commit(tmp_pat
         assert driver.table("seen") == {"a": 1}
 
 
-async def test_settle_names_what_is_left_when_its_bound_is_over(tmp_path):
+async def test_settle_reports_pending_work_when_it_times_out(tmp_path):
     app = new_app()
     words = app.topic("words", key_type=str, value_type=str)
 
@@ -369,7 +369,7 @@ async def test_settle_names_what_is_left_when_its_bound_is_over(tmp_path):
             await driver.settle()
 
 
-async def test_driver_refuses_unknown_tables_and_a_second_start(tmp_path):
+async def test_driver_rejects_unknown_tables_and_a_second_start(tmp_path):
     app = new_app()
     async with TopologyDriver(app, tmp_path) as driver:
         with pytest.raises(ConfigError, match="no table 'counts'"):
@@ -412,7 +412,7 @@ async def test_a_task_that_sends_without_a_pause_lets_the_worker_commit_and_read
             await driver.settle()
 
 
-async def test_what_was_declared_before_there_was_a_loop_starts_and_stops(tmp_path):
+async def test_objects_declared_before_the_event_loop_exists_start_and_stop(tmp_path):
     """Modules are imported before the loop runs that will run them."""
 
     def declare():
@@ -448,7 +448,7 @@ async def test_time_passes_for_partitions_that_are_being_taken_over(tmp_path):
         async for page in stream:
             counts[page] += 1
 
-    group, clicks = Rebalancing(app), Partition("clicks", 0)
+    group, clicks = RebalanceDriver(app), Partition("clicks", 0)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("clicks", "page", timestamp=1000.0)
         await driver.settle()
@@ -506,7 +506,7 @@ async def test_nothing_stays_prepared_in_a_real_sink_after_the_worker_failed(tmp
     assert committed_rows(path) == [{"cents": 3}]
 
 
-async def test_lines_name_the_app_of_several_that_they_are_about(tmp_path, caplog):
+async def test_log_lines_name_their_app_when_several_run(tmp_path, caplog):
     caplog.set_level(logging.INFO)
     apps = [onceflow.App(name, topic_partitions=1) for name in ("first", "second")]
     async with contextlib.AsyncExitStack() as running:

@@ -32,7 +32,7 @@ def test_the_committed_index_is_the_median_not_the_mode():
     assert committed_index({1, 2, 3, 4, 5}, {1: 9, 2: 3, 3: 3, 4: 5, 5: 7}) == 5
 
 
-def test_acknowledgements_and_votes_of_strangers_do_not_count():
+def test_acknowledgements_and_votes_of_non_members_do_not_count():
     assert committed_index({1, 2, 3}, {1: 4, 8: 9, 9: 9}) == 0
     assert vote_result({1, 2, 3}, {1: True, 8: True, 9: True}) is VoteResult.PENDING
 

@@ -1,13 +1,18 @@
-"""Bugs that other implementations shipped, as tests: those that no other test states already.
+"""Regression tests for bugs that other implementations shipped, unless another test covers them.
 
-The whole list, with where each is tested, is ``test_scenario_table.py``; numbers are its.
+``test_scenario_table.py`` has the full numbered list, with the tests for each bug.
 """
 
 from __future__ import annotations
 
 import pytest
 
-from onceflow_consensus.raft.confchange import ChangeOp, ConfChange, SingleChange, configuration_of
+from onceflow_consensus.raft.confchange import (
+    ChangeOp,
+    ConfChange,
+    SinglePeerChange,
+    create_configuration,
+)
 from onceflow_consensus.raft.messages import (
     Entry,
     HardState,
@@ -19,8 +24,8 @@ from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions, StorageMode
 from onceflow_consensus.raft.state import Role
 from onceflow_consensus.storage.durable_log import DurableLog, WriteRequest
-from onceflow_consensus.storage.records import Base
-from onceflow_consensus.testing.group import Group
+from onceflow_consensus.storage.records import LogBase
+from onceflow_consensus.testing.group import ScriptedCluster
 from onceflow_consensus.testing.memory_disk import MemoryDisk, MemoryLog
 
 K = MessageKind
@@ -31,9 +36,9 @@ def entries(*pairs):
 
 
 def new_group(size, **options):
-    made = Group()
+    made = ScriptedCluster()
     made.transcript.is_quiet = True
-    begun = RaftSnapshot(1, 1, configuration_of(frozenset(range(1, size + 1))))
+    begun = RaftSnapshot(1, 1, create_configuration(frozenset(range(1, size + 1))))
     for peer_id in range(1, size + 1):
         made.add_member(RaftOptions(peer_id, **options), begun)
     return made
@@ -53,7 +58,7 @@ def elect_without(made, elected, present):
         made.stabilize(present)
 
 
-def test_5_a_proposal_before_anything_is_known_of_the_followers_is_sent_from_the_right_place(
+def test_5_a_proposal_before_any_follower_response_is_sent_from_the_right_index(
     new_replica,
 ):
     replica = new_replica([1, 1, 1], hard_state=HardState(1, 0, 3))
@@ -87,7 +92,7 @@ def cut_off(made, links):
     ]
 
 
-def test_9_a_group_that_is_partly_connected_elects_and_keeps_a_leader_that_a_quorum_reaches():
+def test_9_a_partly_connected_cluster_elects_and_keeps_a_leader_that_a_quorum_reaches():
     """1, 2 and 3 reach each other, 4 reaches only 2, and 5 only 3; nobody may lead from 4 or 5."""
     made = new_group(5)
     links = {frozenset(pair) for pair in ((1, 2), (2, 3), (1, 3), (2, 4), (3, 5))}
@@ -100,7 +105,7 @@ def test_9_a_group_that_is_partly_connected_elects_and_keeps_a_leader_that_a_quo
                 while member.node.has_ready():
                     made.process_ready(peer_id)
                 cut_off(made, links)
-                made.deliver(peer_id)
+                made.deliver_messages(peer_id)
         terms = [member.node.status.term for member in made.members.values()]
         seen.append((leaders(made), max(terms)))
         for peer_id in leaders(made):
@@ -111,7 +116,7 @@ def test_9_a_group_that_is_partly_connected_elects_and_keeps_a_leader_that_a_quo
     assert made.members[leading].node.status.commit_index > 90
 
 
-def test_10_a_pre_candidate_believes_in_no_leader_and_can_vote_for_another(new_replica):
+def test_10_a_pre_candidate_has_no_leader_and_can_vote_for_another(new_replica):
     replica = new_replica(pre_vote=True, check_quorum=True)
     replica.receive(K.HEARTBEAT, 2, term=1)
     assert replica.state.raft_leader == 2
@@ -131,7 +136,7 @@ def test_11_a_voter_votes_for_a_candidate_that_its_own_configuration_does_not_kn
     assert (answer.kind, answer.to, answer.rejected) == (K.VOTE_RESP, 9, False)
 
 
-def test_14_a_refused_append_commits_nothing_whatever_it_names(new_replica):
+def test_14_a_rejected_append_commits_nothing_whatever_it_names(new_replica):
     replica = new_replica()
     replica.become_leader()
     replica.node.propose(b"x")
@@ -183,7 +188,7 @@ def test_22_acknowledgements_out_of_order_neither_lower_nor_raise_what_is_commit
     assert replica.state.log.commit_index == 3
 
 
-def test_24_who_voted_for_another_takes_and_acknowledges_nothing_of_the_old_leader(new_replica):
+def test_24_a_voter_for_another_candidate_rejects_appends_of_the_old_leader(new_replica):
     replica = new_replica([1], hard_state=HardState(1, 0, 0), check_quorum=True)
     replica.receive(K.VOTE, 3, term=2, log_term=1, index=1)
     assert (replica.state.term, replica.state.vote) == (2, 3)
@@ -195,7 +200,7 @@ def test_24_who_voted_for_another_takes_and_acknowledges_nothing_of_the_old_lead
 
 @pytest.mark.parametrize("storage", StorageMode)
 def test_26_a_second_snapshot_may_come_while_the_first_is_being_written(storage):
-    members = configuration_of(frozenset({1, 2, 3}))
+    members = create_configuration(frozenset({1, 2, 3}))
     log = MemoryLog()
     node = RaftNode(RaftOptions(3, storage=storage), log)
     waiting = []
@@ -207,10 +212,10 @@ def test_26_a_second_snapshot_may_come_while_the_first_is_being_written(storage)
     if storage is StorageMode.READY:
         ready = node.ready()
         assert ready.raft_snapshot.index == 9
-        log.install(ready.raft_snapshot)
+        log.install_snapshot(ready.raft_snapshot)
         node.advance()
     for work in waiting:
-        log.install(work.raft_snapshot)
+        log.install_snapshot(work.raft_snapshot)
         for response in work.responses:
             node.step(response) if response.to == 3 else None
     status = node.status
@@ -223,14 +228,14 @@ def test_26_a_second_snapshot_may_come_while_the_first_is_being_written(storage)
 def test_27_the_membership_outlives_two_compactions_and_a_restart():
     disk = MemoryDisk()
     log = DurableLog(disk, 4096)
-    members = [configuration_of(frozenset(range(1, size))) for size in (4, 5, 6)]
+    members = [create_configuration(frozenset(range(1, size))) for size in (4, 5, 6)]
     requests = [
         WriteRequest(hard_state=HardState(1, 0, 1), raft_snapshot=RaftSnapshot(1, 1, members[0])),
         WriteRequest(entries((1, 2), (1, 3), (1, 4)), HardState(1, 0, 4)),
     ]
     for index, configuration in ((2, members[1]), (4, members[2])):
         own = RaftSnapshot(index, 1, configuration, b"state")
-        requests += [WriteRequest(own_snapshot=own), WriteRequest(compacted=Base(index, 1))]
+        requests += [WriteRequest(own_snapshot=own), WriteRequest(compacted=LogBase(index, 1))]
     for request in requests:
         log.persist([request])
         log.taken(request)
@@ -244,14 +249,14 @@ def test_31_of_two_changes_by_two_leaders_only_one_can_be_committed():
     made = new_group(4)
     made.members[1].node.campaign()
     made.stabilize([1, 2, 3, 4])
-    add_5 = ConfChange((SingleChange(ChangeOp.ADD_VOTER, 5),))
+    add_5 = ConfChange((SinglePeerChange(ChangeOp.ADD_VOTER, 5),))
     made.members[1].node.propose_conf_change(add_5)
     made.process_ready(1)
     made.messages = []
     # 1 holds its change alone and is cut off; 2 is elected by the others and changes on its own.
     elect_without(made, 2, [2, 3, 4])
     assert leaders(made) == [1, 2]
-    remove_1 = ConfChange((SingleChange(ChangeOp.REMOVE, 1),))
+    remove_1 = ConfChange((SinglePeerChange(ChangeOp.REMOVE, 1),))
     made.members[2].node.propose_conf_change(remove_1)
     made.stabilize([2, 3, 4])
     assert made.members[2].node.status.configuration.voters.incoming == {2, 3, 4}
@@ -260,23 +265,22 @@ def test_31_of_two_changes_by_two_leaders_only_one_can_be_committed():
     assert made.members[1].node.status.commit_index < made.members[1].node.status.last_index
 
 
-def test_36_of_two_the_one_that_stays_learns_that_the_other_left():
-    """The leader removes itself and is gone before 2 hears that the change is committed.
-
-    It holds an entry more than 2, so that 2 would wait for its vote for ever.
+def test_36_the_remaining_voter_of_two_learns_that_the_other_left():
+    """The leader removes itself and is gone before node 2 learns that the change is committed. It
+    has one more entry than node 2, which would wait for its vote forever.
     """
     made = new_group(2)
     made.members[1].node.campaign()
     made.stabilize([1, 2])
-    made.members[1].node.propose_conf_change(ConfChange((SingleChange(ChangeOp.REMOVE, 1),)))
+    made.members[1].node.propose_conf_change(ConfChange((SinglePeerChange(ChangeOp.REMOVE, 1),)))
     made.process_ready(1)
     change = list(made.messages)
     made.members[1].node.propose(b"one more")
     made.process_ready(1)
     made.messages = change
-    made.deliver(2)
+    made.deliver_messages(2)
     made.process_ready(2)
-    made.deliver(1)
+    made.deliver_messages(1)
     while made.members[1].node.has_ready():
         made.process_ready(1)
     assert leaders(made) == []
@@ -296,7 +300,7 @@ def test_38_a_leader_that_slept_through_an_election_confirms_no_read_by_old_answ
     slept = made.members[1].node
     slept.read_index(b"before")
     made.process_ready(1)
-    made.deliver(2)
+    made.deliver_messages(2)
     made.process_ready(2)
     # The answer to the round of "before" is under way while 2 is elected and commits a write.
     late = [message for message in made.messages if message.to == 1]
@@ -326,7 +330,7 @@ def test_38_a_leader_that_slept_through_an_election_confirms_no_read_by_old_answ
 
 @pytest.mark.parametrize("storage", StorageMode)
 def test_44_a_lone_voter_commits_nothing_before_it_is_durable(storage):
-    log = MemoryLog(RaftSnapshot(1, 1, configuration_of(frozenset({1}))))
+    log = MemoryLog(RaftSnapshot(1, 1, create_configuration(frozenset({1}))))
     node = RaftNode(RaftOptions(1, pre_vote=False, storage=storage), log, applied_index=1)
 
     def work():

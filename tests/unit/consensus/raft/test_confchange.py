@@ -1,30 +1,30 @@
-"""Membership changes: refusals, the wire form, and what a malformed one leads to."""
+"""Membership changes: validation, the wire format, and malformed changes."""
 
 from __future__ import annotations
 
 import pytest
 
-from onceflow_consensus.errors import ConfChangeRefusal, ConfChangeRefused, InvariantViolation
+from onceflow_consensus.errors import ConfChangeRefusalReason, ConfChangeRefused, InvariantViolation
 from onceflow_consensus.quorum.majority import JointVoters
 from onceflow_consensus.raft.confchange import (
     EMPTY_CONFIGURATION,
     LEAVE_JOINT,
     ChangeOp,
     ConfChange,
+    ConfChangeTransition,
     Configuration,
-    SingleChange,
-    Transition,
+    SinglePeerChange,
     change_configuration,
-    configuration_of,
+    create_configuration,
     decode_conf_change,
     encode_conf_change,
 )
 
-THREE = configuration_of(frozenset({1, 2, 3}))
+THREE = create_configuration(frozenset({1, 2, 3}))
 
 
-def change(text, transition=Transition.AUTO, context=b""):
-    singles = tuple(SingleChange(ChangeOp(word[0]), int(word[1:])) for word in text.split())
+def change(text, transition=ConfChangeTransition.AUTO, context=b""):
+    singles = tuple(SinglePeerChange(ChangeOp(word[0]), int(word[1:])) for word in text.split())
     return ConfChange(singles, transition, context)
 
 
@@ -33,8 +33,8 @@ def change(text, transition=Transition.AUTO, context=b""):
     [
         LEAVE_JOINT,
         change("v1"),
-        change("v1 l2 r3 u4", Transition.EXPLICIT, b"who asked"),
-        change("", Transition.IMPLICIT),
+        change("v1 l2 r3 u4", ConfChangeTransition.EXPLICIT, b"who asked"),
+        change("", ConfChangeTransition.IMPLICIT),
         ConfChange(context=b"only a context"),
     ],
 )
@@ -60,31 +60,35 @@ def test_a_damaged_change_stops_the_replica(data):
 @pytest.mark.parametrize(
     ("before", "wanted", "refusal"),
     [
-        (EMPTY_CONFIGURATION, change("v1 v2"), ConfChangeRefusal.ZERO_VOTERS),
-        (THREE, LEAVE_JOINT, ConfChangeRefusal.NOT_JOINT),
-        (THREE, change("r1 r2 r3"), ConfChangeRefusal.NO_VOTERS_LEFT),
-        (configuration_of(frozenset({1})), change("r1"), ConfChangeRefusal.NO_VOTERS_LEFT),
+        (EMPTY_CONFIGURATION, change("v1 v2"), ConfChangeRefusalReason.ZERO_VOTERS),
+        (THREE, LEAVE_JOINT, ConfChangeRefusalReason.NOT_JOINT),
+        (THREE, change("r1 r2 r3"), ConfChangeRefusalReason.NO_VOTERS_LEFT),
+        (
+            create_configuration(frozenset({1})),
+            change("r1"),
+            ConfChangeRefusalReason.NO_VOTERS_LEFT,
+        ),
     ],
 )
-def test_a_change_that_does_not_fit_is_refused(before, wanted, refusal):
+def test_a_change_that_does_not_fit_is_rejected(before, wanted, refusal):
     with pytest.raises(ConfChangeRefused) as caught:
         change_configuration(before, wanted)
     assert caught.value.refusal is refusal
 
 
 def test_only_leaving_is_possible_while_joint():
-    joint = change_configuration(THREE, change("v4", Transition.EXPLICIT)).configuration
+    joint = change_configuration(THREE, change("v4", ConfChangeTransition.EXPLICIT)).configuration
     assert joint.voters == JointVoters(frozenset({1, 2, 3, 4}), frozenset({1, 2, 3}))
     assert not joint.auto_leave
     for wanted, refusal in [
-        (change("v5"), ConfChangeRefusal.SIMPLE_WHILE_JOINT),
-        (change("v5 v6"), ConfChangeRefusal.ALREADY_JOINT),
+        (change("v5"), ConfChangeRefusalReason.SIMPLE_WHILE_JOINT),
+        (change("v5 v6"), ConfChangeRefusalReason.ALREADY_JOINT),
     ]:
         with pytest.raises(ConfChangeRefused) as caught:
             change_configuration(joint, wanted)
         assert caught.value.refusal is refusal
     after = change_configuration(joint, LEAVE_JOINT).configuration
-    assert after == configuration_of(frozenset({1, 2, 3, 4}))
+    assert after == create_configuration(frozenset({1, 2, 3, 4}))
 
 
 def test_two_voters_go_through_a_joint_configuration_that_is_left_by_itself():
@@ -93,17 +97,17 @@ def test_two_voters_go_through_a_joint_configuration_that_is_left_by_itself():
     assert joint.learners_next == {2}
     assert joint.learners == frozenset()
     after = change_configuration(joint, LEAVE_JOINT).configuration
-    assert after == configuration_of(frozenset({3}), frozenset({2}))
+    assert after == create_configuration(frozenset({3}), frozenset({2}))
 
 
-def test_a_peer_that_leaves_and_returns_in_one_change_starts_anew():
+def test_a_peer_removed_and_added_in_one_change_starts_from_scratch():
     outcome = change_configuration(
-        configuration_of(frozenset({1, 2})), change("r2 v2 u1", Transition.AUTO)
+        create_configuration(frozenset({1, 2})), change("r2 v2 u1", ConfChangeTransition.AUTO)
     )
     # Three operations go through a joint configuration, which keeps the outgoing voter's progress.
     assert outcome.fresh == frozenset()
-    learners = configuration_of(frozenset({1}), frozenset({2}))
-    again = change_configuration(learners, change("r2 l2", Transition.IMPLICIT))
+    learners = create_configuration(frozenset({1}), frozenset({2}))
+    again = change_configuration(learners, change("r2 l2", ConfChangeTransition.IMPLICIT))
     assert again.fresh == {2}
 
 
@@ -117,4 +121,4 @@ def test_a_peer_that_leaves_and_returns_in_one_change_starts_anew():
 )
 def test_a_configuration_that_no_change_makes_is_a_violation(broken):
     with pytest.raises(InvariantViolation, match="INV-RAFT-7"):
-        broken.checked()
+        broken.validate()

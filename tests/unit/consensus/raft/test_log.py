@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from onceflow_consensus.errors import InvariantViolation
-from onceflow_consensus.raft.confchange import configuration_of
+from onceflow_consensus.raft.confchange import create_configuration
 from onceflow_consensus.raft.log import (
     ApplyCursor,
     RaftLog,
@@ -17,7 +17,7 @@ from onceflow_consensus.raft.log import (
 from onceflow_consensus.raft.messages import Entry, EntryId, EntryKind, RaftSnapshot
 from onceflow_consensus.testing.memory_disk import MemoryLog
 
-MEMBERS = configuration_of(frozenset({1, 2, 3}))
+MEMBERS = create_configuration(frozenset({1, 2, 3}))
 MANY = 10**6
 
 
@@ -37,7 +37,7 @@ def indices(found):
     return [entry.index for entry in found]
 
 
-def test_the_in_memory_log_offers_what_the_engine_asks_for():
+def test_the_in_memory_log_implements_the_engine_interface():
     wanted = {name for name in vars(StableLog) if not name.startswith("_")}
     assert wanted == {
         "first_index",
@@ -106,14 +106,14 @@ def test_the_commit_index_never_goes_back_nor_beyond_the_log():
         log.restore(RaftSnapshot(2, 1, MEMBERS))
 
 
-def test_a_snapshot_under_way_to_the_disk_counts_as_the_log():
+def test_a_snapshot_being_written_counts_as_part_of_the_log():
     log = log_of([1, 1])
     received = RaftSnapshot(9, 3, MEMBERS)
     log.restore(received)
     assert (log.first_index, log.last_index, log.commit_index) == (10, 9, 9)
     assert [log.term_at(index) for index in (8, 9, 10)] == [None, 3, None]
     assert log.latest_snapshot() == received
-    log.unstable.stable_snapshot_to(8)
+    log.unstable.mark_snapshot_durable(8)
     assert log.unstable.raft_snapshot is received
     log.append(entries(10, 3))
     assert log.last_index == 10
@@ -127,10 +127,10 @@ def test_a_hint_skips_whole_terms_and_stops_where_the_log_is_compacted():
     assert find_conflict_by_term(log_of([2]), 1, 1) == EntryId(0, 0)
 
 
-def test_a_late_report_of_the_writer_does_not_free_what_replaced_its_entries():
+def test_a_late_write_report_does_not_free_replacement_entries():
     tail = UnstableLog(5)
     tail.truncate_and_append(entries(5, 1, 1))
-    tail.accept_in_progress()
+    tail.mark_write_in_progress()
     tail.truncate_and_append(entries(6, 2, 2))
     assert indices(tail.next_entries()) == [6, 7]
     tail.stable_to(EntryId(1, 6))
@@ -145,7 +145,7 @@ def test_a_late_report_of_the_writer_does_not_free_what_replaced_its_entries():
 def test_truncation_below_the_tail_takes_all_of_it_back():
     tail = UnstableLog(5)
     tail.truncate_and_append(entries(5, 1, 1))
-    tail.accept_in_progress()
+    tail.mark_write_in_progress()
     tail.truncate_and_append(entries(4, 2))
     assert (tail.offset, tail.in_progress_offset, indices(tail.next_entries())) == (4, 4, [4])
 
@@ -176,7 +176,7 @@ def test_entries_are_handed_out_once_and_in_order():
     cursor = cursor_of()
     assert indices(cursor.next_entries(allow_unstable=True)) == [1, 2, 3, 4]
     assert indices(cursor.next_entries(allow_unstable=False)) == [1, 2]
-    cursor.accept(2, 10, allow_unstable=False)
+    cursor.mark_applying(2, 10, allow_unstable=False)
     assert cursor.next_entries(allow_unstable=False) == ()
     assert indices(cursor.next_entries(allow_unstable=True)) == [3, 4]
 
@@ -185,7 +185,7 @@ def test_a_state_machine_that_falls_behind_is_not_flooded():
     size = entries(1, 1)[0].encoded_bytes
     cursor = cursor_of(max_bytes=2 * size)
     assert indices(cursor.next_entries(allow_unstable=True)) == [1, 2]
-    cursor.accept(2, 2 * size, allow_unstable=True)
+    cursor.mark_applying(2, 2 * size, allow_unstable=True)
     assert not cursor.has_next(allow_unstable=True)
     cursor.applied_to(1, size)
     assert indices(cursor.next_entries(allow_unstable=True)) == [3]
@@ -197,10 +197,10 @@ def test_nothing_is_applied_below_a_snapshot_that_is_not_durable():
     assert not cursor.has_next(allow_unstable=True)
 
 
-def test_what_is_applied_is_committed_and_never_taken_back():
+def test_applied_entries_are_committed_and_never_reverted():
     cursor = cursor_of(commit=2)
     with pytest.raises(InvariantViolation, match="INV-RAFT-4"):
-        cursor.accept(3, 1, allow_unstable=True)
+        cursor.mark_applying(3, 1, allow_unstable=True)
     with pytest.raises(InvariantViolation, match="INV-RAFT-4"):
         cursor.applied_to(3, 1)
     cursor.applied_to(2, 100)
@@ -208,7 +208,7 @@ def test_what_is_applied_is_committed_and_never_taken_back():
         cursor.applied_to(1, 1)
 
 
-def test_the_in_memory_log_compacts_and_begins_anew():
+def test_the_in_memory_log_compacts_and_resets():
     stable = MemoryLog()
     stable.put(entries(1, 1, 1, 2))
     stable.compact(2)
@@ -218,12 +218,12 @@ def test_the_in_memory_log_compacts_and_begins_anew():
     stable.put(entries(1, 1, 1))  # overtaken by the compaction
     assert stable.last_index == 3
     stable.put(())
-    stable.install(RaftSnapshot(7, 2, MEMBERS))
-    stable.install(RaftSnapshot(6, 2, MEMBERS))
+    stable.install_snapshot(RaftSnapshot(7, 2, MEMBERS))
+    stable.install_snapshot(RaftSnapshot(6, 2, MEMBERS))
     assert (stable.first_index, stable.last_index, stable.term_at(7)) == (8, 7, 2)
 
 
-def test_sizes_are_those_of_the_wire_form_that_limits_are_known_for():
+def test_entry_sizes_match_the_wire_format_that_limits_refer_to():
     assert Entry(1, 1).encoded_bytes == 4
     assert Entry(1, 200, data=b"abc").encoded_bytes == 10
     assert Entry(1, 1, EntryKind.CONF_CHANGE).encoded_bytes == 6

@@ -1,15 +1,15 @@
-"""Membership changes as they are applied: leaving by itself, stepping down, smaller quorums."""
+"""Applying membership changes: auto-leaving joint consensus, stepping down, smaller quorums."""
 
 from __future__ import annotations
 
 import pytest
 
-from onceflow_consensus.errors import ConfChangeRefusal, ConfChangeRefused
+from onceflow_consensus.errors import ConfChangeRefusalReason, ConfChangeRefused
 from onceflow_consensus.raft.confchange import (
     ChangeOp,
     ConfChange,
-    SingleChange,
-    configuration_of,
+    SinglePeerChange,
+    create_configuration,
     encode_conf_change,
 )
 from onceflow_consensus.raft.messages import (
@@ -27,7 +27,7 @@ K = MessageKind
 
 def changes(text):
     return ConfChange(
-        tuple(SingleChange(ChangeOp(word[0]), int(word[1:])) for word in text.split())
+        tuple(SinglePeerChange(ChangeOp(word[0]), int(word[1:])) for word in text.split())
     )
 
 
@@ -55,7 +55,7 @@ def test_a_joint_configuration_is_left_by_itself_when_it_is_applied(new_replica)
     last = replica.state.log.last_index
     for peer_id in (2, 3, 4):
         replica.acknowledge(peer_id, last)
-    assert replica.state.tracker.configuration == configuration_of(frozenset({1, 2, 3, 4, 5}))
+    assert replica.state.tracker.configuration == create_configuration(frozenset({1, 2, 3, 4, 5}))
 
 
 def test_leaving_waits_for_a_transfer_to_end_and_is_tried_again(new_replica):
@@ -79,7 +79,7 @@ def test_leaving_waits_for_a_transfer_to_end_and_is_tried_again(new_replica):
 
 @pytest.mark.parametrize("text", ["r1", "l1"])
 @pytest.mark.parametrize(("steps_down", "role"), [(True, Role.FOLLOWER), (False, Role.LEADER)])
-def test_a_leader_that_is_no_voter_any_more_steps_down_if_told_so(
+def test_a_leader_that_is_no_longer_a_voter_steps_down_if_configured_to(
     new_replica, text, steps_down, role
 ):
     replica = leading(new_replica, step_down_on_removal=steps_down)
@@ -90,7 +90,7 @@ def test_a_leader_that_is_no_voter_any_more_steps_down_if_told_so(
     assert replica.state.role is role
 
 
-def test_removing_a_voter_can_commit_what_waited(new_replica):
+def test_removing_a_voter_can_commit_pending_entries(new_replica):
     replica = new_replica(voters=(1, 2))
     replica.become_leader()
     replica.acknowledge(2)
@@ -102,13 +102,13 @@ def test_removing_a_voter_can_commit_what_waited(new_replica):
     assert replica.state.log.commit_index == 3
 
 
-def test_a_newcomer_is_sent_what_there_is(new_replica):
+def test_a_new_member_is_sent_the_existing_log(new_replica):
     replica = leading(new_replica)
     sent = agree(replica, changes("v4"))
     assert [m.to for m in sent if m.kind is K.APP and m.to == 4] != []
 
 
-def test_a_transfer_to_a_removed_voter_is_given_up(new_replica):
+def test_a_transfer_to_a_removed_voter_is_aborted(new_replica):
     replica = leading(new_replica)
     replica.node.propose_conf_change(changes("r3"))
     replica.node.transfer_leadership(3)
@@ -119,7 +119,7 @@ def test_a_transfer_to_a_removed_voter_is_given_up(new_replica):
     assert replica.state.tracker.voters == {1, 2}
 
 
-def test_a_transfer_to_a_remaining_voter_goes_on(new_replica):
+def test_a_transfer_to_a_remaining_voter_continues(new_replica):
     replica = leading(new_replica)
     replica.node.propose_conf_change(changes("r3"))
     replica.node.transfer_leadership(2)
@@ -135,7 +135,7 @@ def entry_at(index, text):
 
 def test_a_follower_takes_changes_without_acting_on_them(new_replica):
     replica = new_replica(peer_id=2)
-    four = configuration_of(frozenset({1, 2, 3, 4}))
+    four = create_configuration(frozenset({1, 2, 3, 4}))
     assert replica.node.apply_conf_change(entry_at(1, "v4")) == four
     assert replica.work() == []
 
@@ -145,17 +145,17 @@ def test_a_change_that_does_not_fit_when_applied_leaves_all_as_it_is(new_replica
     before = replica.state.tracker.configuration
     with pytest.raises(ConfChangeRefused) as caught:
         replica.node.apply_conf_change(entry_at(1, ""))
-    assert caught.value.refusal is ConfChangeRefusal.NOT_JOINT
+    assert caught.value.refusal is ConfChangeRefusalReason.NOT_JOINT
     assert replica.state.tracker.configuration == before
 
 
 def test_a_change_that_a_snapshot_has_overtaken_is_not_applied(new_replica):
     replica = new_replica([1], hard_state=HardState(1, 0, 0))
-    members = configuration_of(frozenset({1, 2}))
+    members = create_configuration(frozenset({1, 2}))
     replica.node.step(Message(K.SNAP, 1, 2, 1, raft_snapshot=RaftSnapshot(5, 1, members)))
     assert replica.node.apply_conf_change(entry_at(5, "v4")) is None
     assert replica.state.tracker.configuration == members
-    assert replica.node.apply_conf_change(entry_at(6, "v3")) == configuration_of(
+    assert replica.node.apply_conf_change(entry_at(6, "v3")) == create_configuration(
         frozenset({1, 2, 3})
     )
 
@@ -178,7 +178,7 @@ def test_nobody_campaigns_with_a_committed_change_left_to_apply(new_replica):
 
 def test_a_snapshot_without_this_replica_is_not_installed(new_replica):
     replica = new_replica()
-    strangers = RaftSnapshot(9, 3, configuration_of(frozenset({7, 8})))
+    strangers = RaftSnapshot(9, 3, create_configuration(frozenset({7, 8})))
     (answer,) = replica.receive(K.SNAP, 2, term=3, raft_snapshot=strangers)
     assert answer.index == 0
     assert replica.state.log.last_index == 0
@@ -190,7 +190,7 @@ def test_an_empty_report_of_the_state_machine_changes_nothing(new_replica):
     assert replica.state.cursor.applied_index == 0
 
 
-def test_a_refusal_that_tells_nothing_usable_only_counts_as_one(new_replica):
+def test_a_vote_rejection_with_an_unusable_commit_hint_only_counts_as_a_rejection(new_replica):
     replica = new_replica([1, 1], peer_id=2, hard_state=HardState(1, 0, 0))
     replica.node.campaign()
     replica.work()
@@ -201,7 +201,7 @@ def test_a_refusal_that_tells_nothing_usable_only_counts_as_one(new_replica):
 
 
 @pytest.mark.parametrize("pre_vote", [True, False])
-def test_a_refusal_that_tells_of_a_change_ends_the_campaign_until_it_is_applied(
+def test_a_vote_rejection_that_commits_a_change_ends_the_campaign_until_it_is_applied(
     new_replica, pre_vote
 ):
     leader_left = encode_conf_change(changes("r1"))
@@ -217,7 +217,7 @@ def test_a_refusal_that_tells_of_a_change_ends_the_campaign_until_it_is_applied(
     assert follower.state.tracker.voters == {2, 3}
 
 
-def test_a_refused_vote_tells_what_is_committed_unless_told_not_to(new_replica):
+def test_a_vote_rejection_carries_the_commit_index_unless_disabled(new_replica):
     for tells, index in [(True, 2), (False, 0)]:
         replica = new_replica([1, 1, 1], hard_state=HardState(1, 3, 2), refusals_tell_commit=tells)
         (answer,) = replica.receive(K.VOTE, 2, term=1, log_term=1, index=3)

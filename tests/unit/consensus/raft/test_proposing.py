@@ -1,11 +1,16 @@
-"""Proposals: bounds, who takes them, and which membership changes become empty entries."""
+"""Proposals: limits, which roles accept them, and which membership changes become empty entries."""
 
 from __future__ import annotations
 
 import pytest
 
 from onceflow_consensus.errors import DropReason, InvariantViolation, ProposalDropped
-from onceflow_consensus.raft.confchange import ChangeOp, ConfChange, SingleChange, Transition
+from onceflow_consensus.raft.confchange import (
+    ChangeOp,
+    ConfChange,
+    ConfChangeTransition,
+    SinglePeerChange,
+)
 from onceflow_consensus.raft.messages import Entry, EntryKind, Message, MessageKind
 
 K = MessageKind
@@ -17,8 +22,8 @@ def dropped_for(action):
     return caught.value.reason
 
 
-def add(*peer_ids, transition=Transition.AUTO):
-    singles = tuple(SingleChange(ChangeOp.ADD_VOTER, peer_id) for peer_id in peer_ids)
+def add(*peer_ids, transition=ConfChangeTransition.AUTO):
+    singles = tuple(SinglePeerChange(ChangeOp.ADD_VOTER, peer_id) for peer_id in peer_ids)
     return ConfChange(singles, transition)
 
 
@@ -40,7 +45,7 @@ def test_a_batch_is_taken_together_with_consecutive_indices(new_replica):
     ]
 
 
-def test_proposals_beyond_the_bound_are_dropped_until_enough_is_applied(new_replica):
+def test_proposals_beyond_the_limit_are_dropped_until_enough_is_applied(new_replica):
     replica = leading(new_replica, max_uncommitted_bytes=10)
     replica.node.propose(b"x" * 25)  # alone it may exceed the bound, else it could never pass
     assert dropped_for(lambda: replica.node.propose(b"y")) is DropReason.UNCOMMITTED_BOUND
@@ -53,7 +58,7 @@ def test_proposals_beyond_the_bound_are_dropped_until_enough_is_applied(new_repl
     assert dropped_for(lambda: replica.node.propose(b"z" * 6)) is DropReason.UNCOMMITTED_BOUND
 
 
-def test_a_change_that_meets_the_bound_leaves_no_change_pending(new_replica):
+def test_a_change_dropped_at_the_limit_leaves_no_change_pending(new_replica):
     replica = leading(new_replica, max_uncommitted_bytes=10)
     replica.node.propose(b"x" * 10)
     pending_before = replica.state.pending_conf_index
@@ -88,7 +93,7 @@ def test_a_candidate_and_a_leader_that_hands_over_take_no_proposals(new_replica)
 
 def test_a_removed_leader_takes_no_proposals(new_replica):
     replica = leading(new_replica, step_down_on_removal=False)
-    remove = ConfChange((SingleChange(ChangeOp.REMOVE, 1),))
+    remove = ConfChange((SinglePeerChange(ChangeOp.REMOVE, 1),))
     replica.node.propose_conf_change(remove)
     replica.work()
     replica.acknowledge(2)
@@ -101,7 +106,7 @@ def test_a_proposal_of_nothing_is_a_bug(new_replica):
         replica.node.propose()
 
 
-def test_the_older_form_holds_one_operation(new_replica):
+def test_a_v1_conf_change_holds_only_one_operation(new_replica):
     replica = leading(new_replica)
     with pytest.raises(InvariantViolation, match="INV-RAFT-20"):
         replica.node.propose_conf_change(add(4, 5), as_v1=True)
@@ -110,21 +115,25 @@ def test_the_older_form_holds_one_operation(new_replica):
 @pytest.mark.parametrize(
     ("first", "second", "kinds"),
     [
-        (add(4, transition=Transition.EXPLICIT), add(5), ["EntryConfChangeV2", "EntryNormal"]),
+        (
+            add(4, transition=ConfChangeTransition.EXPLICIT),
+            add(5),
+            ["EntryConfChangeV2", "EntryNormal"],
+        ),
         (add(4), ConfChange(), ["EntryConfChangeV2", "EntryNormal"]),
         (
-            add(4, transition=Transition.EXPLICIT),
+            add(4, transition=ConfChangeTransition.EXPLICIT),
             ConfChange(),
             ["EntryConfChangeV2", "EntryConfChangeV2"],
         ),
         (
-            add(4, transition=Transition.EXPLICIT),
-            ConfChange((), Transition.EXPLICIT),
+            add(4, transition=ConfChangeTransition.EXPLICIT),
+            ConfChange((), ConfChangeTransition.EXPLICIT),
             ["EntryConfChangeV2", "EntryNormal"],
         ),
         (
-            ConfChange((), Transition.EXPLICIT),
-            ConfChange(tuple(SingleChange(ChangeOp.REMOVE, n) for n in (1, 2, 3))),
+            ConfChange((), ConfChangeTransition.EXPLICIT),
+            ConfChange(tuple(SinglePeerChange(ChangeOp.REMOVE, n) for n in (1, 2, 3))),
             ["EntryNormal", "EntryNormal"],
         ),
     ],

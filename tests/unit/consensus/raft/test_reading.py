@@ -1,11 +1,16 @@
-"""ReadIndex: who answers, when, and what is dropped instead of growing without end."""
+"""ReadIndex: which node responds, when, and which reads are dropped to bound memory."""
 
 from __future__ import annotations
 
 import pytest
 
 from onceflow_consensus.errors import DropReason, ReadDropped
-from onceflow_consensus.raft.confchange import ChangeOp, ConfChange, SingleChange, Transition
+from onceflow_consensus.raft.confchange import (
+    ChangeOp,
+    ConfChange,
+    ConfChangeTransition,
+    SinglePeerChange,
+)
 from onceflow_consensus.raft.messages import Entry, HardState, Message, MessageKind
 from onceflow_consensus.raft.options import ReadMode
 from onceflow_consensus.raft.state import Role
@@ -37,7 +42,7 @@ def test_a_lone_voter_answers_at_once(new_replica):
 def test_a_voter_that_is_both_halves_of_a_joint_configuration_answers_at_once(new_replica):
     replica = new_replica(voters=(1,))
     replica.become_leader()
-    change = ConfChange((SingleChange(ChangeOp.UPDATE, 1),), Transition.EXPLICIT)
+    change = ConfChange((SinglePeerChange(ChangeOp.UPDATE, 1),), ConfChangeTransition.EXPLICIT)
     replica.node.propose_conf_change(change)
     replica.work()
     assert replica.node.status.configuration.is_joint
@@ -122,7 +127,7 @@ def test_lease_reads_need_no_round_but_still_a_commit_of_the_term(new_replica):
     replica.receive(K.HEARTBEAT_RESP, 2, context=b"\x01")
 
 
-def test_reads_are_dropped_beyond_their_bound(new_replica):
+def test_reads_beyond_the_limit_are_dropped(new_replica):
     replica = leading(new_replica, max_pending_reads=2)
     replica.node.read_index(b"1")
     replica.node.read_index(b"2")

@@ -1,4 +1,4 @@
-"""Dispatch by role and term, ticks, reports of the driver, and what is refused at the door."""
+"""Dispatch by role and term, ticks, driver reports, and validation of incoming messages."""
 
 from __future__ import annotations
 
@@ -6,12 +6,18 @@ import pytest
 
 from onceflow_consensus.errors import InvalidOptions, InvariantViolation, MessageRefused
 from onceflow_consensus.raft import follower
-from onceflow_consensus.raft.confchange import configuration_of
+from onceflow_consensus.raft.confchange import create_configuration
 from onceflow_consensus.raft.messages import Entry, HardState, Message, MessageKind, RaftSnapshot
 from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions, ReadMode, StorageMode
-from onceflow_consensus.raft.ready import Report
-from onceflow_consensus.raft.state import TRANSITIONS, Cause, Role, next_role, state_diagram
+from onceflow_consensus.raft.ready import SendReport
+from onceflow_consensus.raft.state import (
+    TRANSITIONS,
+    Role,
+    RoleChangeCause,
+    next_role,
+    render_mermaid_state_diagram,
+)
 from onceflow_consensus.raft.step import HANDLERS
 from onceflow_consensus.raft.tracker import ProgressState
 from onceflow_consensus.testing.memory_disk import MemoryLog
@@ -27,15 +33,19 @@ def leading(new_replica, *terms, **options):
     return replica
 
 
-def test_every_role_and_every_cause_stands_in_the_table_and_in_the_diagram():
+def test_every_role_and_cause_is_in_the_transition_table_and_the_diagram():
     assert {role for role, _ in TRANSITIONS} == set(TRANSITIONS.values()) == set(Role)
-    assert {cause for _, cause in TRANSITIONS} == set(Cause)
-    assert state_diagram().count("-->") == len(TRANSITIONS) + 1
+    assert {cause for _, cause in TRANSITIONS} == set(RoleChangeCause)
+    assert render_mermaid_state_diagram().count("-->") == len(TRANSITIONS) + 1
 
 
 @pytest.mark.parametrize(
     ("role", "cause"),
-    [(Role.FOLLOWER, Cause.ELECTED), (Role.LEADER, Cause.CAMPAIGN), (Role.LEADER, Cause.OUTVOTED)],
+    [
+        (Role.FOLLOWER, RoleChangeCause.ELECTED),
+        (Role.LEADER, RoleChangeCause.CAMPAIGN),
+        (Role.LEADER, RoleChangeCause.OUTVOTED),
+    ],
 )
 def test_a_change_of_role_outside_the_table_stops_the_replica(role, cause):
     with pytest.raises(InvariantViolation, match="INV-RAFT-1"):
@@ -54,7 +64,7 @@ def test_local_events_are_not_taken_from_the_network(new_replica, kind):
         new_replica().node.step(Message(kind, 1, 2))
 
 
-def test_answers_of_strangers_are_refused(new_replica):
+def test_responses_from_non_members_are_rejected(new_replica):
     with pytest.raises(MessageRefused, match="outside the configuration"):
         new_replica().node.step(Message(K.APP_RESP, 1, 9, 1))
 
@@ -69,7 +79,7 @@ def test_answers_of_strangers_are_refused(new_replica):
     ],
     ids=["gap at the front", "gap", "falling term", "term above the message's"],
 )
-def test_entries_that_do_not_follow_one_another_are_refused(new_replica, sent):
+def test_entries_that_do_not_follow_one_another_are_rejected(new_replica, sent):
     replica = new_replica()
     with pytest.raises(MessageRefused, match="not contiguous"):
         replica.receive(K.APP, 2, term=1, entries=sent)
@@ -84,13 +94,13 @@ def test_a_leader_left_behind_learns_the_higher_term(new_replica, features, kind
     assert (answer.kind, answer.term, answer.index) == (K.APP_RESP, 5, 0)
 
 
-def test_a_stale_pre_vote_is_refused_in_the_own_term(new_replica):
+def test_a_stale_pre_vote_is_rejected_in_the_own_term(new_replica):
     replica = new_replica(hard_state=HardState(5, 0, 0), pre_vote=True)
     (answer,) = replica.receive(K.PRE_VOTE, 2, term=3)
     assert (answer.kind, answer.term, answer.rejected) == (K.PRE_VOTE_RESP, 5, True)
 
 
-def test_a_refused_pre_vote_of_a_higher_term_ends_the_campaign(new_replica):
+def test_a_rejected_pre_vote_of_a_higher_term_ends_the_campaign(new_replica):
     replica = new_replica(pre_vote=True)
     replica.node.campaign()
     replica.work()
@@ -109,7 +119,7 @@ def test_a_pre_candidate_that_is_outvoted_follows_nobody(new_replica):
     assert (replica.state.role, replica.state.raft_leader) == (Role.FOLLOWER, 0)
 
 
-def test_a_leader_ignores_a_wish_to_campaign_and_to_forget_itself(new_replica):
+def test_a_leader_ignores_campaign_and_forget_leader_requests(new_replica):
     replica = leading(new_replica)
     replica.node.campaign()
     replica.node.forget_leader()
@@ -146,16 +156,16 @@ def test_an_unreachable_follower_is_probed(new_replica):
     progress = replica.node.status.progress
     assert progress[2].state is ProgressState.REPLICATE
     for _ in range(2):
-        replica.node.report(2, Report.UNREACHABLE)
+        replica.node.report(2, SendReport.UNREACHABLE)
         assert progress[2].state is ProgressState.PROBE
-    replica.node.report(9, Report.UNREACHABLE)
-    replica.node.report(9, Report.SNAPSHOT_FAILED)
+    replica.node.report(9, SendReport.UNREACHABLE)
+    replica.node.report(9, SendReport.SNAPSHOT_FAILED)
 
 
 @pytest.mark.parametrize(
-    ("report", "next_index"), [(Report.SNAPSHOT_DELIVERED, 12), (Report.SNAPSHOT_FAILED, 1)]
+    ("report", "next_index"), [(SendReport.SNAPSHOT_DELIVERED, 12), (SendReport.SNAPSHOT_FAILED, 1)]
 )
-def test_the_report_on_a_snapshot_decides_where_probing_goes_on(new_replica, report, next_index):
+def test_the_report_on_a_snapshot_decides_where_probing_continues(new_replica, report, next_index):
     replica = new_replica(begin=11)
     replica.become_leader()
     replica.acknowledge(2)
@@ -173,7 +183,7 @@ def test_the_report_on_a_snapshot_decides_where_probing_goes_on(new_replica, rep
     assert progress.next_index == next_index
 
 
-def test_a_snapshot_is_not_sent_to_the_silent_nor_when_there_is_none(new_replica):
+def test_a_snapshot_is_not_sent_to_an_inactive_follower_or_if_none_exists(new_replica):
     replica = new_replica(begin=11)
     replica.become_leader()
     replica.acknowledge(2)
@@ -187,7 +197,7 @@ def test_a_snapshot_is_not_sent_to_the_silent_nor_when_there_is_none(new_replica
     assert progress.state is ProgressState.PROBE
 
 
-def test_a_follower_that_passes_its_snapshot_is_replicated_to(new_replica):
+def test_replication_resumes_when_a_follower_catches_up_to_its_snapshot(new_replica):
     replica = new_replica(begin=11)
     replica.become_leader()
     replica.acknowledge(2)
@@ -212,7 +222,7 @@ def test_a_stale_rejection_is_not_answered(new_replica):
     assert replica.receive(K.APP_RESP, 2, index=0, rejected=True) == []
 
 
-def test_a_replica_writes_to_itself_only_what_is_durable(new_replica):
+def test_messages_to_self_and_invalid_terms_violate_invariants(new_replica):
     state = new_replica().state
     with pytest.raises(InvariantViolation, match="INV-RAFT-8"):
         state.post(Message(K.APP, 1, 1, 0))
@@ -220,12 +230,12 @@ def test_a_replica_writes_to_itself_only_what_is_durable(new_replica):
         with pytest.raises(InvariantViolation, match="INV-RAFT-9"):
             state.post(Message(kind, 2, 1, term))
     with pytest.raises(InvariantViolation, match="INV-RAFT-16"):
-        state.become_follower(Cause.HIGHER_TERM, -1, 0)
+        state.become_follower(RoleChangeCause.HIGHER_TERM, -1, 0)
 
 
-def test_a_late_report_about_an_entry_that_was_replaced_and_put_back_is_not_believed():
+def test_a_late_write_report_for_a_replaced_and_restored_entry_is_ignored():
     """The writer still has to overwrite the entry it reports before it writes it once more."""
-    log = MemoryLog(RaftSnapshot(1, 1, configuration_of(frozenset({1, 2, 3}))))
+    log = MemoryLog(RaftSnapshot(1, 1, create_configuration(frozenset({1, 2, 3}))))
     node = RaftNode(RaftOptions(1, storage=StorageMode.MESSAGES), log, applied_index=1)
     works = []
     for term, sender, entry in [(1, 2, Entry(1, 2)), (2, 3, Entry(2, 2)), (3, 2, Entry(1, 2))]:
@@ -249,9 +259,9 @@ def test_entries_that_are_there_already_are_not_written_again(new_replica):
 
 def test_only_a_follower_installs_a_snapshot(new_replica):
     replica = leading(new_replica)
-    received = RaftSnapshot(50, 1, configuration_of(frozenset({1, 2, 3})))
+    received = RaftSnapshot(50, 1, create_configuration(frozenset({1, 2, 3})))
     with pytest.raises(InvariantViolation, match="INV-RAFT-10"):
-        follower._restore(replica.state, received)
+        follower._restore_snapshot(replica.state, received)
 
 
 def test_an_empty_snapshot_is_never_sent(new_replica):
@@ -265,13 +275,13 @@ def test_an_empty_snapshot_is_never_sent(new_replica):
 
 @pytest.mark.parametrize("commit_index", [1, 9])
 def test_a_stored_commit_index_outside_the_stored_log_is_a_violation(commit_index):
-    log = MemoryLog(RaftSnapshot(2, 1, configuration_of(frozenset({1}))))
+    log = MemoryLog(RaftSnapshot(2, 1, create_configuration(frozenset({1}))))
     log.hard_state = HardState(1, 0, commit_index)
     with pytest.raises(InvariantViolation, match="INV-RAFT-13"):
         RaftNode(RaftOptions(1), log)
 
 
-def test_a_state_machine_ahead_of_the_stored_commit_index_is_believed(new_replica):
+def test_a_state_machine_ahead_of_the_stored_commit_index_is_trusted(new_replica):
     log = new_replica([1, 1, 1], hard_state=HardState(1, 0, 1)).log
     status = RaftNode(RaftOptions(1), log, applied_index=2).status
     assert (status.commit_index, status.applied_index) == (2, 2)
@@ -288,7 +298,7 @@ def test_one_ready_is_finished_before_the_next_is_taken(new_replica):
 
 
 def test_with_local_threads_there_is_no_advance():
-    log = MemoryLog(RaftSnapshot(2, 1, configuration_of(frozenset({1}))))
+    log = MemoryLog(RaftSnapshot(2, 1, create_configuration(frozenset({1}))))
     node = RaftNode(RaftOptions(1, storage=StorageMode.MESSAGES), log, applied_index=2)
     with pytest.raises(InvariantViolation, match="INV-RAFT-11"):
         node.advance()
@@ -309,6 +319,6 @@ def test_with_local_threads_there_is_no_advance():
         {"check_quorum": False, "read_mode": ReadMode.LEASE},
     ],
 )
-def test_options_that_cannot_work_are_refused(wrong):
+def test_options_that_cannot_work_are_rejected(wrong):
     with pytest.raises(InvalidOptions):
         RaftOptions(**{"peer_id": 1, **wrong})

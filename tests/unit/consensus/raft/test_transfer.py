@@ -1,4 +1,4 @@
-"""Leadership transfer: to whom, what interrupts it, and who passes the wish on."""
+"""Leadership transfer: eligible targets, interruptions, and forwarding of the request."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def told_to_campaign(messages):
     return [message.to for message in messages if message.kind is K.TIMEOUT_NOW]
 
 
-def test_an_up_to_date_follower_is_told_to_campaign_at_once(new_replica):
+def test_an_up_to_date_follower_is_instructed_to_campaign_immediately(new_replica):
     replica = leading(new_replica)
     replica.node.transfer_leadership(2)
     assert told_to_campaign(replica.work()) == [2]
@@ -28,7 +28,7 @@ def test_an_up_to_date_follower_is_told_to_campaign_at_once(new_replica):
     assert told_to_campaign(replica.work()) == []
 
 
-def test_strangers_learners_and_the_leader_itself_are_not_handed_to(new_replica):
+def test_non_members_learners_and_the_leader_are_not_transfer_targets(new_replica):
     replica = leading(new_replica, learners=(4,))
     for transferee in (1, 4, 9):
         replica.node.transfer_leadership(transferee)
@@ -46,7 +46,7 @@ def test_another_choice_replaces_the_first_and_the_own_id_ends_it(new_replica):
     assert replica.node.status.transferee == 0
 
 
-def test_a_transfer_that_does_not_succeed_within_an_election_timeout_is_given_up(new_replica):
+def test_a_transfer_is_aborted_after_an_election_timeout(new_replica):
     replica = leading(new_replica)
     replica.node.transfer_leadership(2)
     for _ in range(9):
@@ -56,7 +56,7 @@ def test_a_transfer_that_does_not_succeed_within_an_election_timeout_is_given_up
     assert replica.node.status.transferee == 0
 
 
-def test_a_follower_passes_the_wish_on_and_campaigns_when_told(new_replica):
+def test_a_follower_forwards_a_transfer_request_and_campaigns_when_instructed(new_replica):
     replica = new_replica(peer_id=2, check_quorum=True, pre_vote=True)
     replica.node.transfer_leadership(2)
     assert replica.work() == []

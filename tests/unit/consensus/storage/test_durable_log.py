@@ -1,4 +1,4 @@
-"""The durable log: what comes back after a restart, what is cut off, what is refused."""
+"""The durable log: recovery after a restart, truncation of torn writes, and detection of damage."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ from onceflow_consensus.errors import (
     StorageUnknown,
 )
 from onceflow_consensus.quorum.majority import JointVoters
-from onceflow_consensus.raft.confchange import Configuration, configuration_of
+from onceflow_consensus.raft.confchange import Configuration, create_configuration
 from onceflow_consensus.raft.log import StableLog
 from onceflow_consensus.raft.messages import Entry, EntryKind, HardState, RaftSnapshot
 from onceflow_consensus.storage.disk import OsDisk
 from onceflow_consensus.storage.durable_log import DurableLog, WriteRequest
 from onceflow_consensus.storage.records import (
-    Base,
-    Closed,
-    DamagedError,
+    CleanCloseRecord,
+    CorruptDataError,
+    LogBase,
     crc32c,
     decode_configuration,
     encode_batch,
     encode_configuration,
     encode_record,
-    read_batch,
+    read_record_batch,
     read_records,
 )
-from onceflow_consensus.storage.segments import SEGMENT_HEADER_BYTES, SnapshotStore, segment_names
+from onceflow_consensus.storage.segments import SEGMENT_HEADER_BYTES, SnapshotStore, list_segments
 from onceflow_consensus.testing.memory_disk import MemoryDisk, PowerCutError
 
-MEMBERS = configuration_of(frozenset({1, 2, 3}))
+MEMBERS = create_configuration(frozenset({1, 2, 3}))
 MANY = 10**9
 
 
@@ -123,15 +123,15 @@ def test_many_segments_follow_one_another_and_go_when_their_entries_are_dropped(
     _, log = begun(disk, 1024)
     for index in range(5, 60):
         write(log, WriteRequest(entries(index, 2, data=b"x" * 100), HardState(2, 3, index)))
-    assert len(segment_names(disk)) > 5
+    assert len(list_segments(disk)) > 5
     own = RaftSnapshot(50, 2, MEMBERS, b"state")
     write(log, WriteRequest(own_snapshot=own))
     write(log, log.compaction_to(40))
     assert log.first_index == 41
-    before = len(segment_names(disk))
+    before = len(list_segments(disk))
     write(log, log.compaction_to(99))
     assert log.first_index == 51
-    assert len(segment_names(disk)) < before < 8
+    assert len(list_segments(disk)) < before < 8
     assert log.compaction_to(50) == WriteRequest()
     again = DurableLog(new_disk(), 1024)
     assert all_entries(again) == all_entries(log)
@@ -145,13 +145,13 @@ def test_a_segment_that_begins_with_a_replaced_entry_keeps_the_term_of_the_new_o
     disk = new_disk()
     _, log = begun(disk, 1024)
     write(log, WriteRequest(entries(5, 2, data=b"x" * 700)))
-    began = segment_names(disk)[-1]
+    began = list_segments(disk)[-1]
     # Does not fit beside the entry that it replaces, so the new segment follows the old entry 5.
     write(log, WriteRequest(entries(5, 3, data=b"x" * 700), HardState(3, 1, 5)))
-    assert segment_names(disk)[-1] != began
+    assert list_segments(disk)[-1] != began
     write(log, WriteRequest(own_snapshot=RaftSnapshot(5, 3, MEMBERS, b"state")))
     write(log, log.compaction_to(5))
-    assert began not in segment_names(disk)
+    assert began not in list_segments(disk)
     again = DurableLog(new_disk(), 1024)
     assert (again.first_index, again.last_index, again.term_at(5)) == (6, 5, 3)
 
@@ -164,7 +164,7 @@ def test_a_record_larger_than_a_segment_is_kept(new_disk):
 
 def test_a_received_snapshot_replaces_the_log_and_entries_follow_it(new_disk):
     _, log = begun(new_disk())
-    four = configuration_of(frozenset({1, 2, 3, 4}))
+    four = create_configuration(frozenset({1, 2, 3, 4}))
     received = RaftSnapshot(20, 3, four, b"state" * 1000)
     write(
         log,
@@ -178,7 +178,7 @@ def test_a_received_snapshot_replaces_the_log_and_entries_follow_it(new_disk):
         assert found.initial_state() == (HardState(3, 1, 20), four)
 
 
-def test_a_crash_while_a_snapshot_is_installed_commits_nothing_of_the_log_that_it_replaces():
+def test_a_crash_during_a_snapshot_install_commits_nothing_of_the_replaced_log():
     # The entries from 3 on are not those that the snapshot stands for.
     kept_old_log = 0
     for cut_after in range(40):
@@ -250,7 +250,7 @@ def test_after_a_failure_nothing_is_written_any_more(operation):
 
 
 def last_segment(disk):
-    return segment_names(disk)[-1]
+    return list_segments(disk)[-1]
 
 
 def end_of(disk):
@@ -270,16 +270,16 @@ def test_a_torn_tail_is_cut_off_and_written_over():
     assert (terms_of(again), again.torn_bytes) == ([1, 1, 2, 4], 0)
 
 
-def test_damage_before_a_whole_batch_is_refused_and_says_how_to_rejoin():
+def test_damage_before_a_whole_batch_is_rejected_and_says_how_to_rejoin():
     disk, log = begun()
     _, end = end_of(disk)
     write(log, WriteRequest(entries(5, 2)))
-    disk.damage(last_segment(disk), end - 3)
+    disk.corrupt_byte(last_segment(disk), end - 3)
     with pytest.raises(StorageCorrupt, match="as a learner"):
         DurableLog(disk, 4096)
 
 
-def test_damage_anywhere_in_a_closed_log_is_refused():
+def test_damage_anywhere_in_a_closed_log_is_rejected():
     disk, log = begun()
     log.close()
     name, end = end_of(disk)
@@ -287,33 +287,33 @@ def test_damage_anywhere_in_a_closed_log_is_refused():
     last_batch = content.rfind(b"OFB\x01")
     for offset in range(0, last_batch, 7):
         damaged = MemoryDisk({n: disk.read(n) for n in disk.names()})
-        damaged.damage(name, offset)
+        damaged.corrupt_byte(name, offset)
         with pytest.raises((StorageCorrupt, StorageUnknown)):
             DurableLog(damaged, 4096)
     assert end > last_batch
 
 
-def test_damage_in_an_older_segment_is_refused():
+def test_damage_in_an_older_segment_is_rejected():
     disk, log = begun(segment_bytes=512)
     for index in range(5, 30):
         write(log, WriteRequest(entries(index, 2, data=b"x" * 50)))
-    first, second, *_ = segment_names(disk)
+    first, second, *_ = list_segments(disk)
     for name in (first, second):
         damaged = MemoryDisk({n: disk.read(n) for n in disk.names()})
-        damaged.damage(name, 200)
+        damaged.corrupt_byte(name, 200)
         with pytest.raises(StorageCorrupt):
             DurableLog(damaged, 512)
 
 
 @pytest.mark.parametrize("position", [1, 2, 3])
-def test_a_missing_or_foreign_segment_is_refused(position):
+def test_a_missing_or_foreign_segment_is_rejected(position):
     disk, log = begun(segment_bytes=512)
     for index in range(5, 30):
         write(log, WriteRequest(entries(index, 2, data=b"x" * 50)))
     other, foreign_log = begun(segment_bytes=512)
     for index in range(5, 30):
         write(foreign_log, WriteRequest(entries(index, 2, data=b"x" * 50)))
-    names = segment_names(disk)
+    names = list_segments(disk)
     files = {name: disk.read(name) for name in disk.names()}
     missing = {name: data for name, data in files.items() if name != names[position]}
     with pytest.raises(StorageCorrupt, match="missing"):
@@ -331,9 +331,9 @@ def with_batch(payload, sequence):
     return disk
 
 
-def test_a_whole_batch_out_of_sequence_or_with_damaged_records_is_refused():
+def test_a_whole_batch_out_of_sequence_or_with_damaged_records_is_rejected():
     with pytest.raises(StorageCorrupt, match="found batch 9 where batch 5 was expected"):
-        DurableLog(with_batch(encode_record(Closed()), 9), 4096)
+        DurableLog(with_batch(encode_record(CleanCloseRecord()), 9), 4096)
     with pytest.raises(StorageCorrupt, match="truncated"):
         DurableLog(with_batch(b"no record", 5), 4096)
     with pytest.raises(StorageCorrupt, match="entries are missing"):
@@ -347,11 +347,11 @@ def test_a_torn_batch_may_hold_what_looks_like_another():
     assert DurableLog(disk, 4096).torn_bytes == 42
 
 
-def test_rubbish_behind_the_last_batch_of_an_older_segment_is_refused():
+def test_rubbish_behind_the_last_batch_of_an_older_segment_is_rejected():
     disk, log = begun(segment_bytes=512)
     for index in range(5, 12):
         write(log, WriteRequest(entries(index, 2, data=b"x" * 50)))
-    first = segment_names(disk)[0]
+    first = list_segments(disk)[0]
     disk.write(first, len(disk.read(first)) - 4, b"junk")
     with pytest.raises(StorageCorrupt, match="a later segment follows"):
         DurableLog(disk, 512)
@@ -384,12 +384,12 @@ def test_a_last_segment_that_was_only_begun_is_removed():
     disk.create("log-0000000000000002.seg", 4096)
     disk.sync_directory()
     assert DurableLog(disk, 4096).last_index == log.last_index
-    assert len(segment_names(disk)) == 1
+    assert len(list_segments(disk)) == 1
 
 
-def test_a_damaged_header_of_a_last_segment_with_content_is_refused():
+def test_a_damaged_header_of_a_last_segment_with_content_is_rejected():
     disk, _ = begun()
-    disk.damage(last_segment(disk), 3)
+    disk.corrupt_byte(last_segment(disk), 3)
     with pytest.raises(StorageCorrupt, match="header"):
         DurableLog(disk, 4096)
 
@@ -407,7 +407,7 @@ def test_another_format_is_not_touched():
     assert disk.read(name) == before
 
 
-def test_snapshots_without_a_log_and_a_log_without_its_snapshot_are_refused():
+def test_snapshots_without_a_log_and_a_log_without_its_snapshot_are_rejected():
     disk, log = begun()
     files = {name: disk.read(name) for name in disk.names()}
     only_snapshots = {name: data for name, data in files.items() if name.startswith("snap")}
@@ -419,14 +419,14 @@ def test_snapshots_without_a_log_and_a_log_without_its_snapshot_are_refused():
     assert log.first_index == 2
 
 
-def test_a_log_that_lost_what_was_committed_is_refused():
+def test_a_log_that_lost_what_was_committed_is_rejected():
     disk, log = begun()
     log.persist([WriteRequest(hard_state=HardState(2, 3, 9))])
     with pytest.raises(StorageCorrupt, match="were committed"):
         DurableLog(disk, 4096)
 
 
-def test_a_snapshot_whose_log_was_not_dropped_any_more_is_finished():
+def test_an_interrupted_snapshot_install_is_completed_on_open():
     disk, log = begun()
     received = RaftSnapshot(20, 3, MEMBERS)
     log.persist([WriteRequest(hard_state=HardState(3, 1, 2))])
@@ -437,7 +437,7 @@ def test_a_snapshot_whose_log_was_not_dropped_any_more_is_finished():
         assert again.initial_state()[0] == HardState(3, 1, 20)
 
 
-def test_damaged_snapshots_are_refused_and_leftovers_removed():
+def test_damaged_snapshots_are_rejected_and_leftovers_removed():
     disk, _ = begun()
     disk.create("snap.tmp", 10)
     name = next(name for name in disk.names() if name.startswith("snap-"))
@@ -446,7 +446,7 @@ def test_damaged_snapshots_are_refused_and_leftovers_removed():
     size = len(files[name])
     for offset in (3, 8, 11, 20, size - 1):
         damaged = MemoryDisk(files)
-        damaged.damage(name, offset)
+        damaged.corrupt_byte(name, offset)
         with pytest.raises(StorageCorrupt):
             DurableLog(damaged, 4096)
     with pytest.raises(StorageCorrupt):
@@ -467,17 +467,17 @@ def test_only_the_newest_snapshots_are_kept():
     disk, log = begun()
     for index in (2, 3, 4):
         write(log, WriteRequest(own_snapshot=RaftSnapshot(index, 1 + (index == 4), MEMBERS)))
-    assert SnapshotStore(disk).positions() == [(4, 2), (3, 1)]
+    assert SnapshotStore(disk).list_snapshot_positions() == [(4, 2), (3, 1)]
 
 
-def test_memory_takes_requests_in_order_and_without_holes():
+def test_the_in_memory_view_accepts_writes_only_in_order_and_without_gaps():
     _, log = begun()
     with pytest.raises(InvariantViolation, match="INV-RAFT-12"):
         log.taken(WriteRequest(entries(9, 2)))
     with pytest.raises(InvariantViolation, match="INV-RAFT-14"):
         log.entries(1, 3, MANY)
     log.taken(WriteRequest(entries(1, 1)))
-    log.taken(WriteRequest(raft_snapshot=RaftSnapshot(1, 1), compacted=Base(1, 1)))
+    log.taken(WriteRequest(raft_snapshot=RaftSnapshot(1, 1), compacted=LogBase(1, 1)))
     assert log.last_index == 4
 
 
@@ -488,12 +488,12 @@ def test_every_record_survives_its_binary_form():
     records = [
         Entry(3, 7, EntryKind.CONF_CHANGE_V2, b"data"),
         HardState(3, 2, 6),
-        Base(5, 2),
-        Closed(),
+        LogBase(5, 2),
+        CleanCloseRecord(),
     ]
     payload = b"".join(map(encode_record, records))
     assert list(read_records(payload)) == records
-    assert read_batch(b"s" * 16, encode_batch(b"s" * 16, 9, payload), 0) == (9, payload)
+    assert read_record_batch(b"s" * 16, encode_batch(b"s" * 16, 9, payload), 0) == (9, payload)
 
 
 def test_any_damaged_byte_of_a_batch_is_seen():
@@ -501,13 +501,13 @@ def test_any_damaged_byte_of_a_batch_is_seen():
     for offset in range(len(batch)):
         damaged = bytearray(batch)
         damaged[offset] ^= 1
-        with pytest.raises(DamagedError):
-            read_batch(b"s" * 16, bytes(damaged), 0)
-    with pytest.raises(DamagedError):
-        read_batch(b"t" * 16, batch, 0)
+        with pytest.raises(CorruptDataError):
+            read_record_batch(b"s" * 16, bytes(damaged), 0)
+    with pytest.raises(CorruptDataError):
+        read_record_batch(b"t" * 16, batch, 0)
     for length in range(len(batch)):
-        with pytest.raises(DamagedError):
-            read_batch(b"s" * 16, batch[:length], 0)
+        with pytest.raises(CorruptDataError):
+            read_record_batch(b"s" * 16, batch[:length], 0)
 
 
 def test_random_bytes_and_damaged_records_are_never_accepted():
@@ -515,12 +515,12 @@ def test_random_bytes_and_damaged_records_are_never_accepted():
     record = encode_record(Entry(1, 1, data=b"abc"))
     for _ in range(2000):
         noise = chance.randbytes(chance.randrange(1, 60))
-        for read in (lambda n: list(read_records(n)), lambda n: read_batch(b"", n, 0)):
-            with pytest.raises(DamagedError):
+        for read in (lambda n: list(read_records(n)), lambda n: read_record_batch(b"", n, 0)):
+            with pytest.raises(CorruptDataError):
                 read(noise)
         damaged = bytearray(record)
         damaged[chance.randrange(len(record))] ^= 1 << chance.randrange(8)
-        with pytest.raises(DamagedError):
+        with pytest.raises(CorruptDataError):
             list(read_records(bytes(damaged)))
 
 
@@ -535,18 +535,18 @@ def test_random_bytes_and_damaged_records_are_never_accepted():
         (9, b""),
     ],
 )
-def test_records_of_another_form_are_refused(kind, body):
+def test_records_of_another_form_are_rejected(kind, body):
     rest = len(body).to_bytes(4, "little") + bytes([kind]) + body
     record = crc32c(rest).to_bytes(4, "little") + rest
-    with pytest.raises(DamagedError):
+    with pytest.raises(CorruptDataError):
         list(read_records(record))
 
 
-def test_configurations_survive_their_form_and_others_are_refused():
+def test_configurations_survive_their_form_and_others_are_rejected():
     joint = Configuration(
         JointVoters(frozenset({1}), frozenset({1, 2})), frozenset({3}), frozenset({2}), True
     )
     assert decode_configuration(encode_configuration(joint)) == joint
     for other in (b"", b"[]", b"{}", b'{"incoming": 3}'):
-        with pytest.raises(DamagedError):
+        with pytest.raises(CorruptDataError):
             decode_configuration(other)

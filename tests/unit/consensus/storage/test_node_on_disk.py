@@ -1,8 +1,8 @@
-"""A whole group whose logs are on disks: what it acknowledged outlives the restart of everybody."""
+"""A cluster with on-disk logs keeps its acknowledged writes when all nodes restart."""
 
 from __future__ import annotations
 
-from onceflow_consensus.raft.confchange import configuration_of
+from onceflow_consensus.raft.confchange import create_configuration
 from onceflow_consensus.raft.messages import HardState, RaftSnapshot
 from onceflow_consensus.raft.node import RaftNode
 from onceflow_consensus.raft.options import RaftOptions
@@ -17,7 +17,7 @@ class DiskGroup:
     def __init__(self):
         self.disks = {peer: MemoryDisk() for peer in PEERS}
         self.applied = {peer: [] for peer in PEERS}
-        members = configuration_of(frozenset(PEERS))
+        members = create_configuration(frozenset(PEERS))
         for disk in self.disks.values():
             begin = WriteRequest((), HardState(1, 0, 1), RaftSnapshot(1, 1, members))
             DurableLog(disk, 2048).persist([begin])

@@ -1,4 +1,4 @@
-"""The writer's thread: order, shared syncs, failures told once, an orderly end."""
+"""The writer thread: ordering, shared syncs, failures reported once, and clean shutdown."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from onceflow_consensus.errors import StorageFailed
-from onceflow_consensus.raft.confchange import configuration_of
+from onceflow_consensus.raft.confchange import create_configuration
 from onceflow_consensus.raft.messages import Entry, HardState, RaftSnapshot
 from onceflow_consensus.storage import durable_log as writer_module
 from onceflow_consensus.storage.durable_log import DurableLog, LogWriter, WriteRequest
@@ -59,7 +59,7 @@ class Receiver:
 def begun():
     disk = SlowDisk()
     log = DurableLog(disk, 4096)
-    members = configuration_of(frozenset({1}))
+    members = create_configuration(frozenset({1}))
     log.persist([WriteRequest((), HardState(1, 0, 1), RaftSnapshot(1, 1, members))])
     receiver = Receiver()
     return disk, receiver, LogWriter(log, receiver.written, receiver.failed)
@@ -69,7 +69,7 @@ def request(index, size=10):
     return WriteRequest((Entry(1, index, data=bytes(size)),))
 
 
-def test_what_gathers_during_a_sync_shares_the_next_one_and_keeps_its_order():
+def test_writes_queued_during_a_sync_share_the_next_sync_in_order():
     disk, receiver, writer = begun()
     disk.is_syncing.clear()
     disk.may_sync.clear()
@@ -101,7 +101,7 @@ def test_a_batch_is_bounded_in_bytes(monkeypatch):
     writer.close()
 
 
-def test_a_failure_is_told_once_and_nothing_is_taken_afterwards():
+def test_a_failure_is_reported_once_and_later_writes_are_rejected():
     disk, receiver, writer = begun()
     disk.fail_next = "write"
     writer.submit(request(2))
@@ -112,7 +112,7 @@ def test_a_failure_is_told_once_and_nothing_is_taken_afterwards():
     assert (receiver.batches, len(receiver.failures)) == ([], 1)
 
 
-def test_closing_writes_what_waits_and_refuses_more():
+def test_closing_flushes_queued_writes_and_rejects_new_ones():
     disk, receiver, writer = begun()
     writer.submit(request(2))
     writer.close()
@@ -123,7 +123,7 @@ def test_closing_writes_what_waits_and_refuses_more():
     assert DurableLog(disk, 4096).last_index == 2
 
 
-def test_a_disk_that_hangs_is_told_when_closing(monkeypatch):
+def test_a_hanging_disk_is_reported_on_close(monkeypatch):
     monkeypatch.setattr(writer_module, "_JOIN_S", 0.05)
     disk, _, writer = begun()
     disk.is_syncing.clear()

@@ -1,7 +1,7 @@
-"""The checker of linearizability: known histories, its command, and its own proof.
+"""The linearizability checker: known histories, its command, and cross-validation.
 
-Proof: on tiny histories it agrees with a checker that tries every order, and a counterexample is
-wrong by that checker too.
+On tiny histories it agrees with a brute-force checker that tries every order, and that checker also
+rejects its counterexamples.
 """
 
 from __future__ import annotations
@@ -18,8 +18,16 @@ from hypothesis import strategies as st
 
 from harness.sampling import examples
 from onceflow_consensus.testing import linearizability
-from onceflow_consensus.testing.history import HistoryUnreadable, Op, OpResult, parse_history
-from onceflow_consensus.testing.linearizability import check_linearizability, judge
+from onceflow_consensus.testing.history import (
+    HistoryUnreadable,
+    OperationKind,
+    OpResult,
+    parse_history,
+)
+from onceflow_consensus.testing.linearizability import (
+    find_linearizability_violation,
+    report_linearizability,
+)
 
 TYPES = {"+": "invoke", "=": "ok", "!": "fail", "?": "info"}
 
@@ -42,7 +50,7 @@ def history(*events, key="x"):
 
 
 def counterexample(*events):
-    return check_linearizability(parse_history(history(*events)))
+    return find_linearizability_violation(parse_history(history(*events)))
 
 
 VALID = {
@@ -99,11 +107,11 @@ def test_a_history_without_an_order_is_explained_by_as_few_operations_as_possibl
     assert not has_an_order(found)
 
 
-def test_keys_are_judged_one_by_one_and_the_smallest_counterexample_is_shown():
+def test_keys_are_checked_separately_and_the_smallest_counterexample_is_reported():
     right = history("1+w1", "1=w1")
     wrong = history("2+w1", "2=w1", "2+w2", "2=w2", "3+r", "3=r1", key="long")
     shorter = history("4+r", "4=r9", key="short")
-    code, verdict = judge(parse_history(right + wrong + shorter))
+    code, verdict = report_linearizability(parse_history(right + wrong + shorter))
     assert code == 1
     assert verdict.splitlines() == [
         "invalid: no order explains these 1 operations",
@@ -113,11 +121,13 @@ def test_keys_are_judged_one_by_one_and_the_smallest_counterexample_is_shown():
 
 def test_time_orders_the_lines_and_the_file_orders_equal_times():
     lines = history("1+w1", "1=w1", "2+r", "2=r1").splitlines()
-    assert counterexample() == check_linearizability(parse_history("\n".join(reversed(lines))))
+    assert counterexample() == find_linearizability_violation(
+        parse_history("\n".join(reversed(lines)))
+    )
     same_time = [json.dumps({**json.loads(line), "time": 7}) for line in lines]
-    assert check_linearizability(parse_history("\n".join(same_time))) == []
+    assert find_linearizability_violation(parse_history("\n".join(same_time))) == []
     swapped = [*same_time[2:], *same_time[:2]]
-    assert len(check_linearizability(parse_history("\n".join(swapped)))) == 1
+    assert len(find_linearizability_violation(parse_history("\n".join(swapped)))) == 1
 
 
 # A second opinion: every order of every choice of the unknown
@@ -126,7 +136,9 @@ def test_time_orders_the_lines_and_the_file_orders_equal_times():
 def has_an_order(operations):
     required = [item for item in operations if item.outcome is OpResult.OK]
     unknown = [
-        item for item in operations if item.outcome is OpResult.UNKNOWN and item.op is not Op.READ
+        item
+        for item in operations
+        if item.outcome is OpResult.UNKNOWN and item.op is not OperationKind.READ
     ]
     return any(
         order_exists([*required, *chosen], "null")
@@ -142,8 +154,11 @@ def order_exists(left, value):
         others = [other for other in left if other is not item]
         if any(o.returned is not None and o.returned < item.invoked for o in others):
             continue
-        if item.op is Op.WRITE or (item.value if item.op is Op.READ else item.expected) == value:
-            after = value if item.op is Op.READ else item.value
+        if (
+            item.op is OperationKind.WRITE
+            or (item.value if item.op is OperationKind.READ else item.expected) == value
+        ):
+            after = value if item.op is OperationKind.READ else item.value
             if order_exists(others, after):
                 return True
     return False
@@ -176,7 +191,7 @@ def tiny_histories(draw):
 @given(tiny_histories())
 def test_the_search_agrees_with_trying_every_order(events):
     operations = parse_history(history(*events))
-    found = check_linearizability(operations)
+    found = find_linearizability_violation(operations)
     assert (found == []) == has_an_order(operations)
     if found:
         assert not has_an_order(found)
@@ -238,7 +253,11 @@ def plain_search(operations):
         first_end = min(items[index].returned for index in required - taken)
         for index, item in enumerate(items):
             if index not in taken and item.invoked < first_end:
-                seen = {Op.READ: item.value, Op.WRITE: value, Op.CAS: item.expected}[item.op]
+                seen = {
+                    OperationKind.READ: item.value,
+                    OperationKind.WRITE: value,
+                    OperationKind.CAS: item.expected,
+                }[item.op]
                 if seen == value:
                     after = item.value if item.is_update else value
                     stack.append((taken | {index}, after))
@@ -262,7 +281,7 @@ def test_the_search_agrees_with_a_plain_one_on_longer_histories():
         for changed in rng.sample(reads, min(len(reads), rng.randint(0, 2))):
             changed["value"] = rng.choice(reads)["value"]
         operations = parse_history("\n".join(json.dumps(line) for line in lines))
-        found = check_linearizability(operations)
+        found = find_linearizability_violation(operations)
         verdict = plain_search(operations)
         assert (found == []) == verdict, seed
         assert verdict or not plain_search(found), seed
@@ -285,7 +304,7 @@ def test_long_histories_are_decided_and_one_false_read_is_found(
     text = simulated(
         operations, keys=keys, processes=processes, operations=operations, values=values
     )
-    assert check_linearizability(parse_history(text)) == []
+    assert find_linearizability_violation(parse_history(text)) == []
     lines = [json.loads(line) for line in text.splitlines()]
     reads = [line for line in lines if (line["op"], line["type"]) == ("read", "ok")]
     reads[-1]["value"] = "never written"
@@ -293,13 +312,13 @@ def test_long_histories_are_decided_and_one_false_read_is_found(
         same_key = [line for line in reads if line["key"] == reads[-1]["key"] and line["value"]]
         reads[-1]["value"] = same_key[0]["value"]
     falsified = parse_history("\n".join(json.dumps(line) for line in lines))
-    found = check_linearizability(falsified)
+    found = find_linearizability_violation(falsified)
     assert 0 < len(found) <= 5
     assert not has_an_order(found)
     assert any(item.value == json.dumps(reads[-1]["value"]) for item in found)
 
 
-def test_a_search_beyond_its_bound_is_undecided(monkeypatch):
+def test_a_search_beyond_its_limit_is_undecided(monkeypatch):
     monkeypatch.setattr(linearizability, "MAX_CONFIGURATIONS", 1)
     events = [f"{process}{kind}w{process}" for process in "123" for kind in "+="]
     with pytest.raises(HistoryUnreadable, match="undecided"):
@@ -318,7 +337,7 @@ def run_command(*arguments):
     )
 
 
-def test_the_command_tells_valid_and_invalid(tmp_path):
+def test_the_command_distinguishes_valid_from_invalid(tmp_path):
     path = tmp_path / "history.jsonl"
     path.write_text(history("1+w1", "1=w1", "2+r", "2=r1"), encoding="utf-8")
     done = run_command(path)
@@ -357,20 +376,20 @@ GOOD = {"process": 1, "type": "invoke", "op": "write", "key": "x", "value": 1, "
         ),
     ],
 )
-def test_what_cannot_be_judged_is_refused_with_its_line(lines, reason, tmp_path):
+def test_an_uncheckable_history_is_rejected_with_its_line(lines, reason, tmp_path):
     text = "\n".join(line if isinstance(line, str) else json.dumps(line) for line in lines)
     with pytest.raises(HistoryUnreadable, match=reason):
         parse_history(text)
 
 
-def test_a_compare_and_set_whose_condition_does_not_matter_is_told_as_such():
+def test_a_compare_and_set_with_an_irrelevant_condition_is_reported_as_such():
     events = ("1+w1", "1=w1", "1+c1:2", "1=c1:2", "1+w3", "1=w3", "2+r", "2=r2")
-    code, verdict = judge(parse_history(history(*events)))
+    code, verdict = report_linearizability(parse_history(history(*events)))
     assert code == 1
     assert verdict.splitlines()[1].endswith('cas 1 to 2, key "x", from 2 to 3, whatever it found')
 
 
-def test_a_counterexample_that_takes_long_to_shorten_is_told_as_it_is(monkeypatch):
+def test_a_counterexample_that_is_slow_to_shrink_is_reported_unshrunk(monkeypatch):
     monkeypatch.setattr(linearizability, "SHRUNK_OPERATIONS_MAX", 0)
     assert len(counterexample("1+w1", "1=w1", "3+w3", "3=w3", "2+r", "2=r")) == 3
 
@@ -385,7 +404,7 @@ def test_one_value_has_one_text_and_lines_end_only_where_json_says_so():
     assert (only.value, only.ended) == ('["\u2028",1]', 1.5)
 
 
-def test_the_command_refuses_an_unknown_op(tmp_path):
+def test_the_command_rejects_an_unknown_op(tmp_path):
     path = tmp_path / "history.jsonl"
     path.write_text(json.dumps({**GOOD, "op": "append"}), encoding="utf-8")
     done = run_command(path)

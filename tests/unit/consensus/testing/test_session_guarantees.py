@@ -1,4 +1,4 @@
-"""The checkers of session guarantees and of convergence, their commands, and their proof."""
+"""The checkers for session guarantees and convergence: their commands and cross-validation."""
 
 from __future__ import annotations
 
@@ -13,11 +13,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from harness.sampling import examples
-from onceflow_consensus.testing.convergence import check_convergence, settled_reads
-from onceflow_consensus.testing.history import HistoryUnreadable, Op, OpResult, parse_history
-from onceflow_consensus.testing.session_guarantees import Guarantee, check_sessions
+from onceflow_consensus.testing.convergence import find_diverging_reads, find_reads_after_last_write
+from onceflow_consensus.testing.history import (
+    HistoryUnreadable,
+    OperationKind,
+    OpResult,
+    parse_history,
+)
+from onceflow_consensus.testing.session_guarantees import SessionGuarantee, find_session_violation
 
-G = Guarantee
+G = SessionGuarantee
 
 
 def told(*operations):
@@ -39,7 +44,7 @@ def told(*operations):
 
 
 def circle(*operations):
-    return [item.guarantee for item in check_sessions(parse_history(told(*operations)))]
+    return [item.guarantee for item in find_session_violation(parse_history(told(*operations)))]
 
 
 @pytest.mark.parametrize(
@@ -58,7 +63,7 @@ def circle(*operations):
         ("A w x 5", "B c x ?[7,8]", "B r x 5"),
     ],
 )
-def test_what_keeps_the_guarantees_is_valid(operations):
+def test_a_history_that_keeps_the_guarantees_is_valid(operations):
     assert circle(*operations) == []
 
 
@@ -92,13 +97,13 @@ def test_what_keeps_the_guarantees_is_valid(operations):
         ),
     ],
 )
-def test_a_broken_guarantee_is_a_circle_of_statements(operations, expected):
+def test_a_broken_guarantee_is_reported_as_a_dependency_cycle(operations, expected):
     found = circle(*operations)
     assert sorted(item.name for item in found) == sorted(item.name for item in expected)
 
 
 @pytest.mark.parametrize("operations", [("A w x 1", "B w x 1"), ("A w x null",)])
-def test_values_that_do_not_tell_their_write_cannot_be_judged(operations):
+def test_values_that_do_not_identify_their_write_cannot_be_checked(operations):
     with pytest.raises(HistoryUnreadable, match="does not tell whose"):
         circle(*operations)
 
@@ -120,7 +125,7 @@ def keeps(operations, order):
         newest = place.get(item.value, -1)
         if newest < floor + item.is_update:
             return False
-        if item.op is Op.CAS and item.expected in place:
+        if item.op is OperationKind.CAS and item.expected in place:
             found = place[item.expected]
             if found >= newest or (is_certain and found < floor):
                 return False
@@ -148,13 +153,13 @@ def tiny_sessions(draw):
 
 @settings(max_examples=examples(500), deadline=None)
 @given(tiny_sessions())
-def test_circles_agree_with_trying_every_order_of_the_values(operations):
+def test_cycle_detection_agrees_with_brute_force(operations):
     history = parse_history(told(*operations))
-    assert (check_sessions(history) == []) == keeps_in_some_order(history)
+    assert (find_session_violation(history) == []) == keeps_in_some_order(history)
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_log_read_no_earlier_than_its_session_keeps_all_and_one_read_too_early_is_seen(seed):
+def test_reads_at_the_session_position_are_valid_and_earlier_reads_are_detected(seed):
     """Sessions move between replicas that lag; each remembers the position that it saw."""
     rng = random.Random(seed)
     log, seen, operations, falsified = [], dict.fromkeys("ABCD", 0), [], []
@@ -180,13 +185,13 @@ def test_a_log_read_no_earlier_than_its_session_keeps_all_and_one_read_too_early
 
 
 def settled(*operations):
-    return check_convergence(parse_history(told(*operations)))
+    return find_diverging_reads(parse_history(told(*operations)))
 
 
 def test_replicas_that_show_the_same_at_last_have_converged():
     history = ("A w x 1", "A w x 2", "B r x 1 r1", "B r x 2 r1", "B r x 1 r2", "B r x 2 r2")
     assert settled(*history) == []
-    reads = settled_reads(parse_history(told(*history)))
+    reads = find_reads_after_last_write(parse_history(told(*history)))
     assert {key: len(by_replica) for key, by_replica in reads.items()} == {'"x"': 2}
     assert settled("A w x ?1", "B r x 1 r1", "B r x 1 r2") == []
     assert settled("A w x ?1", "B r x null r1", "B r x null r2") == []
@@ -209,7 +214,7 @@ def test_replicas_that_differ_at_last_have_not():
         (("A w x 1", "B r x 1 r1", "B r y 1 r2"), "key .x. was not read from replica .r2."),
     ],
 )
-def test_a_history_that_proves_nothing_cannot_be_judged(operations, reason):
+def test_an_inconclusive_history_cannot_be_checked(operations, reason):
     with pytest.raises(HistoryUnreadable, match=reason):
         settled(*operations)
 
@@ -234,7 +239,9 @@ def test_a_history_that_proves_nothing_cannot_be_judged(operations, reason):
         ),
     ],
 )
-def test_the_commands_tell_valid_invalid_and_unreadable(name, valid, invalid, words, tmp_path):
+def test_the_commands_distinguish_valid_invalid_and_unreadable(
+    name, valid, invalid, words, tmp_path
+):
     def run(text):
         path = tmp_path / "history.jsonl"
         path.write_text(text, encoding="utf-8")

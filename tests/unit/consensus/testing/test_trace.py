@@ -1,4 +1,4 @@
-"""The trace of replicas, and its judge: what correct groups tell is accepted, falsehood is not."""
+"""Replica traces and their checker: correct traces are accepted, falsified ones rejected."""
 
 from __future__ import annotations
 
@@ -12,7 +12,12 @@ import pytest
 
 from onceflow_consensus.errors import ConsensusError, MessageRefused
 from onceflow_consensus.paxos.messages import PaxosKind, PaxosMessage
-from onceflow_consensus.raft.confchange import ChangeOp, ConfChange, SingleChange, configuration_of
+from onceflow_consensus.raft.confchange import (
+    ChangeOp,
+    ConfChange,
+    SinglePeerChange,
+    create_configuration,
+)
 from onceflow_consensus.raft.messages import (
     Entry,
     EntryKind,
@@ -23,18 +28,18 @@ from onceflow_consensus.raft.messages import (
 from onceflow_consensus.raft.options import RaftOptions, StorageMode
 from onceflow_consensus.replica import Engine
 from onceflow_consensus.testing import casefile, group, interaction
-from onceflow_consensus.testing.confchange import parse_changes
+from onceflow_consensus.testing.confchange import parse_membership_changes
 from onceflow_consensus.testing.memory_disk import MemoryLog
 from onceflow_consensus.testing.simulator.__main__ import main as simulate
 from onceflow_consensus.testing.simulator.known_bugs import KNOWN_BUGS
-from onceflow_consensus.testing.simulator.mutations import mutated
+from onceflow_consensus.testing.simulator.mutations import apply_mutation
 from onceflow_consensus.testing.simulator.plan import draw_plan
-from onceflow_consensus.testing.simulator.runner import play
-from onceflow_consensus.testing.trace_judge import judge_trace, main
+from onceflow_consensus.testing.simulator.runner import run_plan
+from onceflow_consensus.testing.trace_judge import check_trace, main
 from onceflow_consensus.testing.trace_lines import TraceRejected, TraceUnreadable, parse_trace
 from onceflow_consensus.tracing.factory import TraceFile, start_traced_replica
-from onceflow_consensus.tracing.lines import MORE_TAG, PAXOS_TAG, TAG, Trace
-from onceflow_consensus.tracing.raft import TracedRaft
+from onceflow_consensus.tracing.lines import MORE_TAG, PAXOS_TAG, TAG, TraceWriter
+from onceflow_consensus.tracing.raft import TracedRaftNode
 
 CASES = Path(__file__).parents[3] / "scenarios/etcd_raft/interaction"
 OWN_CASES = Path(__file__).parents[1] / "interaction_cases"
@@ -60,23 +65,23 @@ def traced(monkeypatch):
     lines = []
 
     def start(options, stable, *, applied_index=0):
-        trace = Trace(lines.append, lambda: float(len(lines)))
-        return TracedRaft(options, stable, trace, applied_index=applied_index)
+        trace = TraceWriter(lines.append, lambda: float(len(lines)))
+        return TracedRaftNode(options, stable, trace, applied_index=applied_index)
 
     monkeypatch.setattr(group, "RaftNode", start)
     return lines
 
 
 def judged(lines):
-    judge_trace(parse_trace("".join(lines)))
+    check_trace(parse_trace("".join(lines)))
 
 
 @pytest.mark.parametrize(
     "path", sorted([*CASES.glob("*.txt"), *OWN_CASES.glob("*.txt")]), ids=lambda path: path.stem
 )
-def test_what_replicas_tell_of_a_case_is_accepted_and_changes_nothing(path, traced):
+def test_the_trace_of_a_case_is_accepted_and_tracing_changes_nothing(path, traced):
     text = path.read_text(encoding="utf-8")
-    assert casefile.run_text(interaction.KIND, text) == []
+    assert casefile.run_case_directives(interaction.KIND, text) == []
     # A snapshot that the directive makes by hand was posted by nobody.
     if "send-snapshot" not in text:
         judged(traced)
@@ -87,12 +92,14 @@ class RandomGroup:
 
     def __init__(self, seed, storage=StorageMode.READY):
         self.rng = random.Random(seed)
-        self.group = group.Group()
+        self.group = group.ScriptedCluster()
         self.group.transcript.is_quiet = True
         voters = frozenset({1, 2, 3})
         for peer_id in (1, 2, 3, 4):
             options = RaftOptions(peer_id, pre_vote=seed % 2 == 0, storage=storage)
-            begun = RaftSnapshot(2, 1, configuration_of(voters)) if peer_id < 4 else RaftSnapshot()
+            begun = (
+                RaftSnapshot(2, 1, create_configuration(voters)) if peer_id < 4 else RaftSnapshot()
+            )
             self.group.add_member(options, begun)
         self.change = "l4"
 
@@ -121,7 +128,7 @@ class RandomGroup:
         elif choice < 0.6:
             self.change = self.rng.choice(["l4", "v4", "r4 l3", "v3 v4"])
             text = f"propose-conf-change\n{self.change}\n----\nok\n"
-            changes = parse_changes(casefile.parse(text)[0])
+            changes = parse_membership_changes(casefile.parse_directives(text)[0])
             member.node.propose_conf_change(ConfChange(changes))
         else:
             member.node.propose(b"x", b"y")
@@ -135,7 +142,7 @@ class RandomGroup:
             self.group.process_ready(member.options.peer_id)
 
     def lose(self, member):
-        self.group.drop(member.options.peer_id)
+        self.group.drop_messages(member.options.peer_id)
 
     def restart(self, member):
         newest = member.history[-1]
@@ -151,7 +158,7 @@ class RandomGroup:
 
 @pytest.mark.parametrize("storage", StorageMode)
 @pytest.mark.parametrize("seed", range(4))
-def test_what_replicas_tell_of_losses_restarts_and_changes_is_accepted(seed, storage, traced):
+def test_a_trace_with_losses_restarts_and_membership_changes_is_accepted(seed, storage, traced):
     RandomGroup(seed, storage).run(120)
     judged(traced)
     names = {json.loads(line)["event"]["name"] for line in traced}
@@ -165,7 +172,7 @@ def test_lines_have_the_names_and_fields_of_etcd(traced):
         CASES / "confchange_v2_add_double_auto.txt",
         OWN_CASES / "forget_leader_and_transfer.txt",
     ):
-        casefile.run_text(interaction.KIND, path.read_text(encoding="utf-8"))
+        casefile.run_case_directives(interaction.KIND, path.read_text(encoding="utf-8"))
     seen = set()
     for line in map(json.loads, traced):
         event = line["event"]
@@ -190,8 +197,8 @@ def test_lines_have_the_names_and_fields_of_etcd(traced):
     assert {"MsgApp", "MsgSnap", "MsgHeartbeat", "MsgPreVote", "MsgTimeoutNow"} <= seen
 
 
-def test_a_refused_message_is_only_told_if_its_term_was_taken(traced):
-    log = MemoryLog(RaftSnapshot(1, 1, configuration_of(frozenset({1, 2}))))
+def test_a_rejected_message_is_traced_only_if_its_term_was_adopted(traced):
+    log = MemoryLog(RaftSnapshot(1, 1, create_configuration(frozenset({1, 2}))))
     node = group.RaftNode(RaftOptions(1), log, applied_index=1)
     with pytest.raises(MessageRefused):
         node.step(Message(MessageKind.APP_RESP, 1, 7, 1))
@@ -231,7 +238,7 @@ RECEIVED_FIELDS += [
 
 @pytest.mark.parametrize("seed", range(5))
 def test_any_falsified_value_of_a_line_is_reported(seed, traced):
-    """State anywhere, messages where they are received; the last line of all may be anything."""
+    """State is checked on every line, and messages on receipt. The last line is unconstrained."""
     RandomGroup(seed, StorageMode.MESSAGES if seed % 2 else StorageMode.READY).run(100)
     judged(traced)
     rng = random.Random(seed)
@@ -255,7 +262,7 @@ def test_any_falsified_value_of_a_line_is_reported(seed, traced):
 def elected(traced, *names):
     """The lines of a group of three that elected 1 and committed, and where events stand."""
     story = "add-nodes 3 voters=(1,2,3) index=2\n----\n\ncampaign 1\n----\n\nstabilize\n----\n"
-    casefile.run_text(interaction.KIND, story)
+    casefile.run_case_directives(interaction.KIND, story)
     events = [json.loads(line)["event"] for line in traced]
     return [
         next(
@@ -299,7 +306,7 @@ def test_a_second_leader_of_a_term_and_a_second_vote_are_reported(traced):
     assert start < leads
 
 
-def test_the_command_tells_valid_invalid_and_unreadable(traced, tmp_path, capsys):
+def test_the_command_distinguishes_valid_invalid_and_unreadable(traced, tmp_path, capsys):
     (number,) = elected(traced, "1Commit")
     path = tmp_path / "trace.jsonl"
     foreign = '{"tag":"another","text":"passed over"}\n\n'
@@ -366,7 +373,7 @@ def with_event(**fields):
         (with_event(msg={"type": "MsgApp"}), "missing required field `term`"),
     ],
 )
-def test_a_line_that_is_none_of_a_trace_is_refused(text, reason):
+def test_a_line_that_is_not_a_trace_event_is_rejected(text, reason):
     with pytest.raises(TraceUnreadable, match=reason):
         parse_trace(text)
 
@@ -379,9 +386,9 @@ def test_a_line_that_is_none_of_a_trace_is_refused(text, reason):
         ({"name": "Ready"}, "InitState is missing"),
     ],
 )
-def test_a_beginning_that_cannot_be_is_reported(fields, reason):
+def test_an_impossible_initial_state_is_reported(fields, reason):
     with pytest.raises(TraceRejected, match=reason):
-        judge_trace(parse_trace(with_event(**fields)))
+        check_trace(parse_trace(with_event(**fields)))
 
 
 # Traced replicas of both engines
@@ -391,7 +398,7 @@ class Pair:
     """Two traced replicas of an engine, whose work is done at once."""
 
     def __init__(self, engine, trace):
-        members = configuration_of(frozenset({1, 2}))
+        members = create_configuration(frozenset({1, 2}))
         self.logs = {peer: MemoryLog(RaftSnapshot(1, 1, members)) for peer in (1, 2)}
         self.nodes = {
             peer: start_traced_replica(engine, RaftOptions(peer), log, trace, applied_index=1)
@@ -417,14 +424,14 @@ class Pair:
 
 
 @pytest.mark.parametrize("engine", Engine)
-def test_both_engines_tell_elections_proposals_decisions_and_changes(engine, tmp_path):
+def test_both_engines_trace_elections_proposals_decisions_and_changes(engine, tmp_path):
     path = tmp_path / "trace.jsonl"
     trace = TraceFile(path)
     pair = Pair(engine, trace)
     pair.nodes[1].campaign()
     pair.settle()
     pair.nodes[1].propose(b"x", b"y")
-    pair.nodes[1].propose_conf_change(ConfChange((SingleChange(ChangeOp.ADD_LEARNER, 3),)))
+    pair.nodes[1].propose_conf_change(ConfChange((SinglePeerChange(ChangeOp.ADD_LEARNER, 3),)))
     pair.settle()
     for node in pair.nodes.values():
         node.tick(10)
@@ -453,9 +460,9 @@ def test_both_engines_tell_elections_proposals_decisions_and_changes(engine, tmp
     assert names.index("ReceivePromise") < names.index("OpenBallot") < names.index("Decide")
 
 
-def test_a_paxos_replica_that_gives_up_or_refuses_tells_it():
+def test_a_paxos_replica_traces_abandoned_and_rejected_ballots():
     lines = []
-    pair = Pair(Engine.PAXOS, Trace(lines.append, lambda: 0.0))
+    pair = Pair(Engine.PAXOS, TraceWriter(lines.append, lambda: 0.0))
     pair.nodes[1].campaign()
     pair.settle()
     with pytest.raises(MessageRefused):
@@ -495,10 +502,10 @@ def test_the_simulator_writes_a_trace_that_repeats_itself_and_is_accepted(seed, 
     ],
 )
 def test_a_known_bug_of_the_engine_shows_in_its_trace(name):
-    with mutated(KNOWN_BUGS[name]):
+    with apply_mutation(KNOWN_BUGS[name]):
         for seed in range(5):
             lines = []
-            play(draw_plan("raft", seed, 150), write_trace=lines.append)
+            run_plan(draw_plan("raft", seed, 150), write_trace=lines.append)
             try:
                 judged(lines)
             except TraceRejected:

@@ -1,13 +1,13 @@
-"""The rules of resolving branches, one by one: what a takeover does about participants."""
+"""The rules by which a takeover resolves the branches of participants."""
 
 from __future__ import annotations
 
 import pytest
 
-from harness.driver.procedures import Asking
+from harness.driver.procedures import ProcedureStepper
 from onceflow.decisions.commit import branch_recovery as bs
 from onceflow.decisions.commit import takeover as td
-from onceflow.decisions.commit.marker import CommittedOffset, Handover, Marker
+from onceflow.decisions.commit.marker import CommitMarker, CommittedOffset, ReleaseState
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Offset, Partition
 from onceflow.limits import PARTICIPANT_RETRY_S
 
@@ -16,20 +16,20 @@ Q = Partition("in", 1)
 OWN, OLD, OTHER = (Incarnation(name) for name in ("own", "old", "other"))
 E = CommitEpoch
 LISTED_NOTHING = bs.BranchesListed(frozenset())
-SETTLED = bs.Resolved({OLD: E(5)})
+SETTLED = bs.BranchesResolved({OLD: E(5)})
 """When an owner that did not release has no branch left, and can prepare no other."""
 
 
-def at(owner: Incarnation, epoch: int, k: int, released=Handover.HELD) -> CommittedOffset:
-    marker = Marker(owner, E(epoch), E(k), released, participants=("db",))
+def at(owner: Incarnation, epoch: int, k: int, released=ReleaseState.HELD) -> CommittedOffset:
+    marker = CommitMarker(owner, E(epoch), E(k), released, participants=("db",))
     return CommittedOffset(Offset(7), marker)
 
 
-def branch(owner: Incarnation, epoch: int, participant: str = "db") -> bs.BranchAt:
+def branch(owner: Incarnation, epoch: int, participant: str = "db") -> bs.ParticipantBranch:
     return participant, BranchId(owner, E(epoch))
 
 
-def listed(*branches: bs.BranchAt) -> bs.BranchesListed:
+def listed(*branches: bs.ParticipantBranch) -> bs.BranchesListed:
     return bs.BranchesListed(frozenset(branches))
 
 
@@ -37,9 +37,9 @@ def rows(**shown: int) -> bs.MarkerRowsRead:
     return bs.MarkerRowsRead({("db", Incarnation(name)): E(at) for name, at in shown.items()})
 
 
-def begun(**taken: CommittedOffset) -> Asking:
+def begun(**taken: CommittedOffset) -> ProcedureStepper:
     names = {"p": P, "q": Q}
-    resolution = Asking(
+    resolution = ProcedureStepper(
         bs.resolve_branches(OWN, {names[name]: found for name, found in taken.items()})
     )
     owners = {found.marker.incarnation for found in taken.values() if found.marker is not None}
@@ -51,26 +51,26 @@ def acted(commits=(), roll_backs=()) -> bs.FinishBranches:
     return bs.FinishBranches(frozenset(commits), frozenset(roll_backs))
 
 
-def finish(resolution: Asking, shown: bs.MarkerRowsRead) -> object:
+def finish(resolution: ProcedureStepper, shown: bs.MarkerRowsRead) -> object:
     """From the first FinishBranches of an unreleased owner to the end."""
-    assert resolution.answer(bs.BranchesFinished()) == bs.RaiseMarkers(frozenset([OLD]))
-    assert resolution.answer(bs.MarkersRaised()) == bs.ListBranches(frozenset([OLD]))
+    assert resolution.answer(bs.BranchesFinished()) == bs.FenceMarkerRows(frozenset([OLD]))
+    assert resolution.answer(bs.MarkerRowsFenced()) == bs.ListBranches(frozenset([OLD]))
     assert resolution.answer(LISTED_NOTHING) == bs.ReadMarkerRows(frozenset([OLD]))
     return resolution.answer(shown)
 
 
 def test_partitions_that_nobody_owned_have_nothing_to_resolve():
-    resolution = Asking(bs.resolve_branches(OWN, {P: CommittedOffset(None, None)}))
-    assert resolution.begin() == bs.Resolved()
+    resolution = ProcedureStepper(bs.resolve_branches(OWN, {P: CommittedOffset(None, None)}))
+    assert resolution.begin() == bs.BranchesResolved()
 
 
-def test_a_branch_that_a_marker_names_as_its_k_is_committed_without_a_further_fence():
+def test_a_branch_named_as_k_in_a_marker_is_committed_without_another_fence():
     resolution = begun(p=at(OLD, epoch=6, k=5))
     assert resolution.answer(listed(branch(OLD, 5))) == acted(commits=[branch(OLD, 5)])
     assert finish(resolution, rows(old=5)) == SETTLED
 
 
-def test_a_branch_is_rolled_back_only_behind_list_fence_and_reading_in_that_order():
+def test_a_branch_is_rolled_back_only_after_list_fence_and_read_in_that_order():
     """INV-2PC-3."""
     resolution = begun(p=at(OLD, epoch=6, k=5))
     assert resolution.answer(listed(branch(OLD, 7))) == bs.FenceIncarnations(frozenset([OLD]))
@@ -95,30 +95,30 @@ def test_a_late_prepare_of_an_aborted_attempt_below_k_is_rolled_back_as_well():
     assert effects == acted([branch(OLD, 5, "other")], [branch(OLD, 4)])
 
 
-def test_of_an_owner_that_released_only_what_is_proven_is_touched_and_nothing_raised():
-    resolution = begun(p=at(OLD, epoch=6, k=5, released=Handover.RELEASED))
+def test_after_a_release_only_proven_branches_are_committed_and_no_row_is_fenced():
+    resolution = begun(p=at(OLD, epoch=6, k=5, released=ReleaseState.RELEASED))
     effects = resolution.answer(listed(branch(OLD, 5), branch(OLD, 7)))
     assert effects == acted(commits=[branch(OLD, 5)])
     assert resolution.answer(bs.BranchesFinished()) == bs.ListBranches(frozenset([OLD]))
     effects = resolution.answer(listed(branch(OLD, 7)))
     assert effects == bs.ReadMarkerRows(frozenset([OLD]))
-    assert resolution.answer(rows(old=5)) == bs.Resolved()
+    assert resolution.answer(rows(old=5)) == bs.BranchesResolved()
 
 
-def test_our_own_branches_are_cleared_against_all_markers_without_a_fence_of_ourselves():
-    resolution = begun(p=at(OWN, epoch=6, k=5, released=Handover.RELEASED))
+def test_own_branches_are_resolved_against_all_markers_without_self_fencing():
+    resolution = begun(p=at(OWN, epoch=6, k=5, released=ReleaseState.RELEASED))
     assert resolution.answer(listed(branch(OWN, 5), branch(OWN, 8))) == bs.ReadAllMarkers()
-    effects = resolution.answer(bs.AllMarkersRead({P: at(OWN, 6, 5, Handover.RELEASED)}))
+    effects = resolution.answer(bs.AllMarkersRead({P: at(OWN, 6, 5, ReleaseState.RELEASED)}))
     assert effects == acted([branch(OWN, 5)], [branch(OWN, 8)])
     resolution.answer(bs.BranchesFinished())
     assert resolution.answer(LISTED_NOTHING) == bs.ReadMarkerRows(frozenset([OWN]))
 
 
-def test_after_the_raise_the_branches_are_listed_again():
+def test_branches_are_listed_again_after_the_marker_row_is_fenced():
     """INV-2PC-4."""
     resolution = begun(p=at(OLD, epoch=6, k=5))
-    assert resolution.answer(LISTED_NOTHING) == bs.RaiseMarkers(frozenset([OLD]))
-    assert resolution.answer(bs.MarkersRaised()) == bs.ListBranches(frozenset([OLD]))
+    assert resolution.answer(LISTED_NOTHING) == bs.FenceMarkerRows(frozenset([OLD]))
+    assert resolution.answer(bs.MarkerRowsFenced()) == bs.ListBranches(frozenset([OLD]))
     assert resolution.answer(listed(branch(OLD, 7))) == bs.FenceIncarnations(frozenset([OLD]))
     resolution.answer(bs.IncarnationsFenced())
     resolution.answer(bs.AllMarkersRead({P: at(OLD, 6, k=5)}))
@@ -127,10 +127,10 @@ def test_after_the_raise_the_branches_are_listed_again():
     assert resolution.answer(rows(old=5)) == SETTLED
 
 
-def test_a_row_that_cannot_be_raised_is_looked_at_again_after_a_wait():
+def test_a_marker_row_that_cannot_be_fenced_is_retried_after_a_backoff():
     resolution = begun(p=at(OLD, epoch=6, k=5))
     resolution.answer(LISTED_NOTHING)
-    again = resolution.answer(bs.RaiseRefused())
+    again = resolution.answer(bs.MarkerFenceRejected())
     assert again == bs.ListBranches(frozenset([OLD]), PARTICIPANT_RETRY_S)
 
 
@@ -142,23 +142,23 @@ def test_a_marker_row_behind_or_ahead_of_kafka_is_heuristic(shown, why):
     resolution = begun(p=at(OLD, epoch=6, k=5))
     resolution.answer(listed(branch(OLD, 5)))
     found = finish(resolution, rows(old=shown))
-    assert isinstance(found, bs.HeuristicFound)
+    assert isinstance(found, bs.HeuristicOutcomeFound)
     assert why in found.message
 
 
-def test_a_participant_that_was_added_to_the_app_since_then_is_not_behind():
+def test_a_newly_added_participant_does_not_count_as_behind():
     resolution = begun(p=at(OLD, epoch=6, k=5))
     resolution.answer(listed(branch(OLD, 5)))
     shown = {("db", OLD): E(5), ("added", OLD): E(0)}
     assert finish(resolution, bs.MarkerRowsRead(shown)) == SETTLED
 
 
-@pytest.mark.parametrize("released", [Handover.HELD, Handover.UNFINISHED])
-def test_an_owner_that_left_rows_unfinished_keeps_its_sinks_from_being_removed(released):
+@pytest.mark.parametrize("released", [ReleaseState.HELD, ReleaseState.UNFINISHED])
+def test_unfinished_rows_of_a_previous_owner_block_removing_its_sinks(released):
     resolution = begun(p=at(OLD, epoch=6, k=5, released=released))
     resolution.answer(LISTED_NOTHING)
-    if released is Handover.HELD:
-        resolution.answer(bs.MarkersRaised())
+    if released is ReleaseState.HELD:
+        resolution.answer(bs.MarkerRowsFenced())
         resolution.answer(LISTED_NOTHING)
     found = resolution.answer(bs.MarkerRowsRead({("other", OLD): E(0)}))
     assert isinstance(found, bs.SinksMissing)
@@ -166,21 +166,25 @@ def test_an_owner_that_left_rows_unfinished_keeps_its_sinks_from_being_removed(r
 
 
 def test_the_last_sink_cannot_be_removed_either():
-    for released in Handover:
+    for released in ReleaseState:
         options = td.TakeoverOptions(OWN, td.ResetPolicy.EARLIEST)
-        machine = Asking(td.take_over(frozenset([P]), options))
+        machine = ProcedureStepper(td.take_over(frozenset([P]), options))
         machine.begin()
         effects = machine.answer(td.LastMarkersRead({P: at(OLD, 6, 5, released)}))
-        if released is Handover.HELD:
+        if released is ReleaseState.HELD:
             machine.answer(td.IncarnationsFenced())
         effects = machine.answer(td.StableMarkersRead({P: at(OLD, 6, 5, released)}))
-        failed = released is not Handover.RELEASED
+        failed = released is not ReleaseState.RELEASED
         assert isinstance(effects, td.TakeoverFailed if failed else td.ReadLogBounds)
 
 
-def test_a_branch_that_was_listed_and_is_gone_is_heuristic_unless_the_row_shows_it():
-    for shown, end in ((5, bs.Resolved), (6, bs.Resolved), (0, bs.HeuristicFound)):
-        resolution = begun(p=at(OLD, epoch=6, k=5, released=Handover.RELEASED))
+def test_a_vanished_branch_is_heuristic_unless_the_marker_row_proves_its_commit():
+    for shown, end in (
+        (5, bs.BranchesResolved),
+        (6, bs.BranchesResolved),
+        (0, bs.HeuristicOutcomeFound),
+    ):
+        resolution = begun(p=at(OLD, epoch=6, k=5, released=ReleaseState.RELEASED))
         resolution.answer(listed(branch(OLD, 5)))
         resolution.answer(bs.BranchesFinished(frozenset([branch(OLD, 5)])))
         resolution.answer(LISTED_NOTHING)
@@ -188,19 +192,19 @@ def test_a_branch_that_was_listed_and_is_gone_is_heuristic_unless_the_row_shows_
 
 
 def test_a_living_owner_may_be_ahead_of_the_marker_that_it_released():
-    resolution = begun(p=at(OLD, epoch=6, k=5, released=Handover.RELEASED))
+    resolution = begun(p=at(OLD, epoch=6, k=5, released=ReleaseState.RELEASED))
     resolution.answer(LISTED_NOTHING)
-    assert resolution.answer(rows(old=8)) == bs.Resolved()
+    assert resolution.answer(rows(old=8)) == bs.BranchesResolved()
 
 
 # In its place in a takeover.
 
 
-def takeover() -> Asking:
+def takeover() -> ProcedureStepper:
     options = td.TakeoverOptions(
-        OWN, td.ResetPolicy.EARLIEST, participants=bs.Participants.CONFIGURED
+        OWN, td.ResetPolicy.EARLIEST, participants=bs.TwoPhaseSinkPresence.CONFIGURED
     )
-    machine = Asking(td.take_over(frozenset([P]), options))
+    machine = ProcedureStepper(td.take_over(frozenset([P]), options))
     machine.begin()
     machine.answer(td.LastMarkersRead({P: at(OLD, 6, k=5)}))
     machine.answer(td.IncarnationsFenced())
@@ -213,33 +217,33 @@ def test_inv_2pc_5_nothing_is_read_or_claimed_before_the_branches_are_resolved()
     machine = takeover()
     machine.answer(listed(branch(OLD, 5)))
     machine.answer(bs.BranchesFinished())
-    machine.answer(bs.MarkersRaised())
+    machine.answer(bs.MarkerRowsFenced())
     assert machine.answer(LISTED_NOTHING) == bs.ReadMarkerRows(frozenset([OLD]))
     assert machine.answer(rows(old=5)) == td.ReadLogBounds(frozenset([P]))
 
 
-def test_a_claim_names_the_owners_of_which_no_branch_is_left_or_can_come():
+def test_a_claim_lists_the_previous_owners_whose_branches_are_all_settled():
     machine = takeover()
     machine.answer(listed(branch(OLD, 7)))
     machine.answer(bs.IncarnationsFenced())
     machine.answer(bs.AllMarkersRead({P: at(OLD, 6, k=5), Q: at(OLD, 7, k=7)}))
     machine.answer(bs.BranchesFinished())
-    machine.answer(bs.MarkersRaised())
+    machine.answer(bs.MarkerRowsFenced())
     machine.answer(LISTED_NOTHING)
     machine.answer(rows(old=7))
     bounds = td.LogBounds(Offset(0), Offset(100))
     machine.answer(td.LogBoundsRead({P: bounds}))
-    claim = machine.answer(td.Restored())
+    claim = machine.answer(td.TasksRestored())
     assert claim.settled == {OLD: E(7)}
 
 
-def test_who_released_is_not_named_as_settled():
-    resolution = begun(p=at(OLD, epoch=6, k=5, released=Handover.RELEASED))
+def test_an_owner_that_released_is_not_listed_as_settled():
+    resolution = begun(p=at(OLD, epoch=6, k=5, released=ReleaseState.RELEASED))
     resolution.answer(LISTED_NOTHING)
-    assert resolution.answer(rows(old=5)) == bs.Resolved()
+    assert resolution.answer(rows(old=5)) == bs.BranchesResolved()
 
 
-def test_a_takeover_whose_markers_changed_meanwhile_begins_again():
+def test_a_takeover_restarts_if_its_markers_changed_meanwhile():
     machine = takeover()
     machine.answer(listed(branch(OLD, 7)))
     machine.answer(bs.IncarnationsFenced())
@@ -251,15 +255,15 @@ def test_a_heuristic_outcome_ends_the_takeover_with_exit_code_4():
     machine = takeover()
     machine.answer(listed(branch(OLD, 5)))
     machine.answer(bs.BranchesFinished())
-    machine.answer(bs.MarkersRaised())
+    machine.answer(bs.MarkerRowsFenced())
     machine.answer(LISTED_NOTHING)
     failed = machine.answer(rows(old=4))
     assert isinstance(failed, td.TakeoverFailed)
     assert failed.exit_code == 4
 
 
-def test_a_row_that_was_set_to_what_kafka_says_is_taken_and_a_deleted_one_is_behind():
-    """What the guide tells to do after a heuristic outcome."""
+def test_a_marker_row_repaired_to_match_kafka_is_accepted_but_a_deleted_one_is_behind():
+    """This is the repair that the guide recommends after a heuristic outcome."""
     for shown, resolved in ((5, True), (0, False)):
         resolution = begun(p=at(OLD, epoch=6, k=5))
         resolution.answer(listed(branch(OLD, 5)))

@@ -1,4 +1,4 @@
-"""The scan for branches that no takeover looks at, rule by rule."""
+"""The rules of the scan for branches that no takeover covers."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from typing import get_args
 
 import pytest
 
-from harness.driver.procedures import Asking
+from harness.driver.procedures import ProcedureStepper
 from onceflow.decisions.commit import branch_recovery as bs
-from onceflow.decisions.commit.marker import CommittedOffset, Handover, Marker
+from onceflow.decisions.commit.marker import CommitMarker, CommittedOffset, ReleaseState
 from onceflow.errors import InvariantViolation
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Offset, Partition
 
@@ -17,33 +17,33 @@ OWN, OLD, LIVING = (Incarnation(name) for name in ("own", "old", "living"))
 E = CommitEpoch
 
 
-def branch(owner: Incarnation, epoch: int) -> bs.BranchAt:
+def branch(owner: Incarnation, epoch: int) -> bs.ParticipantBranch:
     return "db", BranchId(owner, E(epoch))
 
 
 def listed(
-    *branches: bs.BranchAt, dropped: tuple[int, ...] = (), committed: int = 0
+    *branches: bs.ParticipantBranch, dropped: tuple[int, ...] = (), committed: int = 0
 ) -> bs.BranchesListed:
     numbers = frozenset(E(number) for number in dropped)
     return bs.BranchesListed(frozenset(branches), numbers, E(committed))
 
 
-def named(owner: Incarnation, k: int, released=Handover.HELD) -> bs.AllMarkersRead:
-    marker = Marker(owner, E(k), E(k), released)
+def named(owner: Incarnation, k: int, released=ReleaseState.HELD) -> bs.AllMarkersRead:
+    marker = CommitMarker(owner, E(k), E(k), released)
     return bs.AllMarkersRead({P: CommittedOffset(Offset(7), marker)})
 
 
-def rolled_back(*branches: bs.BranchAt) -> bs.FinishBranches:
+def rolled_back(*branches: bs.ParticipantBranch) -> bs.FinishBranches:
     return bs.FinishBranches(frozenset(), frozenset(branches))
 
 
-def begun() -> Asking:
-    scan = Asking(bs.scan_branches(OWN))
+def begun() -> ProcedureStepper:
+    scan = ProcedureStepper(bs.scan_branches(OWN))
     assert scan.begin() == bs.ListBranches(None)
     return scan
 
 
-def fenced() -> Asking:
+def fenced() -> ProcedureStepper:
     """A scan that found a branch of OLD, which nobody names, and has fenced it."""
     scan = begun()
     assert scan.answer(listed(branch(OLD, 5))) == bs.ReadAllMarkers()
@@ -53,58 +53,58 @@ def fenced() -> Asking:
 
 
 def test_a_scan_that_finds_nothing_reads_no_marker():
-    assert begun().answer(listed()) == bs.ScanEnded(0)
+    assert begun().answer(listed()) == bs.OrphanScanFinished(0)
 
 
 def test_own_branches_of_aborted_attempts_are_rolled_back_and_no_others():
     scan = begun()
     effects = scan.answer(listed(branch(OWN, 4), branch(OWN, 6), dropped=(4,)))
     assert effects == rolled_back(branch(OWN, 4))
-    assert scan.answer(bs.BranchesFinished()) == bs.ScanEnded(1)
+    assert scan.answer(bs.BranchesFinished()) == bs.OrphanScanFinished(1)
 
 
-def test_inv_2pc_2_an_own_committed_branch_that_is_shown_again_is_committed_again():
+def test_inv_2pc_2_an_own_committed_branch_that_reappears_is_committed_again():
     scan = begun()
     effects = scan.answer(listed(branch(OWN, 4), branch(OWN, 6), dropped=(4,), committed=6))
     commits, roll_backs = frozenset([branch(OWN, 6)]), frozenset([branch(OWN, 4)])
     assert effects == bs.FinishBranches(commits, roll_backs)
-    assert scan.answer(bs.BranchesFinished()) == bs.ScanEnded(1)
+    assert scan.answer(bs.BranchesFinished()) == bs.OrphanScanFinished(1)
 
 
-def test_branches_of_who_is_named_unreleased_are_left_to_its_takeover():
+def test_branches_of_an_unreleased_owner_are_left_to_the_takeover():
     scan = begun()
     scan.answer(listed(branch(LIVING, 5)))
-    assert scan.answer(named(LIVING, 4)) == bs.ScanEnded(0)
+    assert scan.answer(named(LIVING, 4)) == bs.OrphanScanFinished(0)
 
 
 def test_inv_2pc_3_the_scan_fences_then_lists_then_reads_again():
     scan = fenced()
     assert scan.answer(listed(branch(OLD, 5))) == bs.ReadAllMarkers()
     assert scan.answer(named(LIVING, 3)) == rolled_back(branch(OLD, 5))
-    assert scan.answer(bs.BranchesFinished()) == bs.ScanEnded(1)
+    assert scan.answer(bs.BranchesFinished()) == bs.OrphanScanFinished(1)
 
 
-def test_only_what_was_listed_behind_the_fence_is_rolled_back():
+def test_only_branches_listed_after_the_fence_are_rolled_back():
     scan = fenced()
     scan.answer(listed(branch(OLD, 6)))
     assert scan.answer(named(LIVING, 3)) == rolled_back(branch(OLD, 6))
 
 
-def test_who_claimed_again_between_fence_and_second_reading_is_left_alone():
+def test_an_owner_that_claims_again_between_fence_and_second_read_is_left_alone():
     scan = fenced()
     scan.answer(listed(branch(OLD, 5)))
-    assert scan.answer(named(OLD, 4)) == bs.ScanEnded(0)
+    assert scan.answer(named(OLD, 4)) == bs.OrphanScanFinished(0)
 
 
 def test_inv_2pc_2_the_k_of_a_released_marker_is_left_to_its_next_owner():
     scan = fenced()
     scan.answer(listed(branch(OLD, 5), branch(OLD, 4)))
-    effects = scan.answer(named(OLD, 5, Handover.RELEASED))
+    effects = scan.answer(named(OLD, 5, ReleaseState.RELEASED))
     assert effects == rolled_back(branch(OLD, 4))
 
 
-def test_a_branch_that_is_gone_behind_the_fence_ends_the_scan():
-    assert fenced().answer(listed()) == bs.ScanEnded(0)
+def test_a_branch_that_is_gone_after_the_fence_ends_the_scan():
+    assert fenced().answer(listed()) == bs.OrphanScanFinished(0)
 
 
 def event_of(kind: type) -> bs.BranchEvent:
@@ -117,7 +117,7 @@ def event_of(kind: type) -> bs.BranchEvent:
 
 
 @pytest.mark.parametrize("kind", sorted(get_args(bs.BranchEvent), key=lambda each: each.__name__))
-def test_what_was_not_asked_for_is_refused(kind):
+def test_an_unexpected_response_is_rejected(kind):
     """At every step of a scan."""
     answers = [
         listed(branch(OWN, 4), branch(OLD, 5), dropped=(4,)),
@@ -131,7 +131,7 @@ def test_what_was_not_asked_for_is_refused(kind):
     for done, wanted in enumerate(answers):
         if type(wanted) is kind:
             continue
-        scan = Asking(bs.scan_branches(OWN))
+        scan = ProcedureStepper(bs.scan_branches(OWN))
         scan.begin()
         for answer in answers[:done]:
             scan.answer(answer)

@@ -1,4 +1,4 @@
-"""Every pair of state and event is defined, ignored on purpose, or refused."""
+"""Every pair of state and event is handled, deliberately ignored, or rejected."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ import pytest
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
 from onceflow.decisions.commit.branch_state import BranchPhase
-from onceflow.decisions.commit.marker import CommittedOffset, Marker
-from onceflow.decisions.commit.state_machine import IGNORED, CommitEpochs, EpochState
+from onceflow.decisions.commit.epoch_states import IGNORED, EpochState
+from onceflow.decisions.commit.marker import CommitMarker, CommittedOffset
+from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.errors import InvariantViolation
-from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition, Stamp
+from onceflow.ids import AttemptId, CommitEpoch, Incarnation, Offset, Partition
 
 P = Partition("in", 0)
 Q = Partition("in", 1)
@@ -22,16 +23,16 @@ PAIRS = sorted(
     product(EpochState, get_args(ev.EpochEvent)), key=lambda pair: (pair[0].value, str(pair[1]))
 )
 REPORTS_OF_ONE_STATE = {
-    ev.TakenOver: {EpochState.TAKING_OVER},
-    ev.Drained: {EpochState.DRAINING},
-    ev.Sealed: {EpochState.SEALING},
-    ev.Prepared: {EpochState.PREPARING},
+    ev.TakeoverCompleted: {EpochState.TAKING_OVER},
+    ev.GateDrained: {EpochState.DRAINING},
+    ev.EpochSealed: {EpochState.SEALING},
+    ev.BranchPrepared: {EpochState.PREPARING},
     ev.PrepareFailed: {EpochState.PREPARING},
     ev.BranchesTimedOut: {EpochState.AWAITING_BRANCH},
-    ev.OffsetsRefused: {EpochState.CLAIMING, EpochState.DECIDING},
+    ev.OffsetsRejected: {EpochState.CLAIMING, EpochState.DECIDING},
     ev.TransactionEnded: {EpochState.CLAIMING, EpochState.DECIDING},
-    ev.Applied: {EpochState.APPLYING},
-    ev.Aborted: {EpochState.ABORTING},
+    ev.EpochApplied: {EpochState.APPLYING},
+    ev.AbortCompleted: {EpochState.ABORTING},
     ev.ProducerReady: {EpochState.RESOLVING},
     ev.MarkersRead: {EpochState.RESOLVING},
     ev.MarkersPending: {EpochState.RESOLVING},
@@ -39,9 +40,9 @@ REPORTS_OF_ONE_STATE = {
 }
 
 
-def machine_in(state: EpochState) -> CommitEpochs:
+def machine_in(state: EpochState) -> CommitStateMachine:
     """A machine led into a state by events alone."""
-    machine = CommitEpochs(OWN, ("db",))
+    machine = CommitStateMachine(OWN, ("db",))
     path = {
         EpochState.UNASSIGNED: 0,
         EpochState.TAKING_OVER: 1,
@@ -53,48 +54,50 @@ def machine_in(state: EpochState) -> CommitEpochs:
         EpochState.APPLYING: 7,
     }
     events = [
-        lambda: ev.Assigned(frozenset([P]), 1),
-        lambda: ev.TakenOver(machine.stamp.assignment, {P: ev.Start(Offset(3))}),
-        lambda: ev.TransactionEnded(CommitEpoch(1), ev.Outcome.COMMITTED),
+        lambda: ev.PartitionsAssigned(frozenset([P]), 1),
+        lambda: ev.TakeoverCompleted(
+            machine.attempt_id.assignment, {P: ev.StartPosition(Offset(3))}
+        ),
+        lambda: ev.TransactionEnded(CommitEpoch(1), ev.CommitOutcome.COMMITTED),
         lambda: ev.CommitDue(ev.CommitReason.INTERVAL),
-        lambda: ev.Drained(CommitEpoch(2), {P: Offset(5)}, has_effects=True),
-        lambda: ev.Sealed(CommitEpoch(2)),
-        lambda: ev.TransactionEnded(CommitEpoch(2), ev.Outcome.COMMITTED),
+        lambda: ev.GateDrained(CommitEpoch(2), {P: Offset(5)}, has_effects=True),
+        lambda: ev.EpochSealed(CommitEpoch(2)),
+        lambda: ev.TransactionEnded(CommitEpoch(2), ev.CommitOutcome.COMMITTED),
     ]
-    rows = ev.SinkRows.SOME
+    rows = ev.SinkRowPresence.SOME
     prepared = [
         *events[3:5],
-        lambda: ev.Sealed(CommitEpoch(2), rows),
-        lambda: ev.Prepared(CommitEpoch(2)),
-        lambda: ev.TransactionEnded(CommitEpoch(2), ev.Outcome.COMMITTED),
-        lambda: ev.Applied(CommitEpoch(2)),
+        lambda: ev.EpochSealed(CommitEpoch(2), rows),
+        lambda: ev.BranchPrepared(CommitEpoch(2)),
+        lambda: ev.TransactionEnded(CommitEpoch(2), ev.CommitOutcome.COMMITTED),
+        lambda: ev.EpochApplied(CommitEpoch(2)),
     ]
     tails = {
         EpochState.PREPARING: prepared[:3],
         EpochState.AWAITING_BRANCH: [
             *prepared,
             lambda: ev.CommitDue(ev.CommitReason.INTERVAL),
-            lambda: ev.Drained(CommitEpoch(3), {P: Offset(6)}, has_effects=True),
-            lambda: ev.Sealed(CommitEpoch(3), rows),
+            lambda: ev.GateDrained(CommitEpoch(3), {P: Offset(6)}, has_effects=True),
+            lambda: ev.EpochSealed(CommitEpoch(3), rows),
         ],
         EpochState.FINISHING: [
             *prepared,
             ev.StopRequested,
-            lambda: ev.Drained(CommitEpoch(3), {P: Offset(5)}, has_effects=False),
+            lambda: ev.GateDrained(CommitEpoch(3), {P: Offset(5)}, has_effects=False),
         ],
-        EpochState.ABORTING: [lambda: ev.RecordFailed(machine.stamp)],
+        EpochState.ABORTING: [lambda: ev.RecordFailed(machine.attempt_id)],
         EpochState.RESOLVING: [
             lambda: ev.SendFailed(machine.commit_epoch, ev.SendFailure.FATAL),
             ev.ProducerReady,
         ],
         EpochState.STOPPED: [
             ev.StopRequested,
-            lambda: ev.Drained(CommitEpoch(2), {P: Offset(3)}, has_effects=False),
-            lambda: ev.TransactionEnded(CommitEpoch(2), ev.Outcome.COMMITTED),
+            lambda: ev.GateDrained(CommitEpoch(2), {P: Offset(3)}, has_effects=False),
+            lambda: ev.TransactionEnded(CommitEpoch(2), ev.CommitOutcome.COMMITTED),
         ],
         EpochState.RESTARTING: [
-            lambda: ev.Lost(frozenset([P])),
-            lambda: ev.Aborted(CommitEpoch(2)),
+            lambda: ev.PartitionsLost(frozenset([P])),
+            lambda: ev.AbortCompleted(CommitEpoch(2)),
         ],
         EpochState.FAILED: [lambda: ev.BranchMissing(CommitEpoch(1), "the branch is gone")],
     }
@@ -105,37 +108,39 @@ def machine_in(state: EpochState) -> CommitEpochs:
     return machine
 
 
-def event_of(kind: type, machine: CommitEpochs):
+def event_of(kind: type, machine: CommitStateMachine):
     number = machine.commit_epoch
     samples = {
-        ev.Assigned: lambda: ev.Assigned(frozenset([Q]), 2),
+        ev.PartitionsAssigned: lambda: ev.PartitionsAssigned(frozenset([Q]), 2),
         ev.RevokeRequested: lambda: ev.RevokeRequested(frozenset([P])),
-        ev.Lost: lambda: ev.Lost(frozenset([P])),
+        ev.PartitionsLost: lambda: ev.PartitionsLost(frozenset([P])),
         ev.IncarnationReplaced: lambda: ev.IncarnationReplaced(Incarnation("next")),
-        ev.TakenOver: lambda: ev.TakenOver(machine.stamp.assignment, {P: ev.Start(Offset(3))}),
+        ev.TakeoverCompleted: lambda: ev.TakeoverCompleted(
+            machine.attempt_id.assignment, {P: ev.StartPosition(Offset(3))}
+        ),
         ev.CommitDue: lambda: ev.CommitDue(ev.CommitReason.BYTES),
-        ev.NoteAttempt: lambda: ev.NoteAttempt(P),
-        ev.Drained: lambda: ev.Drained(number, {P: Offset(5)}, has_effects=False),
+        ev.IsolatedAttemptDue: lambda: ev.IsolatedAttemptDue(P),
+        ev.GateDrained: lambda: ev.GateDrained(number, {P: Offset(5)}, has_effects=False),
         ev.DrainTimedOut: lambda: ev.DrainTimedOut(number),
-        ev.RecordFailed: lambda: ev.RecordFailed(machine.stamp),
-        ev.Sealed: lambda: ev.Sealed(number),
-        ev.Prepared: lambda: ev.Prepared(number),
+        ev.RecordFailed: lambda: ev.RecordFailed(machine.attempt_id),
+        ev.EpochSealed: lambda: ev.EpochSealed(number),
+        ev.BranchPrepared: lambda: ev.BranchPrepared(number),
         ev.PrepareFailed: lambda: ev.PrepareFailed(number, ev.PrepareFailure.UNAVAILABLE),
         ev.BranchesTimedOut: lambda: ev.BranchesTimedOut(number),
         ev.BranchFinished: lambda: ev.BranchFinished(machine.branch.number),
         ev.BranchRolledBack: lambda: ev.BranchRolledBack(machine.branch.number),
         ev.BranchMissing: lambda: ev.BranchMissing(number, "the branch is gone"),
         ev.SendFailed: lambda: ev.SendFailed(number, ev.SendFailure.ABORTABLE),
-        ev.OffsetsRefused: lambda: ev.OffsetsRefused(number),
-        ev.TransactionEnded: lambda: ev.TransactionEnded(number, ev.Outcome.COMMITTED),
-        ev.Applied: lambda: ev.Applied(number),
-        ev.Aborted: lambda: ev.Aborted(number),
+        ev.OffsetsRejected: lambda: ev.OffsetsRejected(number),
+        ev.TransactionEnded: lambda: ev.TransactionEnded(number, ev.CommitOutcome.COMMITTED),
+        ev.EpochApplied: lambda: ev.EpochApplied(number),
+        ev.AbortCompleted: lambda: ev.AbortCompleted(number),
         ev.MarkersRead: lambda: ev.MarkersRead({P: CommittedOffset(Offset(3), None)}),
     }
     return samples[kind]() if kind in samples else kind()
 
 
-def is_expected_branch(machine: CommitEpochs, event: object) -> bool:
+def is_expected_branch(machine: CommitStateMachine, event: object) -> bool:
     phases = {
         ev.BranchFinished: BranchPhase.FINISHING,
         ev.BranchRolledBack: BranchPhase.ROLLING_BACK,
@@ -148,11 +153,11 @@ def name_of(value: object) -> str:
 
 
 @pytest.mark.parametrize(("state", "kind"), PAIRS, ids=name_of)
-def test_every_event_in_every_state_is_handled_ignored_or_refused(state, kind):
+def test_every_event_in_every_state_is_handled_ignored_or_rejected(state, kind):
     machine = machine_in(state)
     before = machine.state
     event = event_of(kind, machine)
-    handled = (state, kind) in CommitEpochs.TRANSITIONS
+    handled = (state, kind) in CommitStateMachine.TRANSITIONS
     ignored = (state, kind) in IGNORED
     assert not (handled and ignored)
     if handled and not is_expected_branch(machine, event):
@@ -171,21 +176,21 @@ def test_every_event_in_every_state_is_handled_ignored_or_refused(state, kind):
 
 
 @pytest.mark.parametrize("kind", REPORTS_OF_ONE_STATE, ids=name_of)
-def test_a_report_is_acted_upon_only_where_its_effect_is_under_way(kind):
-    states = {state for state, event in CommitEpochs.TRANSITIONS if event is kind}
+def test_a_report_is_handled_only_while_its_effect_is_in_progress(kind):
+    states = {state for state, event in CommitStateMachine.TRANSITIONS if event is kind}
     assert states == REPORTS_OF_ONE_STATE[kind]
 
 
-def test_wishes_of_the_group_are_heard_in_every_state():
-    for kind in (ev.Assigned, ev.RevokeRequested, ev.Lost, ev.StopRequested):
+def test_rebalance_requests_are_accepted_in_every_state():
+    for kind in (ev.PartitionsAssigned, ev.RevokeRequested, ev.PartitionsLost, ev.StopRequested):
         for state in EpochState:
-            heard = (state, kind) in CommitEpochs.TRANSITIONS
+            heard = (state, kind) in CommitStateMachine.TRANSITIONS
             over = state in (EpochState.STOPPED, EpochState.FAILED)
             assert heard or (over and (state, kind) in IGNORED)
 
 
 @pytest.mark.parametrize("state", [*EpochState], ids=name_of)
-def test_a_revoke_is_finished_whatever_the_state_once_what_runs_has_ended(state):
+def test_a_revoke_finishes_from_every_state_once_pending_effects_complete(state):
     machine = machine_in(state)
     effects = list(machine.handle(ev.RevokeRequested(frozenset([P]))))
     for _ in range(12):
@@ -198,12 +203,12 @@ def test_a_revoke_is_finished_whatever_the_state_once_what_runs_has_ended(state)
 
 
 @pytest.mark.parametrize("state", [*EpochState], ids=name_of)
-def test_a_revoke_that_times_out_never_waits_for_kafka_s_answer_to_a_commit(state):
+def test_a_timed_out_revoke_never_waits_for_the_commit_response(state):
     machine = machine_in(state)
     effects = list(machine.handle(ev.RevokeRequested(frozenset([P]))))
     effects += machine.handle(ev.RevokeTimedOut())
     if machine.state == EpochState.ABORTING and not effects_finish(effects):
-        effects += machine.handle(ev.Aborted(machine.commit_epoch))
+        effects += machine.handle(ev.AbortCompleted(machine.commit_epoch))
     assert effects_finish(effects)
 
 
@@ -211,38 +216,38 @@ def effects_finish(effects: list) -> bool:
     return any(isinstance(effect, fx.FinishRevoke) for effect in effects)
 
 
-def next_report(machine: CommitEpochs):
+def next_report(machine: CommitStateMachine):
     """What the engine would report next when nothing goes wrong."""
     number = machine.commit_epoch
     committed = machine.committed_offsets
     return {
         EpochState.TAKING_OVER: ev.RevokeTimedOut,
-        EpochState.CLAIMING: lambda: ev.TransactionEnded(number, ev.Outcome.COMMITTED),
+        EpochState.CLAIMING: lambda: ev.TransactionEnded(number, ev.CommitOutcome.COMMITTED),
         EpochState.OPEN: lambda: ev.CommitDue(ev.CommitReason.INTERVAL),
-        EpochState.DRAINING: lambda: ev.Drained(number, committed, has_effects=False),
-        EpochState.SEALING: lambda: ev.Sealed(number),
+        EpochState.DRAINING: lambda: ev.GateDrained(number, committed, has_effects=False),
+        EpochState.SEALING: lambda: ev.EpochSealed(number),
         EpochState.AWAITING_BRANCH: lambda: ev.BranchFinished(machine.branch.number),
-        EpochState.PREPARING: lambda: ev.Prepared(number),
-        EpochState.DECIDING: lambda: ev.TransactionEnded(number, ev.Outcome.COMMITTED),
-        EpochState.APPLYING: lambda: ev.Applied(number),
-        EpochState.ABORTING: lambda: ev.Aborted(number),
+        EpochState.PREPARING: lambda: ev.BranchPrepared(number),
+        EpochState.DECIDING: lambda: ev.TransactionEnded(number, ev.CommitOutcome.COMMITTED),
+        EpochState.APPLYING: lambda: ev.EpochApplied(number),
+        EpochState.ABORTING: lambda: ev.AbortCompleted(number),
         EpochState.RESOLVING: lambda: ev.MarkersRead({P: CommittedOffset(Offset(3), marker(1))}),
         EpochState.RESTARTING: lambda: ev.IncarnationReplaced(Incarnation("next")),
     }[machine.state]()
 
 
 def marker(number: int):
-    return Marker(OWN, CommitEpoch(number))
+    return CommitMarker(OWN, CommitEpoch(number))
 
 
 def test_a_report_of_an_earlier_epoch_changes_nothing():
     machine = machine_in(EpochState.DRAINING)
     late = [
-        ev.Drained(CommitEpoch(1), {P: Offset(9)}, has_effects=True),
-        ev.TransactionEnded(CommitEpoch(1), ev.Outcome.COMMITTED),
-        ev.Aborted(CommitEpoch(1)),
-        ev.Applied(CommitEpoch(1)),
-        ev.RecordFailed(Stamp(0, 0)),
+        ev.GateDrained(CommitEpoch(1), {P: Offset(9)}, has_effects=True),
+        ev.TransactionEnded(CommitEpoch(1), ev.CommitOutcome.COMMITTED),
+        ev.AbortCompleted(CommitEpoch(1)),
+        ev.EpochApplied(CommitEpoch(1)),
+        ev.RecordFailed(AttemptId(0, 0)),
     ]
     assert [machine.handle(event) for event in late] == [[]] * len(late)
     assert machine.state is EpochState.DRAINING
@@ -251,4 +256,4 @@ def test_a_report_of_an_earlier_epoch_changes_nothing():
 def test_a_report_of_an_epoch_that_was_not_begun_is_a_bug():
     machine = machine_in(EpochState.OPEN)
     with pytest.raises(InvariantViolation, match="INV-EPOCH-6"):
-        machine.handle(ev.Sealed(CommitEpoch(99)))
+        machine.handle(ev.EpochSealed(CommitEpoch(99)))

@@ -3,12 +3,12 @@ from __future__ import annotations
 import pytest
 
 from onceflow.decisions.commit.copartition import (
-    check_assignment,
-    check_tables,
-    count_for_table,
-    counts_for_tables,
-    missing,
-    tasks,
+    check_tables_copartitioned,
+    check_tasks_not_split,
+    find_complete_tasks,
+    find_missing_partitions,
+    infer_table_partitions,
+    infer_topic_partitions,
 )
 from onceflow.errors import TopologyError
 from onceflow.ids import Partition, TaskId
@@ -20,52 +20,54 @@ def some(*pairs: tuple[str, int]) -> set[Partition]:
     return {Partition(topic, number) for topic, number in pairs}
 
 
-def test_topics_of_one_count_make_one_task_per_number():
+def test_topics_with_equal_partition_counts_give_one_task_per_partition_number():
     here = some(("orders", 1), ("clicks", 1), ("orders", 3), ("clicks", 3), ("rates", 0))
-    assert tasks(here, COUNTS) == {
+    assert find_complete_tasks(here, COUNTS) == {
         TaskId(1, 0): some(("rates", 0)),
         TaskId(4, 1): some(("orders", 1), ("clicks", 1)),
         TaskId(4, 3): some(("orders", 3), ("clicks", 3)),
     }
-    check_assignment(here, COUNTS)
+    check_tasks_not_split(here, COUNTS)
 
 
-def test_a_task_opens_only_when_all_its_partitions_are_here():
+def test_a_task_opens_only_when_all_its_partitions_are_assigned():
     here = some(("orders", 1), ("orders", 2), ("clicks", 2))
-    assert tasks(here, COUNTS) == {TaskId(4, 2): some(("orders", 2), ("clicks", 2))}
-    assert missing(here, COUNTS) == {TaskId(4, 1): some(("clicks", 1))}
+    assert find_complete_tasks(here, COUNTS) == {TaskId(4, 2): some(("orders", 2), ("clicks", 2))}
+    assert find_missing_partitions(here, COUNTS) == {TaskId(4, 1): some(("clicks", 1))}
 
 
-def test_an_assignment_that_tears_topics_apart_is_refused_with_what_to_do():
+def test_an_assignment_that_splits_copartitioned_topics_is_rejected_with_advice():
     with pytest.raises(TopologyError, match=r"another worker was assigned clicks\[1\]") as refused:
-        check_assignment(some(("orders", 1)), COUNTS)
+        check_tasks_not_split(some(("orders", 1)), COUNTS)
     for part in ("orders", "4 partitions each", "range assignor", "same topics"):
         assert part in str(refused.value)
     assert refused.value.exit_code == 2
 
 
-def test_a_topic_that_this_worker_does_not_read_is_refused():
+def test_a_topic_that_this_worker_does_not_read_is_rejected():
     with pytest.raises(TopologyError, match="does not read other"):
-        tasks(some(("other", 0)), COUNTS)
+        find_complete_tasks(some(("other", 0)), COUNTS)
 
 
-def test_nothing_assigned_makes_no_task():
-    assert tasks(set(), COUNTS) == {}
-    check_assignment(set(), COUNTS)
+def test_an_empty_assignment_creates_no_task():
+    assert find_complete_tasks(set(), COUNTS) == {}
+    check_tasks_not_split(set(), COUNTS)
 
 
 def test_tables_need_the_partition_count_of_a_source():
-    check_tables({"totals": 4, "latest": 1, "unused": 7}, {"totals": COUNTS, "latest": COUNTS})
+    check_tables_copartitioned(
+        {"totals": 4, "latest": 1, "unused": 7}, {"totals": COUNTS, "latest": COUNTS}
+    )
     with pytest.raises(TopologyError, match="Table totals has 8 partitions") as refused:
-        check_tables({"totals": 8}, {"totals": COUNTS})
+        check_tables_copartitioned({"totals": 8}, {"totals": COUNTS})
     assert "clicks: 4, orders: 4, rates: 1" in str(refused.value)
 
 
-def test_a_new_table_has_the_count_of_its_topics():
-    assert count_for_table({}, 8) == 8
-    assert count_for_table({"orders": 3}, 8) == 3
-    assert count_for_table({"orders": 3, "new": None}, 8) == 8
-    assert count_for_table({"orders": 3, "rates": 1}, 8) == 8
+def test_a_new_table_takes_the_partition_count_of_its_topics():
+    assert infer_table_partitions({}, 8) == 8
+    assert infer_table_partitions({"orders": 3}, 8) == 3
+    assert infer_table_partitions({"orders": 3, "new": None}, 8) == 8
+    assert infer_table_partitions({"orders": 3, "rates": 1}, 8) == 8
 
 
 @pytest.mark.parametrize(
@@ -77,5 +79,5 @@ def test_a_new_table_has_the_count_of_its_topics():
         ({"totals": {"new": None}}, {}),
     ],
 )
-def test_a_missing_topic_follows_a_table_that_no_other_could_feed(sources, expected):
-    assert counts_for_tables({"rates": 1, "totals": 8}, sources, 8) == expected
+def test_a_missing_topic_takes_the_count_of_a_table_that_has_no_other_source(sources, expected):
+    assert infer_topic_partitions({"rates": 1, "totals": 8}, sources, 8) == expected

@@ -1,4 +1,4 @@
-"""Stories of epochs with rows for two-phase participants."""
+"""Scenarios of epochs with rows for two-phase participants."""
 
 from __future__ import annotations
 
@@ -6,10 +6,16 @@ import pytest
 
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.branch_state import BranchPhase, OwnBranch
-from onceflow.decisions.commit.marker import CommittedOffset, Handover, Marker, parse
-from onceflow.decisions.commit.retry_backoff import Waits
-from onceflow.decisions.commit.state_machine import CommitEpochs, EpochState
+from onceflow.decisions.commit.branch_state import BranchPhase, OwnBranchState
+from onceflow.decisions.commit.epoch_states import EpochState
+from onceflow.decisions.commit.marker import (
+    CommitMarker,
+    CommittedOffset,
+    ReleaseState,
+    parse_marker,
+)
+from onceflow.decisions.commit.retry_backoff import RetryBackoff
+from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.errors import InvariantViolation
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 from onceflow.limits import PARTICIPANT_RETRY_S, PARTICIPANT_RETRY_S_MAX
@@ -18,42 +24,44 @@ P = Partition("in", 0)
 Q = Partition("in", 1)
 OWN, NEXT = Incarnation("own"), Incarnation("next")
 E = CommitEpoch
-COMMITTED = ev.Outcome.COMMITTED
+COMMITTED = ev.CommitOutcome.COMMITTED
 
 
-def opened(*partitions: Partition, participants=("db", "files")) -> CommitEpochs:
+def opened(*partitions: Partition, participants=("db", "files")) -> CommitStateMachine:
     """A machine whose first claim of these partitions, at offset 3, is committed."""
-    machine = CommitEpochs(OWN, participants)
-    (begin,) = machine.handle(ev.Assigned(frozenset(partitions), 1))
-    starts = {partition: ev.Start(Offset(3)) for partition in partitions}
-    machine.handle(ev.TakenOver(begin.assignment, starts))
+    machine = CommitStateMachine(OWN, participants)
+    (begin,) = machine.handle(ev.PartitionsAssigned(frozenset(partitions), 1))
+    starts = {partition: ev.StartPosition(Offset(3)) for partition in partitions}
+    machine.handle(ev.TakeoverCompleted(begin.assignment, starts))
     machine.handle(ev.TransactionEnded(E(1), COMMITTED))
     return machine
 
 
-def seal(machine: CommitEpochs, rows: ev.SinkRows = ev.SinkRows.SOME, step: int = 1) -> list:
+def seal(
+    machine: CommitStateMachine, rows: ev.SinkRowPresence = ev.SinkRowPresence.SOME, step: int = 1
+) -> list:
     """Process `step` records of each partition and seal; returns the effects of the seal."""
     offsets = {each: Offset(at + step) for each, at in machine.committed_offsets.items()}
     machine.handle(ev.CommitDue(ev.CommitReason.INTERVAL))
-    machine.handle(ev.Drained(machine.commit_epoch, offsets, has_effects=True))
-    return machine.handle(ev.Sealed(machine.commit_epoch, rows))
+    machine.handle(ev.GateDrained(machine.commit_epoch, offsets, has_effects=True))
+    return machine.handle(ev.EpochSealed(machine.commit_epoch, rows))
 
 
-def commit(machine: CommitEpochs, rows: ev.SinkRows = ev.SinkRows.SOME) -> list:
+def commit(machine: CommitStateMachine, rows: ev.SinkRowPresence = ev.SinkRowPresence.SOME) -> list:
     """A whole epoch; returns the effects of its commit."""
     seal(machine, rows)
-    if rows is ev.SinkRows.SOME:
-        machine.handle(ev.Prepared(machine.commit_epoch))
+    if rows is ev.SinkRowPresence.SOME:
+        machine.handle(ev.BranchPrepared(machine.commit_epoch))
     number = machine.commit_epoch
     effects = machine.handle(ev.TransactionEnded(number, COMMITTED))
-    machine.handle(ev.Applied(number))
+    machine.handle(ev.EpochApplied(number))
     return effects
 
 
 def markers_of(effects: list) -> set[tuple[int, int]]:
     """(epoch, k) of all markers in a transaction."""
     (offsets,) = [effect for effect in effects if isinstance(effect, fx.CommitTransaction)]
-    parsed = [parse(at.metadata) for at in offsets.offsets.values()]
+    parsed = [parse_marker(at.metadata) for at in offsets.offsets.values()]
     return {(each.commit_epoch, each.with_participants) for each in parsed if each is not None}
 
 
@@ -63,20 +71,20 @@ def kinds(effects: list) -> list[str]:
 
 def test_an_epoch_is_decided_only_after_every_participant_prepared():
     machine = opened(P, Q)
-    assert seal(machine) == [fx.Prepare(E(2))]
+    assert seal(machine) == [fx.PrepareBranch(E(2))]
     assert machine.state is EpochState.PREPARING
-    effects = machine.handle(ev.Prepared(E(2)))
+    effects = machine.handle(ev.BranchPrepared(E(2)))
     assert kinds(effects) == ["CommitTransaction"]
     assert markers_of(effects) == {(2, 2)}
     effects = machine.handle(ev.TransactionEnded(E(2), COMMITTED))
-    assert kinds(effects) == ["Apply", "FinishBranch"]
+    assert kinds(effects) == ["ApplyToStores", "FinishBranch"]
 
 
 def test_an_epoch_without_rows_neither_prepares_nor_waits_for_a_branch():
     machine = opened(P)
     commit(machine)
-    assert machine.branch.is_left
-    effects = seal(machine, ev.SinkRows.NONE)
+    assert machine.branch.is_pending
+    effects = seal(machine, ev.SinkRowPresence.NONE)
     assert kinds(effects) == ["CommitTransaction"]
     assert markers_of(effects) == {(3, 2)}
 
@@ -84,25 +92,27 @@ def test_an_epoch_without_rows_neither_prepares_nor_waits_for_a_branch():
 def test_the_markers_of_claims_and_releases_carry_the_last_epoch_with_participants():
     machine = opened(P)
     commit(machine)
-    commit(machine, ev.SinkRows.NONE)
-    machine.handle(ev.Assigned(frozenset([Q]), 2))
-    machine.handle(ev.Drained(E(4), {P: Offset(5)}, has_effects=False))
-    effects = machine.handle(ev.TakenOver(machine.stamp.assignment, {Q: ev.Start(Offset(0))}))
+    commit(machine, ev.SinkRowPresence.NONE)
+    machine.handle(ev.PartitionsAssigned(frozenset([Q]), 2))
+    machine.handle(ev.GateDrained(E(4), {P: Offset(5)}, has_effects=False))
+    effects = machine.handle(
+        ev.TakeoverCompleted(machine.attempt_id.assignment, {Q: ev.StartPosition(Offset(0))})
+    )
     assert markers_of(effects) == {(4, 2)}
     machine.handle(ev.TransactionEnded(E(4), COMMITTED))
     machine.handle(ev.RevokeRequested(frozenset([P])))
-    effects = machine.handle(ev.Drained(E(5), {P: Offset(5), Q: Offset(0)}, has_effects=False))
+    effects = machine.handle(ev.GateDrained(E(5), {P: Offset(5), Q: Offset(0)}, has_effects=False))
     assert markers_of(effects) == {(5, 2)}
 
 
 def test_markers_name_the_participants_of_that_epoch_and_none_before_the_first():
     machine = opened(P)
-    first = seal(machine, ev.SinkRows.NONE)
+    first = seal(machine, ev.SinkRowPresence.NONE)
     machine.handle(ev.TransactionEnded(E(2), COMMITTED))
-    machine.handle(ev.Applied(E(2)))
+    machine.handle(ev.EpochApplied(E(2)))
     seal(machine)
-    second = machine.handle(ev.Prepared(E(3)))
-    told = [parse(effects[0].offsets[P].metadata) for effects in (first, second)]
+    second = machine.handle(ev.BranchPrepared(E(3)))
+    told = [parse_marker(effects[0].offsets[P].metadata) for effects in (first, second)]
     assert [each.participants for each in told if each is not None] == [(), ("db", "files")]
 
 
@@ -110,12 +120,12 @@ def test_a_partition_is_handed_over_while_its_branch_is_being_finished():
     machine = opened(P)
     seal(machine)
     machine.handle(ev.RevokeRequested(frozenset([P])))
-    effects = machine.handle(ev.Prepared(E(2)))
+    effects = machine.handle(ev.BranchPrepared(E(2)))
     assert markers_of(effects) == {(2, 2)}
     machine.handle(ev.TransactionEnded(E(2), COMMITTED))
-    assert kinds(machine.handle(ev.Applied(E(2)))) == ["ForgetPartitions", "FinishRevoke"]
+    assert kinds(machine.handle(ev.EpochApplied(E(2)))) == ["ForgetPartitions", "FinishRevoke"]
     assert machine.handle(ev.BranchFinished(E(2))) == []
-    assert not machine.branch.is_refused
+    assert not machine.branch.is_fenced
 
 
 def test_an_epoch_waits_until_the_branch_of_an_earlier_one_is_finished():
@@ -123,7 +133,7 @@ def test_an_epoch_waits_until_the_branch_of_an_earlier_one_is_finished():
     commit(machine)
     assert seal(machine) == [fx.AwaitBranches(E(3), frozenset([E(2)]))]
     assert machine.state is EpochState.AWAITING_BRANCH
-    assert machine.handle(ev.BranchFinished(E(2))) == [fx.Prepare(E(3))]
+    assert machine.handle(ev.BranchFinished(E(2))) == [fx.PrepareBranch(E(3))]
     assert machine.handle(ev.BranchesTimedOut(E(3))) == []
 
 
@@ -132,33 +142,33 @@ def test_an_epoch_that_waited_too_long_is_aborted_without_a_branch_to_roll_back(
     commit(machine)
     seal(machine)
     assert kinds(machine.handle(ev.BranchesTimedOut(E(3)))) == ["DropAttempt", "AbortTransaction"]
-    effects = machine.handle(ev.Aborted(E(3)))
-    assert kinds(effects) == ["Rewind", "BeginTransaction", "OpenGate"]
+    effects = machine.handle(ev.AbortCompleted(E(3)))
+    assert kinds(effects) == ["RewindConsumer", "BeginTransaction", "OpenGate"]
     assert effects[-1].after_s == PARTICIPANT_RETRY_S
     assert machine.branch.phase is BranchPhase.FINISHING
 
 
 def test_inv_2pc_5_a_branch_is_not_begun_over_another():
-    branch = OwnBranch()
+    branch = OwnBranchState()
     branch.prepare(E(2))
     with pytest.raises(InvariantViolation, match="INV-2PC-5"):
         branch.prepare(E(3))
 
 
 def test_inv_2pc_1_only_the_branch_of_the_committed_epoch_is_finished():
-    branch = OwnBranch()
+    branch = OwnBranchState()
     branch.prepare(E(2))
     with pytest.raises(InvariantViolation, match="INV-2PC-1"):
-        branch.committed(E(3))
+        branch.on_committed(E(3))
 
 
 def test_inv_2pc_2_no_branch_of_a_committed_epoch_is_rolled_back():
-    branch = OwnBranch()
+    branch = OwnBranchState()
     branch.prepare(E(2))
     branch.drop()
     branch.last_committed = E(2)
     with pytest.raises(InvariantViolation, match="INV-2PC-2"):
-        branch.settle()
+        branch.roll_back_if_aborted()
 
 
 @pytest.mark.parametrize("kind", [ev.PrepareFailure.UNAVAILABLE, ev.PrepareFailure.ROWS])
@@ -167,14 +177,14 @@ def test_a_failed_prepare_is_rolled_back_after_the_transaction_was_aborted(kind)
     seal(machine)
     effects = machine.handle(ev.PrepareFailed(E(2), kind))
     assert kinds(effects) == ["DropAttempt", "AbortTransaction"]
-    effects = machine.handle(ev.Aborted(E(2)))
-    assert kinds(effects) == ["RollBackBranch", "Rewind", "BeginTransaction", "OpenGate"]
+    effects = machine.handle(ev.AbortCompleted(E(2)))
+    assert kinds(effects) == ["RollBackBranch", "RewindConsumer", "BeginTransaction", "OpenGate"]
     assert machine.branch.dropped == {E(2)}
     assert kinds(seal(machine)) == ["AwaitBranches"]
-    assert machine.handle(ev.BranchRolledBack(E(2))) == [fx.Prepare(E(3))]
+    assert machine.handle(ev.BranchRolledBack(E(2))) == [fx.PrepareBranch(E(3))]
     assert machine.branch.dropped == {E(2)}, "its PREPARE may still arrive"
-    machine.handle(ev.Prepared(E(3)))
-    machine.handle(ev.TransactionEnded(E(3), ev.Outcome.COMMITTED))
+    machine.handle(ev.BranchPrepared(E(3)))
+    machine.handle(ev.TransactionEnded(E(3), ev.CommitOutcome.COMMITTED))
     machine.handle(ev.BranchFinished(E(3)))
     assert machine.branch.dropped == frozenset(), "no participant takes it any more"
 
@@ -183,25 +193,32 @@ def test_a_branch_is_rolled_back_only_after_the_fence_when_the_abort_is_uncertai
     machine = opened(P)
     seal(machine)
     machine.handle(ev.PrepareFailed(E(2), ev.PrepareFailure.UNAVAILABLE))
-    assert kinds(machine.handle(ev.Aborted(E(2), spent=True))) == ["ReplaceProducer"]
+    assert kinds(machine.handle(ev.AbortCompleted(E(2), is_producer_unusable=True))) == [
+        "ReplaceProducer"
+    ]
     assert kinds(machine.handle(ev.ProducerReady())) == ["ReadMarkers"]
-    effects = machine.handle(ev.MarkersRead({P: CommittedOffset(Offset(3), Marker(OWN, E(1)))}))
+    effects = machine.handle(
+        ev.MarkersRead({P: CommittedOffset(Offset(3), CommitMarker(OWN, E(1)))})
+    )
     assert kinds(effects)[0] == "RollBackBranch"
 
 
 @pytest.mark.parametrize(
     ("found", "first"),
     [
-        (CommittedOffset(Offset(4), Marker(OWN, E(2), E(2))), ["Apply", "FinishBranch"]),
-        (CommittedOffset(Offset(3), Marker(OWN, E(1))), ["DropAttempt", "RollBackBranch"]),
+        (
+            CommittedOffset(Offset(4), CommitMarker(OWN, E(2), E(2))),
+            ["ApplyToStores", "FinishBranch"],
+        ),
+        (CommittedOffset(Offset(3), CommitMarker(OWN, E(1))), ["DropAttempt", "RollBackBranch"]),
     ],
     ids=["committed", "not committed"],
 )
-def test_an_unknown_outcome_is_decided_by_the_marker_behind_the_fence(found, first):
+def test_an_unknown_outcome_is_decided_by_the_marker_read_after_the_fence(found, first):
     machine = opened(P)
     seal(machine)
-    machine.handle(ev.Prepared(E(2)))
-    effects = machine.handle(ev.TransactionEnded(E(2), ev.Outcome.UNKNOWN))
+    machine.handle(ev.BranchPrepared(E(2)))
+    effects = machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.UNKNOWN))
     assert kinds(effects) == ["ReplaceProducer"]
     machine.handle(ev.ProducerReady())
     assert machine.branch.dropped == frozenset()
@@ -211,143 +228,150 @@ def test_an_unknown_outcome_is_decided_by_the_marker_behind_the_fence(found, fir
 def test_a_worker_that_lost_the_markers_of_an_unknown_outcome_leaves_its_branch_to_others():
     machine = opened(P)
     seal(machine)
-    machine.handle(ev.Prepared(E(2)))
-    machine.handle(ev.TransactionEnded(E(2), ev.Outcome.UNKNOWN))
-    machine.handle(ev.Lost(frozenset([P])))
+    machine.handle(ev.BranchPrepared(E(2)))
+    machine.handle(ev.TransactionEnded(E(2), ev.CommitOutcome.UNKNOWN))
+    machine.handle(ev.PartitionsLost(frozenset([P])))
     effects = machine.handle(ev.ProducerReady())
     assert kinds(effects) == ["DropAttempt", "ForgetPartitions", "ReplaceIncarnation"]
-    assert effects[0].sends is fx.SendsFate.UNKNOWN
+    assert effects[0].sends is fx.AbortedSendAction.UNKNOWN
     assert machine.branch.dropped == frozenset(), "the scan must not roll it back"
 
 
 def test_a_claim_of_unknown_outcome_that_is_lost_counts_as_handed_over_unreleased():
-    machine = CommitEpochs(OWN, participants=("db",))
-    machine.handle(ev.Assigned(frozenset([P]), 1))
-    machine.handle(ev.TakenOver(machine.stamp.assignment, {P: ev.Start(Offset(3))}))
-    machine.handle(ev.TransactionEnded(E(1), ev.Outcome.UNKNOWN))
-    machine.handle(ev.Lost(frozenset([P])))
+    machine = CommitStateMachine(OWN, participants=("db",))
+    machine.handle(ev.PartitionsAssigned(frozenset([P]), 1))
+    machine.handle(
+        ev.TakeoverCompleted(machine.attempt_id.assignment, {P: ev.StartPosition(Offset(3))})
+    )
+    machine.handle(ev.TransactionEnded(E(1), ev.CommitOutcome.UNKNOWN))
+    machine.handle(ev.PartitionsLost(frozenset([P])))
     machine.handle(ev.ProducerReady())
     assert machine.branch.left_unreleased, "the claim may have been committed and names us"
 
 
-def test_an_epoch_lost_while_it_is_prepared_is_rolled_back_and_the_worker_begins_anew():
+def test_an_epoch_lost_during_prepare_is_rolled_back_and_starts_a_new_incarnation():
     machine = opened(P)
     seal(machine)
-    assert kinds(machine.handle(ev.Lost(frozenset([P])))) == ["DropAttempt", "AbortTransaction"]
-    assert machine.handle(ev.Prepared(E(2))) == []
-    effects = machine.handle(ev.Aborted(E(2)))
+    assert kinds(machine.handle(ev.PartitionsLost(frozenset([P])))) == [
+        "DropAttempt",
+        "AbortTransaction",
+    ]
+    assert machine.handle(ev.BranchPrepared(E(2))) == []
+    effects = machine.handle(ev.AbortCompleted(E(2)))
     assert kinds(effects) == ["RollBackBranch", "ForgetPartitions"]
-    assert machine.handle(ev.Assigned(frozenset([P]), 2)) == []
+    assert machine.handle(ev.PartitionsAssigned(frozenset([P]), 2)) == []
     assert machine.handle(ev.BranchRolledBack(E(2))) == [fx.ReplaceIncarnation()]
     assert kinds(machine.handle(ev.IncarnationReplaced(NEXT))) == ["BeginTakeover"]
 
 
 def test_a_worker_without_sinks_keeps_its_incarnation_when_it_loses_partitions():
     machine = opened(P, participants=())
-    machine.handle(ev.Lost(frozenset([P])))
-    machine.handle(ev.Aborted(E(2)))
+    machine.handle(ev.PartitionsLost(frozenset([P])))
+    machine.handle(ev.AbortCompleted(E(2)))
     assert machine.state is EpochState.UNASSIGNED
 
 
-def test_after_a_raised_marker_row_a_new_incarnation_claims_without_the_old_one_s_epochs():
+def test_after_a_fenced_marker_row_a_new_incarnation_claims_without_old_epochs():
     machine = opened(P)
     commit(machine)
     machine.handle(ev.BranchFinished(E(2)))
     seal(machine)
     machine.handle(ev.PrepareFailed(E(3), ev.PrepareFailure.SUPERSEDED))
-    machine.handle(ev.Aborted(E(3)))
+    machine.handle(ev.AbortCompleted(E(3)))
     assert machine.handle(ev.BranchRolledBack(E(3))) == [fx.ReplaceIncarnation()]
     (begin,) = machine.handle(ev.IncarnationReplaced(NEXT))
-    effects = machine.handle(ev.TakenOver(begin.assignment, {P: ev.Start(Offset(4))}))
-    assert parse(effects[-1].offsets[P].metadata) == Marker(NEXT, E(4))
+    effects = machine.handle(
+        ev.TakeoverCompleted(begin.assignment, {P: ev.StartPosition(Offset(4))})
+    )
+    assert parse_marker(effects[-1].offsets[P].metadata) == CommitMarker(NEXT, E(4))
 
 
 def test_a_missing_branch_of_a_committed_epoch_is_heuristic():
     machine = opened(P)
     commit(machine)
-    assert machine.handle(ev.BranchMissing(E(2), "it is gone")) == [fx.Fail("it is gone", 4)]
+    assert machine.handle(ev.BranchMissing(E(2), "it is gone")) == [fx.FailWorker("it is gone", 4)]
 
 
-def stopping(machine: CommitEpochs) -> list:
+def stopping(machine: CommitStateMachine) -> list:
     """Stop with nothing to commit; returns the effects."""
     machine.handle(ev.StopRequested())
     number, offsets = machine.commit_epoch, machine.committed_offsets
-    return machine.handle(ev.Drained(number, offsets, has_effects=False))
+    return machine.handle(ev.GateDrained(number, offsets, has_effects=False))
 
 
-def handovers(effects: list) -> dict[Partition, Handover]:
+def handovers(effects: list) -> dict[Partition, ReleaseState]:
     """What the markers in a transaction say of each partition."""
     (offsets,) = [effect for effect in effects if isinstance(effect, fx.CommitTransaction)]
-    told = {at: parse(sent.metadata) for at, sent in offsets.offsets.items()}
+    told = {at: parse_marker(sent.metadata) for at, sent in offsets.offsets.items()}
     return {at: each.released for at, each in told.items() if each is not None}
 
 
 def test_a_stop_releases_when_the_last_branch_is_finished_and_not_before():
-    """Whoever finds them released need not look into a sink that the app has no more."""
+    """The next owner of released partitions need not check a sink that the app no longer has."""
     machine = opened(P)
     commit(machine)
     assert stopping(machine) == []
     assert machine.state is EpochState.FINISHING
     effects = machine.handle(ev.BranchFinished(E(2)))
-    assert handovers(effects) == {P: Handover.RELEASED}
+    assert handovers(effects) == {P: ReleaseState.RELEASED}
     assert markers_of(effects) == {(3, 2)}
     effects = machine.handle(ev.TransactionEnded(E(3), COMMITTED))
-    assert kinds(effects) == ["ForgetPartitions", "Stop"]
+    assert kinds(effects) == ["ForgetPartitions", "StopWorker"]
 
 
-def test_a_revoke_says_whether_what_it_commits_is_finished_in_participants():
-    """An app without them must not claim over a branch that it could not finish."""
+def test_a_revoke_records_whether_its_commit_is_finished_in_the_participants():
+    """An app without these participants must not claim over a branch that it cannot finish."""
     machine = opened(P, Q)
     seal(machine)
     machine.handle(ev.RevokeRequested(frozenset([P])))
-    effects = machine.handle(ev.Prepared(E(2)))
-    assert handovers(effects) == {P: Handover.UNFINISHED, Q: Handover.HELD}
+    effects = machine.handle(ev.BranchPrepared(E(2)))
+    assert handovers(effects) == {P: ReleaseState.UNFINISHED, Q: ReleaseState.HELD}
     assert markers_of(effects) == {(2, 2)}
     machine.handle(ev.TransactionEnded(E(2), COMMITTED))
-    machine.handle(ev.Applied(E(2)))
+    machine.handle(ev.EpochApplied(E(2)))
     machine.handle(ev.BranchFinished(E(2)))
     effects = machine.handle(ev.RevokeRequested(frozenset([Q])))
     number, offsets = machine.commit_epoch, machine.committed_offsets
-    effects = machine.handle(ev.Drained(number, offsets, has_effects=False))
-    assert handovers(effects) == {Q: Handover.RELEASED}
+    effects = machine.handle(ev.GateDrained(number, offsets, has_effects=False))
+    assert handovers(effects) == {Q: ReleaseState.RELEASED}
 
 
 def test_the_last_epoch_of_a_stop_does_not_release_what_it_has_prepared():
     machine = opened(P)
     seal(machine)
     machine.handle(ev.StopRequested())
-    effects = machine.handle(ev.Prepared(E(2)))
-    assert handovers(effects) == {P: Handover.HELD}
+    effects = machine.handle(ev.BranchPrepared(E(2)))
+    assert handovers(effects) == {P: ReleaseState.HELD}
     machine.handle(ev.TransactionEnded(E(2), COMMITTED))
-    assert machine.handle(ev.Applied(E(2))) == []
+    assert machine.handle(ev.EpochApplied(E(2))) == []
     assert machine.state is EpochState.FINISHING
-    assert handovers(machine.handle(ev.BranchFinished(E(2)))) == {P: Handover.RELEASED}
+    assert handovers(machine.handle(ev.BranchFinished(E(2)))) == {P: ReleaseState.RELEASED}
 
 
-def test_a_revoke_while_a_stop_waits_for_a_branch_releases_at_once():
+def test_a_revoke_releases_immediately_while_a_stop_waits_for_a_branch():
     machine = opened(P, Q)
     commit(machine)
     stopping(machine)
     effects = machine.handle(ev.RevokeRequested(frozenset([P])))
-    assert handovers(effects) == {P: Handover.UNFINISHED, Q: Handover.HELD}
+    assert handovers(effects) == {P: ReleaseState.UNFINISHED, Q: ReleaseState.HELD}
     effects = machine.handle(ev.TransactionEnded(E(3), COMMITTED))
     assert kinds(effects) == ["ForgetPartitions", "FinishRevoke"]
     assert machine.state is EpochState.FINISHING
 
 
-def test_a_stop_does_not_wait_longer_for_a_branch_than_its_bound():
+def test_a_stop_waits_for_a_branch_only_until_its_timeout():
     machine = opened(P)
     commit(machine)
     stopping(machine)
-    assert machine.handle(ev.RevokeTimedOut()) == [fx.Stop()]
+    assert machine.handle(ev.RevokeTimedOut()) == [fx.StopWorker()]
 
 
-def test_a_stop_whose_bound_passed_before_waits_for_no_branch():
+def test_a_stop_that_already_timed_out_waits_for_no_branch():
     machine = opened(P)
     commit(machine)
     machine.handle(ev.StopRequested())
     machine.handle(ev.RevokeTimedOut())
-    assert kinds(machine.handle(ev.Aborted(E(3))))[-1] == "Stop"
+    assert kinds(machine.handle(ev.AbortCompleted(E(3))))[-1] == "StopWorker"
 
 
 def test_a_branch_is_reported_gone_once():
@@ -358,42 +382,42 @@ def test_a_branch_is_reported_gone_once():
         machine.handle(ev.BranchFinished(E(2)))
 
 
-def test_waits_for_participants_grow_up_to_a_bound_and_begin_again_after_a_commit():
-    waits, seen = Waits(), []
+def test_participant_backoff_grows_to_a_limit_and_resets_after_a_commit():
+    waits, seen = RetryBackoff(), []
     for _ in range(20):
-        waits.participant_refused()
-        waits.given_up()
-        seen.append(waits.take())
+        waits.on_participant_failed()
+        waits.count_abort()
+        seen.append(waits.take_delay())
     assert seen[:3] == [PARTICIPANT_RETRY_S, 2 * PARTICIPANT_RETRY_S, 4 * PARTICIPANT_RETRY_S]
     assert seen[-1] == PARTICIPANT_RETRY_S_MAX
-    waits.committed()
-    waits.participant_refused()
-    assert waits.take() == PARTICIPANT_RETRY_S
-    assert waits.take() == 0
+    waits.on_commit()
+    waits.on_participant_failed()
+    assert waits.take_delay() == PARTICIPANT_RETRY_S
+    assert waits.take_delay() == 0
 
 
-def test_a_worker_that_left_a_partition_unreleased_takes_the_others_over_as_a_new_incarnation():
+def test_a_worker_that_left_a_partition_unreleased_continues_as_a_new_incarnation():
     machine = opened(P, Q)
     machine.handle(ev.RevokeRequested(frozenset([P])))
     machine.handle(ev.RevokeTimedOut())
-    effects = machine.handle(ev.Aborted(machine.commit_epoch))
+    effects = machine.handle(ev.AbortCompleted(machine.commit_epoch))
     assert kinds(effects)[1:] == ["FinishRevoke", "ForgetPartitions", "ReplaceIncarnation"]
     (begin,) = machine.handle(ev.IncarnationReplaced(NEXT))
     assert begin.partitions == {Q}
 
 
-def test_a_released_partition_does_not_make_participants_refuse():
-    branch = OwnBranch(("db",))
-    branch.handed_over(Handover.RELEASED)
+def test_a_released_partition_does_not_make_participants_reject_the_worker():
+    branch = OwnBranchState(("db",))
+    branch.on_handed_over(ReleaseState.RELEASED)
     branch.prepare(E(2))
-    branch.handed_over(Handover.RELEASED)
-    assert not branch.is_refused
-    branch.handed_over(Handover.HELD)
-    assert branch.is_refused
+    branch.on_handed_over(ReleaseState.RELEASED)
+    assert not branch.is_fenced
+    branch.on_handed_over(ReleaseState.HELD)
+    assert branch.is_fenced
 
 
 @pytest.mark.parametrize("state", [EpochState.AWAITING_BRANCH, EpochState.PREPARING])
-def test_a_sink_that_hangs_costs_a_revoke_its_epoch_and_the_worker_nothing(state: EpochState):
+def test_a_hanging_sink_during_a_revoke_aborts_the_epoch_but_the_worker_survives(state: EpochState):
     machine = opened(P, Q)
     commit(machine)
     if state is EpochState.PREPARING:
@@ -401,42 +425,42 @@ def test_a_sink_that_hangs_costs_a_revoke_its_epoch_and_the_worker_nothing(state
     seal(machine)
     assert machine.state is state
     machine.handle(ev.RevokeRequested(frozenset([P])))
-    assert kinds(machine.handle(ev.DepartureDue())) == ["DropAttempt", "AbortTransaction"]
-    effects = machine.handle(ev.Aborted(E(3)))
+    assert kinds(machine.handle(ev.HandoverDrainTimedOut())) == ["DropAttempt", "AbortTransaction"]
+    effects = machine.handle(ev.AbortCompleted(E(3)))
     (offsets,) = [each for each in effects if isinstance(each, fx.CommitTransaction)]
-    told = {at: parse(sent.metadata) for at, sent in offsets.offsets.items()}
+    told = {at: parse_marker(sent.metadata) for at, sent in offsets.offsets.items()}
     released = {at: each.released for at, each in told.items() if each is not None}
-    left = Handover.UNFINISHED if state is EpochState.AWAITING_BRANCH else Handover.RELEASED
-    assert released == {P: left, Q: Handover.HELD}
+    left = ReleaseState.UNFINISHED if state is EpochState.AWAITING_BRANCH else ReleaseState.RELEASED
+    assert released == {P: left, Q: ReleaseState.HELD}
     assert markers_of(effects) == {(4, 2)}
     effects = machine.handle(ev.TransactionEnded(E(4), COMMITTED))
     assert kinds(effects)[:2] == ["ForgetPartitions", "FinishRevoke"]
     assert kinds(effects)[-1] == "OpenGate"
-    assert not machine.branch.is_refused
+    assert not machine.branch.is_fenced
 
 
-def test_a_stop_that_a_sink_holds_up_waits_for_the_branch_and_then_releases():
+def test_a_stop_blocked_by_a_sink_waits_for_the_branch_and_then_releases():
     machine = opened(P)
     seal(machine)
     machine.handle(ev.StopRequested())
-    machine.handle(ev.DepartureDue())
-    assert kinds(machine.handle(ev.Aborted(E(2)))) == ["RollBackBranch"]
+    machine.handle(ev.HandoverDrainTimedOut())
+    assert kinds(machine.handle(ev.AbortCompleted(E(2)))) == ["RollBackBranch"]
     assert machine.state is EpochState.FINISHING
-    assert handovers(machine.handle(ev.BranchRolledBack(E(2)))) == {P: Handover.RELEASED}
+    assert handovers(machine.handle(ev.BranchRolledBack(E(2)))) == {P: ReleaseState.RELEASED}
 
 
-def test_a_release_that_takes_too_long_as_well_is_given_up():
+def test_a_release_that_also_times_out_is_abandoned():
     machine = opened(P, Q)
     commit(machine)
     machine.handle(ev.BranchFinished(E(2)))
     seal(machine)
     machine.handle(ev.RevokeRequested(frozenset([P])))
-    machine.handle(ev.DepartureDue())
+    machine.handle(ev.HandoverDrainTimedOut())
     assert machine.handle(ev.RevokeTimedOut()) == [fx.FinishRevoke()]
 
 
-def test_the_bound_of_a_departure_means_nothing_where_none_is_asked_for():
+def test_the_departure_timeout_is_ignored_without_a_revoke_or_stop():
     machine = opened(P)
     seal(machine)
-    assert machine.handle(ev.DepartureDue()) == []
+    assert machine.handle(ev.HandoverDrainTimedOut()) == []
     assert machine.state is EpochState.PREPARING

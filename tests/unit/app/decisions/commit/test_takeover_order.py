@@ -2,11 +2,16 @@ from __future__ import annotations
 
 import pytest
 
-from harness.driver.procedures import Asking
+from harness.driver.procedures import ProcedureStepper
 from onceflow.decisions.commit import branch_recovery as bs
 from onceflow.decisions.commit import takeover as td
-from onceflow.decisions.commit.events import Start
-from onceflow.decisions.commit.marker import CommittedOffset, Handover, Marker, MarkerClock
+from onceflow.decisions.commit.events import StartPosition
+from onceflow.decisions.commit.marker import (
+    CommitMarker,
+    CommittedOffset,
+    MarkerWatermark,
+    ReleaseState,
+)
 from onceflow.errors import InvariantViolation
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 from onceflow.limits import PENDING_RETRY_S
@@ -19,9 +24,9 @@ OPTIONS = td.TakeoverOptions(OWN, td.ResetPolicy.EARLIEST)
 BOUNDS = td.LogBounds(Offset(0), Offset(100))
 
 
-def at(offset: int, owner: Incarnation, released=Handover.HELD, attempts=0) -> CommittedOffset:
+def at(offset: int, owner: Incarnation, released=ReleaseState.HELD, attempts=0) -> CommittedOffset:
     return CommittedOffset(
-        Offset(offset), Marker(owner, CommitEpoch(5), released=released, attempts=attempts)
+        Offset(offset), CommitMarker(owner, CommitEpoch(5), released=released, attempts=attempts)
     )
 
 
@@ -29,9 +34,9 @@ def fence(*owners: Incarnation) -> td.FenceIncarnations:
     return td.FenceIncarnations(frozenset(owners))
 
 
-def takeover(*partitions: Partition, options=OPTIONS) -> Asking:
+def takeover(*partitions: Partition, options=OPTIONS) -> ProcedureStepper:
     taken = frozenset(partitions or [P])
-    machine = Asking(td.take_over(taken, options))
+    machine = ProcedureStepper(td.take_over(taken, options))
     assert machine.begin() == td.ReadLastMarkers(taken)
     return machine
 
@@ -41,8 +46,8 @@ def test_nothing_is_fenced_where_nothing_was_committed():
     assert machine.answer(td.LastMarkersRead({P: NOTHING})) == td.ReadStableMarkers(frozenset([P]))
     assert machine.answer(td.StableMarkersRead({P: NOTHING})) == td.ReadLogBounds(frozenset([P]))
     assert machine.answer(td.LogBoundsRead({P: BOUNDS})) == td.RestoreTasks(frozenset([P]))
-    assert machine.answer(td.Restored()) == td.ReadyToClaim(
-        {P: Start(Offset(0), is_new=True, is_first=True)}
+    assert machine.answer(td.TasksRestored()) == td.ReadyToClaim(
+        {P: StartPosition(Offset(0), is_new=True, is_first=True)}
     )
 
 
@@ -54,12 +59,12 @@ def test_an_owner_that_did_not_release_is_fenced_before_the_offsets_are_read():
     assert machine.answer(td.IncarnationsFenced()) == td.ReadStableMarkers(frozenset([P]))
     machine.answer(td.StableMarkersRead({P: at(9, OLD)}))
     machine.answer(td.LogBoundsRead({P: BOUNDS}))
-    assert machine.answer(td.Restored()) == td.ReadyToClaim(
-        {P: Start(Offset(9), 1, last_owner=OLD)}
+    assert machine.answer(td.TasksRestored()) == td.ReadyToClaim(
+        {P: StartPosition(Offset(9), 1, last_owner=OLD)}
     )
 
 
-def test_who_died_here_is_fenced_though_no_marker_names_it():
+def test_an_incarnation_that_died_locally_is_fenced_although_no_marker_names_it():
     options = td.TakeoverOptions(OWN, td.ResetPolicy.EARLIEST, dead=frozenset([OTHER]))
     machine = takeover(options=options)
     assert machine.answer(td.LastMarkersRead({P: at(7, OLD)})) == td.FenceIncarnations(
@@ -69,29 +74,29 @@ def test_who_died_here_is_fenced_though_no_marker_names_it():
 
 
 @pytest.mark.parametrize(
-    "committed", [at(7, OLD, Handover.RELEASED), at(7, OWN), CommittedOffset(Offset(7), None)]
+    "committed", [at(7, OLD, ReleaseState.RELEASED), at(7, OWN), CommittedOffset(Offset(7), None)]
 )
-def test_who_released_or_is_ourselves_or_is_stock_faust_is_not_fenced(committed):
+def test_released_owners_this_worker_and_stock_faust_are_not_fenced(committed):
     machine = takeover()
     effects = machine.answer(td.LastMarkersRead({P: committed}))
     assert effects == td.ReadStableMarkers(frozenset([P]))
 
 
-def test_a_partition_is_taken_over_with_its_clock():
-    machine, clock = takeover(P, Q), MarkerClock(60_000, has_due_left=True)
-    marker = Marker(OLD, CommitEpoch(5), released=Handover.RELEASED, clock=clock)
+def test_a_partition_is_taken_over_with_its_watermark():
+    machine, clock = takeover(P, Q), MarkerWatermark(60_000, has_due_left=True)
+    marker = CommitMarker(OLD, CommitEpoch(5), released=ReleaseState.RELEASED, clock=clock)
     committed = {P: CommittedOffset(Offset(9), marker), Q: NOTHING}
     machine.answer(td.LastMarkersRead(committed))
     machine.answer(td.StableMarkersRead(committed))
     machine.answer(td.LogBoundsRead({P: BOUNDS, Q: BOUNDS}))
     starts = {
-        P: Start(Offset(9), clock=clock, last_owner=OLD),
-        Q: Start(Offset(0), is_new=True, is_first=True),
+        P: StartPosition(Offset(9), watermark=clock, last_owner=OLD),
+        Q: StartPosition(Offset(0), is_new=True, is_first=True),
     }
-    assert machine.answer(td.Restored()) == td.ReadyToClaim(starts)
+    assert machine.answer(td.TasksRestored()) == td.ReadyToClaim(starts)
 
 
-def test_an_owner_that_only_the_stable_reading_names_is_fenced_too():
+def test_an_owner_named_only_by_the_stable_read_is_fenced_too():
     machine = takeover()
     machine.answer(td.LastMarkersRead({P: at(7, OLD)}))
     machine.answer(td.IncarnationsFenced())
@@ -108,7 +113,7 @@ def test_pending_offsets_are_waited_out_however_long_it_takes():
     machine = takeover()
     machine.answer(td.LastMarkersRead({P: NOTHING}))
     for reads in range(1, 1_000):
-        again = machine.answer(td.StillPending(frozenset([P])))
+        again = machine.answer(td.OffsetsStillPending(frozenset([P])))
         assert again == td.ReadStableMarkers(frozenset([P]), PENDING_RETRY_S, reads)
 
 
@@ -118,8 +123,8 @@ def test_without_a_committed_offset_the_reset_policy_decides_once(policy, start)
     machine.answer(td.LastMarkersRead({P: NOTHING}))
     machine.answer(td.StableMarkersRead({P: NOTHING}))
     machine.answer(td.LogBoundsRead({P: td.LogBounds(Offset(20), Offset(100))}))
-    assert machine.answer(td.Restored()) == td.ReadyToClaim(
-        {P: Start(Offset(start), is_new=True, is_first=True)}
+    assert machine.answer(td.TasksRestored()) == td.ReadyToClaim(
+        {P: StartPosition(Offset(start), is_new=True, is_first=True)}
     )
 
 
@@ -142,31 +147,31 @@ def test_lost_owners_count_only_where_a_record_was_waiting():
     machine.answer(td.IncarnationsFenced())
     machine.answer(td.StableMarkersRead(markers))
     machine.answer(td.LogBoundsRead({P: BOUNDS, Q: BOUNDS}))
-    ready = machine.answer(td.Restored())
+    ready = machine.answer(td.TasksRestored())
     assert {p: start.attempts for p, start in ready.starts.items()} == {P: 0, Q: 2}
 
 
 RESOLVING = td.TakeoverOptions(
-    OWN, td.ResetPolicy.EARLIEST, participants=bs.Participants.CONFIGURED
+    OWN, td.ResetPolicy.EARLIEST, participants=bs.TwoPhaseSinkPresence.CONFIGURED
 )
 STEPS = [
     td.LastMarkersRead({P: at(1, OLD)}),
     td.IncarnationsFenced(),
-    td.StillPending(frozenset([P])),
+    td.OffsetsStillPending(frozenset([P])),
     td.StableMarkersRead({P: at(1, OLD)}),
     bs.BranchesListed(frozenset()),
-    bs.MarkersRaised(),
+    bs.MarkerRowsFenced(),
     bs.BranchesListed(frozenset()),
     bs.MarkerRowsRead({}),
     td.LogBoundsRead({P: BOUNDS}),
-    td.Restored(),
+    td.TasksRestored(),
 ]
 """Answers from the beginning of a takeover to its end."""
-ALSO = {td.StillPending: td.StableMarkersRead, bs.MarkersRaised: bs.RaiseRefused}
+ALSO = {td.OffsetsStillPending: td.StableMarkersRead, bs.MarkerRowsFenced: bs.MarkerFenceRejected}
 """Other answers to the same effects."""
 
 
-def test_a_takeover_goes_from_step_to_step():
+def test_a_takeover_runs_its_steps_in_order():
     machine = takeover(options=RESOLVING)
     effects = [machine.answer(event) for event in STEPS]
     assert None not in effects
@@ -175,10 +180,10 @@ def test_a_takeover_goes_from_step_to_step():
 
 
 @pytest.mark.parametrize("done", range(len(STEPS)))
-def test_what_was_not_asked_for_is_refused(done):
+def test_an_unexpected_response_is_rejected(done):
     allowed = {type(STEPS[done]), ALSO.get(type(STEPS[done]))}
     if isinstance(STEPS[done], td.StableMarkersRead):
-        allowed.add(td.StillPending)
+        allowed.add(td.OffsetsStillPending)
     for event in STEPS:
         if type(event) in allowed:
             continue
@@ -197,7 +202,7 @@ def test_markers_of_other_partitions_break_inv_takeover_3():
 
 def test_a_takeover_of_nothing_breaks_inv_takeover_1():
     with pytest.raises(InvariantViolation, match="INV-TAKEOVER-1"):
-        Asking(td.take_over(frozenset(), OPTIONS)).begin()
+        ProcedureStepper(td.take_over(frozenset(), OPTIONS)).begin()
 
 
 def test_a_claim_over_an_owner_that_was_not_fenced_breaks_inv_takeover_4():
@@ -208,7 +213,7 @@ def test_a_claim_over_an_owner_that_was_not_fenced_breaks_inv_takeover_4():
     machine.answer(td.LogBoundsRead({P: BOUNDS}))
     markers[P] = at(3, OTHER)
     with pytest.raises(InvariantViolation, match="INV-TAKEOVER-4"):
-        machine.answer(td.Restored())
+        machine.answer(td.TasksRestored())
 
 
 def test_a_former_incarnation_of_this_process_is_fenced_but_counts_as_no_crash():
@@ -219,4 +224,4 @@ def test_a_former_incarnation_of_this_process_is_fenced_but_counts_as_no_crash()
     steps.send(bs.IncarnationsFenced())
     steps.send(td.StableMarkersRead(markers))
     steps.send(td.LogBoundsRead({P: BOUNDS}))
-    assert steps.send(td.Restored()).starts[P].attempts == 0
+    assert steps.send(td.TasksRestored()).starts[P].attempts == 0

@@ -12,9 +12,9 @@ from onceflow.decisions.event_time.grace_period import (
     LATE_WINDOWS_HEADER,
     NOTHING_LATE,
     GraceWindows,
-    judged,
-    judging_ms,
-    late_headers,
+    build_late_headers,
+    lateness_watermark_ms,
+    split_by_lateness,
 )
 from onceflow.errors import ConfigError
 
@@ -24,17 +24,17 @@ TIMES_MS = st.integers(-60_000, 60_000)
 
 
 @given(SMALL, SMALL, GRACE, TIMES_MS, TIMES_MS)
-def test_a_window_is_closed_from_its_end_and_the_grace_on(size, step, grace, clock_ms, at_ms):
+def test_a_window_closes_at_its_end_plus_the_grace_period(size, step, grace, clock_ms, at_ms):
     windows = GraceWindows(HoppingWindows(size, step), grace)
     bounds = windows.bounds(clock_ms)
-    ranges = windows.windows.ranges(at_ms / 1000)
+    ranges = windows.windows.find_windows(at_ms / 1000)
     closed = [each for each in ranges if clock_ms >= (each[0] + size) * 1000 + grace]
-    found = judged(ranges, bounds)
+    found = split_by_lateness(ranges, bounds)
     assert found.missed == closed
     assert found.missed + found.open == ranges
     assert closed == [each for each in ranges if clock_ms >= windows.due_ms(each[0])]
     if ranges:
-        assert (at_ms / 1000 < bounds.some_before_s) == bool(closed)
+        assert (at_ms / 1000 < bounds.late_before_s) == bool(closed)
 
 
 @given(SMALL, SMALL, GRACE, TIMES_MS, st.integers(-60, 60))
@@ -44,27 +44,27 @@ def test_a_window_of_another_step_is_due_when_it_is_closed(size, step, grace, cl
     assert is_closed == (clock_ms >= windows.due_ms(start))
 
 
-def test_nothing_is_late_while_the_clock_is_unknown():
+def test_nothing_is_late_while_the_watermark_is_unknown():
     windows = GraceWindows(HoppingWindows(10, 10))
     assert windows.bounds(None) == NOTHING_LATE
-    assert judged([(0.0, 9.9)], NOTHING_LATE).open == [(0.0, 9.9)]
+    assert split_by_lateness([(0.0, 9.9)], NOTHING_LATE).open == [(0.0, 9.9)]
 
 
-def test_a_negative_grace_is_refused():
+def test_a_negative_grace_is_rejected():
     with pytest.raises(ConfigError, match="is negative"):
         GraceWindows(HoppingWindows(10, 10), -1)
 
 
 def test_a_late_record_names_the_windows_that_it_missed_as_the_table_does():
     windows = HoppingWindows(60, 20)
-    headers = dict(late_headers("spent", windows.ranges(100.5)[:2]))
+    headers = dict(build_late_headers("spent", windows.find_windows(100.5)[:2]))
     assert headers[LATE_TABLE_HEADER] == b"spent"
     assert json.loads(headers[LATE_WINDOWS_HEADER]) == [[60.0, 119.9], [80.0, 139.9]]
 
 
-def test_many_windows_are_told_by_their_ends():
-    ranges = HoppingWindows(86_400, 1).ranges(100_000.0)
-    headers = dict(late_headers("spent", ranges))
+def test_many_missed_windows_are_reported_as_first_last_and_count():
+    ranges = HoppingWindows(86_400, 1).find_windows(100_000.0)
+    headers = dict(build_late_headers("spent", ranges))
     assert json.loads(headers[LATE_WINDOWS_HEADER]) == {
         "first": [13_601.0, 100_000.9],
         "last": [100_000.0, 186_399.9],
@@ -76,16 +76,16 @@ LIVES = st.lists(st.tuples(st.integers(0, 90), st.integers(0, 50)), min_size=1, 
 
 
 @given(LIVES, st.booleans())
-def test_no_program_opens_what_an_earlier_one_closed(lives, begins_anew):
-    """Each life has a grace of its own, lets some time pass, and closes something or not."""
+def test_a_changed_grace_period_never_reopens_a_closed_window(lives, begins_anew):
+    """Each start has its own grace period, lets some time pass, and may close windows."""
     closed_ms, clock_ms = None, 1_000
     for grace_ms, passing_ms in lives:
         if begins_anew:  # as in a program that reads other topics
             clock_ms = 1_000
-            known_ms = judging_ms(closed_ms, grace_ms, None)
+            known_ms = lateness_watermark_ms(closed_ms, grace_ms, None)
             assert known_ms == (None if closed_ms is None else closed_ms + grace_ms)
         clock_ms += passing_ms
-        late_ms = judging_ms(closed_ms, grace_ms, clock_ms) - grace_ms
+        late_ms = lateness_watermark_ms(closed_ms, grace_ms, clock_ms) - grace_ms
         assert late_ms == max(clock_ms - grace_ms, -(10**9) if closed_ms is None else closed_ms)
         if passing_ms % 2:
             closed_ms = late_ms

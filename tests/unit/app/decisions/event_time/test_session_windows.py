@@ -1,4 +1,6 @@
-"""Sessions against a sort: any order within the grace gives the same ones."""
+"""Session windows: any record order within the grace period gives the same sessions as sorted
+input.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from onceflow.decisions.event_time import session_windows
-from onceflow.decisions.event_time.session_windows import FIRST, Pages, SessionWindows
-from onceflow.decisions.event_time.timer_index import Span, TimedRow
+from onceflow.decisions.event_time.session_windows import HEAD_PAGE, SessionPages, SessionWindows
+from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
 from onceflow.errors import ConfigError
 
 
@@ -43,34 +45,38 @@ class Key:
         return self.rows.get(end_ms)
 
     def pages(self):
-        return Pages(self.windows, self.ends_ms, self.row)
+        return SessionPages(self.windows, self.ends_ms, self.row)
 
     def change(self, gone, added):
-        over = self.windows.over_ms(self.clock)
-        self.ends_ms, rows = self.pages().changed(gone, added, over)
-        self.rows |= {end_ms: TimedRow(0, tuple(spans)) for end_ms, spans in rows.items()}
+        over = self.windows.closed_until_ms(self.clock)
+        self.ends_ms, rows = self.pages().plan_session_replacement(gone, added, over)
+        self.rows |= {end_ms: TimerOrSessionRow(0, tuple(spans)) for end_ms, spans in rows.items()}
         self.rows = {end_ms: row for end_ms, row in self.rows.items() if row.spans}
 
     def record(self, at):
-        over = self.windows.over_ms(self.clock)
-        touched = self.pages().met(at, over)
+        over = self.windows.closed_until_ms(self.clock)
+        touched = self.pages().find_touched_sessions(at, over)
         if not touched and at <= over:
             self.late += 1
             return
         spans = [each for _, each in touched]
         times = [at, *(each.first_ms for each in spans), *(each.last_ms for each in spans)]
         count = 1 + sum(int(each.row) for each in spans)
-        self.change(touched, Span(min(times), max(times), str(count).encode()))
+        self.change(touched, TimerOrSession(min(times), max(times), str(count).encode()))
 
     def advance(self, clock):
         self.clock = clock
         for end_ms, row in list(self.rows.items()):
-            over = [each for each in row.spans if each.last_ms + self.windows.rest_ms <= clock]
+            over = [
+                each for each in row.spans if each.last_ms + self.windows.close_delay_ms <= clock
+            ]
             self.told += [(each.first_ms, each.last_ms, int(each.row)) for each in over]
-            self.rows[end_ms] = TimedRow(0, tuple([each for each in row.spans if each not in over]))
+            self.rows[end_ms] = TimerOrSessionRow(
+                0, tuple([each for each in row.spans if each not in over])
+            )
             if not self.rows[end_ms].spans:
                 del self.rows[end_ms]
-        if FIRST not in self.rows:
+        if HEAD_PAGE not in self.rows:
             self.ends_ms = ()
 
 
@@ -85,7 +91,9 @@ def short_rows(monkeypatch):
     times=st.lists(st.integers(0, 60), max_size=20),
     data=st.data(),
 )
-def test_any_order_within_the_grace_gives_the_sessions_of_a_sort(gap, grace, times, data):
+def test_any_order_within_the_grace_period_gives_the_sessions_of_sorted_input(
+    gap, grace, times, data
+):
     key = Key(gap, grace)
     delayed = sorted((at + data.draw(st.integers(0, grace)), at) for at in times)
     latest = 0
@@ -108,13 +116,13 @@ def test_each_record_is_in_one_session_or_late(gap, grace, steps):
     for at, passed in steps:
         key.record(at)
         key.advance((key.clock or 0) + passed)
-        ends = [(each.first_ms, each.last_ms) for each in key.pages().spans()]
+        ends = [(each.first_ms, each.last_ms) for each in key.pages().read_all_sessions()]
         assert all(b[0] - a[1] > gap for a, b in itertools.pairwise(ends))
     key.advance(1000)
     assert key.late + sum(count for _, _, count in key.told) == len(steps)
 
 
-def test_lengths_below_zero_are_refused():
+def test_negative_lengths_are_rejected():
     with pytest.raises(ConfigError, match="before their last record"):
         SessionWindows(-1)
 
@@ -125,12 +133,15 @@ def test_a_session_is_found_on_its_page_whatever_is_deleted(times, gone):
     for at in times:
         key.record(at)
     for each in gone:
-        key.change(key.pages().met(each * 10 + 3, session_windows.NOTHING_OVER), None)
+        key.change(
+            key.pages().find_touched_sessions(each * 10 + 3, session_windows.NOTHING_CLOSED), None
+        )
     left = [each * 10 for each in range(40) if each not in gone]
-    assert [each.last_ms for each in key.pages().spans()] == left
+    assert [each.last_ms for each in key.pages().read_all_sessions()] == left
     for at in left:
         assert [
-            span.first_ms for _, span in key.pages().met(at - 4, session_windows.NOTHING_OVER)
+            span.first_ms
+            for _, span in key.pages().find_touched_sessions(at - 4, session_windows.NOTHING_CLOSED)
         ] == [at]
     assert (
         max([len(row.spans) for row in key.rows.values()], default=0) <= session_windows.ENTRIES_MAX

@@ -1,16 +1,21 @@
 from __future__ import annotations
 
 from onceflow.decisions.event_time.watermark_propagation import (
-    _MARKS_MAX,
-    Look,
-    Marks,
-    SourceClocks,
+    _PENDING_MAX,
+    PendingWatermarks,
+    SourcePartitionSnapshot,
+    SourceWatermarks,
 )
-from onceflow.decisions.event_time.watermarks import HOLD_MS_MAX, Followed, Holder, Patience
+from onceflow.decisions.event_time.watermarks import (
+    HOLD_MS_MAX,
+    BlockingPartition,
+    IdleTimeout,
+    UpstreamProgress,
+)
 from onceflow.ids import Partition
 
 ONE, TWO = Partition("orders", 0), Partition("orders", 1)
-PATIENCE = Patience(5_000)
+PATIENCE = IdleTimeout(5_000)
 
 
 class Looked:
@@ -18,33 +23,42 @@ class Looked:
 
     def __init__(self):
         self.now_ms = 0
-        self.clocks = SourceClocks.none()
+        self.clocks = SourceWatermarks.initial()
 
     def look(self, one, two, *, age_ms=0, after_ms=1_000):
         self.now_ms += after_ms
         looks = {ONE: one, TWO: two}
-        self.clocks = self.clocks.looked(looks, self.now_ms, lambda _: age_ms, PATIENCE)
-        return self.clocks.clock_ms
+        self.clocks = self.clocks.after_poll(looks, self.now_ms, lambda _: age_ms, PATIENCE)
+        return self.clocks.watermark_ms
 
 
-def test_a_source_whose_clock_stands_still_holds_the_others_back_for_an_hour():
+def test_a_source_with_a_stalled_watermark_holds_the_others_back_for_an_hour():
     sources = Looked()
-    busy, quiet = Look(9, 90_000, is_read=False), Look(5, 1_000, is_read=True)
+    busy, quiet = (
+        SourcePartitionSnapshot(9, 90_000, is_read=False),
+        SourcePartitionSnapshot(5, 1_000, is_read=True),
+    )
     assert sources.look(busy, quiet) == 1_000
     assert sources.look(busy, quiet, after_ms=HOLD_MS_MAX - 1) == 1_000
-    assert sources.clocks.awaited() == Holder(TWO, 1_000)
+    assert sources.clocks.find_blocking_source() == BlockingPartition(TWO, 1_000)
     assert sources.look(busy, quiet) == 90_000
 
 
 def test_a_source_with_unread_records_is_always_waited_for():
     sources = Looked()
-    busy, unread = Look(9, 90_000, is_read=False), Look(5, 1_000, is_read=False)
+    busy, unread = (
+        SourcePartitionSnapshot(9, 90_000, is_read=False),
+        SourcePartitionSnapshot(5, 1_000, is_read=False),
+    )
     for _ in range(9):
         assert sources.look(busy, unread, after_ms=HOLD_MS_MAX) == 1_000
 
 
 def test_a_source_that_was_never_used_holds_live_data_back_for_seconds_only():
-    busy, unused = Look(9, 90_000, is_read=False), Look(None, None, is_read=True)
+    busy, unused = (
+        SourcePartitionSnapshot(9, 90_000, is_read=False),
+        SourcePartitionSnapshot(None, None, is_read=True),
+    )
     for age_ms, holds_ms in ((200, 5_000), (HOLD_MS_MAX, HOLD_MS_MAX)):
         sources = Looked()
         assert sources.look(busy, unused, age_ms=age_ms) is None
@@ -52,60 +66,63 @@ def test_a_source_that_was_never_used_holds_live_data_back_for_seconds_only():
         assert sources.look(busy, unused, age_ms=age_ms) == 90_000
 
 
-def test_a_source_whose_clock_goes_on_without_a_record_is_not_awaited():
+def test_a_source_whose_watermark_advances_while_idle_is_not_awaited():
     sources = Looked()
     for second in range(3):
-        quiet = Look(5, 1_000 * second, is_read=True)
+        quiet = SourcePartitionSnapshot(5, 1_000 * second, is_read=True)
         assert sources.look(quiet, quiet) == 1_000 * second
-    assert sources.clocks.awaited() is None
+    assert sources.clocks.find_blocking_source() is None
 
 
-def test_sources_are_quiet_since_the_last_of_them_changed():
+def test_sources_count_as_idle_from_the_last_change_of_any_of_them():
     sources = Looked()
-    one, two = Look(5, 1_000, is_read=True), Look(6, 2_000, is_read=True)
+    one, two = (
+        SourcePartitionSnapshot(5, 1_000, is_read=True),
+        SourcePartitionSnapshot(6, 2_000, is_read=True),
+    )
     sources.look(one, two._replace(is_read=False))
-    assert sources.clocks.quiet_since_ms is None
+    assert sources.clocks.idle_since_ms is None
     sources.look(one, two)
     sources.look(one, two)
-    assert sources.clocks.quiet_since_ms == 2_000
-    assert sources.clocks.unseen().quiet_since_ms is None
-    assert sources.clocks.unseen().clock_ms == 1_000
+    assert sources.clocks.idle_since_ms == 2_000
+    assert sources.clocks.after_failed_poll().idle_since_ms is None
+    assert sources.clocks.after_failed_poll().watermark_ms == 1_000
 
 
 def known(clock_ms, since_ms=None):
-    return SourceClocks(clock_ms, None, since_ms, 0, {})
+    return SourceWatermarks(clock_ms, None, since_ms, 0, {})
 
 
-def test_a_clock_counts_once_the_end_is_passed_that_was_there_after_it():
-    marks = Marks()
+def test_an_upstream_watermark_applies_once_its_end_offset_is_passed():
+    marks = PendingWatermarks()
     marks.add(10, known(1_000))
     marks.add(20, known(2_000))
     marks.add(30, known(2_000, 7_000))
-    assert marks.passed(9) == Followed()
-    assert marks.passed(19) == Followed(1_000)
-    assert marks.passed(20) == Followed(2_000)
-    assert marks.passed(30) == Followed(2_000, 7_000)
-    marks.unseen()
-    assert marks.passed(30) == Followed(2_000)
-    marks.forget(2_000)
-    assert marks.passed(29) == Followed()
+    assert marks.progress_at(9) == UpstreamProgress()
+    assert marks.progress_at(19) == UpstreamProgress(1_000)
+    assert marks.progress_at(20) == UpstreamProgress(2_000)
+    assert marks.progress_at(30) == UpstreamProgress(2_000, 7_000)
+    marks.clear_idle_state()
+    assert marks.progress_at(30) == UpstreamProgress(2_000)
+    marks.discard_reached_watermarks(2_000)
+    assert marks.progress_at(29) == UpstreamProgress()
 
 
-def test_what_kafka_left_of_a_log_lies_before_its_new_end():
-    marks = Marks()
+def test_a_truncated_log_replaces_the_end_offsets_recorded_beyond_its_new_end():
+    marks = PendingWatermarks()
     for end, clock_ms in ((10, 1_000), (20, 2_000), (30, 3_000), (15, 3_000), (18, 4_000)):
         marks.add(end, known(clock_ms))
-    assert marks.passed(14) == Followed(1_000)
-    assert marks.passed(15) == Followed(3_000)
-    assert marks.passed(18) == Followed(4_000)
+    assert marks.progress_at(14) == UpstreamProgress(1_000)
+    assert marks.progress_at(15) == UpstreamProgress(3_000)
+    assert marks.progress_at(18) == UpstreamProgress(4_000)
 
 
-def test_a_partition_that_is_far_behind_keeps_few_ends():
-    marks = Marks()
+def test_a_lagging_partition_stores_a_limited_number_of_end_offsets():
+    marks = PendingWatermarks()
     for end in range(10_000):
         marks.add(end, known(end))
-    passed = [marks.passed(position).clock_ms for position in range(10_000)]
+    passed = [marks.progress_at(position).watermark_ms for position in range(10_000)]
     assert passed == sorted(passed)
     assert all(at_ms <= position for position, at_ms in enumerate(passed))
     assert passed[-1] == 9_999
-    assert len(set(passed)) <= _MARKS_MAX
+    assert len(set(passed)) <= _PENDING_MAX

@@ -1,4 +1,4 @@
-"""Who belongs together in a join, and how long they have to wait for each other."""
+"""Which records match in a stream-stream join, and how long they are buffered."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from onceflow.decisions.joins.stream_join import (
     JoinInterval,
     JoinKind,
-    Side,
-    blocks_between,
-    stretch_around,
+    JoinSide,
+    block_starts_between,
+    find_aligned_range,
 )
 from onceflow.errors import ConfigError
 
@@ -26,27 +26,31 @@ def intervals(draw):
 
 
 @given(intervals(), TIMES, st.integers(-20_000, 20_000))
-def test_both_sides_agree_on_who_belongs_together(interval, left, distance):
+def test_both_sides_agree_on_which_records_match(interval, left, distance):
     right = left + distance
     is_pair = interval.first_ms <= distance <= interval.last_ms
-    first, last = interval.around(Side.LEFT)
+    first, last = interval.match_range_ms(JoinSide.LEFT)
     assert (left + first <= right <= left + last) is is_pair
-    first, last = interval.around(Side.RIGHT)
+    first, last = interval.match_range_ms(JoinSide.RIGHT)
     assert (right + first <= left <= right + last) is is_pair
 
 
-@given(intervals(), st.sampled_from(Side), TIMES, st.data())
-def test_a_partner_is_found_where_it_waits_until_all_that_come_are_late(interval, side, at, data):
-    first, last = interval.around(side)
+@given(intervals(), st.sampled_from(JoinSide), TIMES, st.data())
+def test_a_buffered_record_is_found_until_all_its_possible_matches_are_late(
+    interval, side, at, data
+):
+    first, last = interval.match_range_ms(side)
     partner = at + data.draw(st.integers(first, last))
-    blocks = blocks_between(*(partner + each for each in interval.around(side.other)), BLOCK)
+    blocks = block_starts_between(
+        *(partner + each for each in interval.match_range_ms(side.other)), BLOCK
+    )
     assert at - at % BLOCK in blocks
-    own = blocks_between(at + first, at + last, interval.block_ms)
+    own = block_starts_between(at + first, at + last, interval.block_ms)
     assert len(own) <= 2
     start = at - at % interval.block_ms
     clock = data.draw(st.integers(partner, partner + interval.grace_ms))
     bounds = interval.bounds(clock)
-    assert partner / 1000 >= bounds.some_before_s, "the partner is not late"
+    assert partner / 1000 >= bounds.late_before_s, "the partner is not late"
     assert start / 1000 >= bounds.first_open_s, "so the record still waits"
     assert interval.due_ms(start / 1000) > clock
     gone = interval.due_ms(start / 1000)
@@ -55,15 +59,15 @@ def test_a_partner_is_found_where_it_waits_until_all_that_come_are_late(interval
 
 
 @given(intervals(), TIMES, st.integers(-9_000, 9_000))
-def test_records_of_a_stretch_look_in_the_same_blocks(interval, at, distance):
+def test_records_of_one_time_range_search_the_same_blocks(interval, at, distance):
     distances, lengths = (interval.first_ms, interval.last_ms), (interval.block_ms, BLOCK)
 
     def blocks(moment):
         first, last = (moment + each for each in distances)
-        found = [blocks_between(first, last, length) for length in lengths]
+        found = [block_starts_between(first, last, length) for length in lengths]
         return moment // interval.block_ms, *map(list, found)
 
-    since, until = stretch_around(at, distances, lengths)
+    since, until = find_aligned_range(at, distances, lengths)
     assert since <= at < until
     other = at + distance
     if since <= other < until:
@@ -71,13 +75,13 @@ def test_records_of_a_stretch_look_in_the_same_blocks(interval, at, distance):
     assert blocks(since) == blocks(until - 1) == blocks(at)
 
 
-def test_kinds_keep_what_those_of_sql_do():
-    kept = {kind: {side for side in Side if kind.keeps(side)} for kind in JoinKind}
+def test_join_types_keep_unmatched_records_of_the_same_sides_as_in_sql():
+    kept = {kind: {side for side in JoinSide if kind.emits_unmatched(side)} for kind in JoinKind}
     assert kept == {
         JoinKind.INNER: set(),
-        JoinKind.LEFT: {Side.LEFT},
-        JoinKind.RIGHT: {Side.RIGHT},
-        JoinKind.OUTER: {Side.LEFT, Side.RIGHT},
+        JoinKind.LEFT: {JoinSide.LEFT},
+        JoinKind.RIGHT: {JoinSide.RIGHT},
+        JoinKind.OUTER: {JoinSide.LEFT, JoinSide.RIGHT},
     }
 
 
@@ -89,6 +93,6 @@ def test_kinds_keep_what_those_of_sql_do():
         ((0, 10**18), "interval in seconds"),
     ],
 )
-def test_what_could_not_be_is_refused(arguments, why):
+def test_invalid_join_arguments_are_rejected(arguments, why):
     with pytest.raises(ConfigError, match=why):
         JoinInterval(*arguments)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from random import Random
 
 from onceflow.decisions.upgrade.cutover import (
-    Closed,
+    WindowClosingProgress,
     Windows,
-    counted_twice_ms,
+    window_overlap_ms,
 )
 
 
@@ -26,10 +26,10 @@ def test_no_time_is_missing_between_the_windows_of_two_versions():
         old = Windows(random.choice((0, 30, 50)), random.choice((40, 50, 100)))
         new = Windows(random.choice((0, 30, 70)), random.choice((20, 40, 50, 100, 200)))
         clocks_ms = {number: random.randrange(200, 1_200) for number in range(2)}
-        closed = Closed(old, 2, clocks_ms)
+        closed = WindowClosingProgress(old, 2, clocks_ms)
         for number, clock_ms in clocks_ms.items():
             by_old = ends(clock_ms, old)
-            bound_ms = closed.bound_ms(number, 2, new)
+            bound_ms = closed.watermark_limit_ms(number, 2, new)
             by_new = ends(10_000, new) - ends(bound_ms, new)
             begins_ms, last_ms = min(by_new) - new.step_ms, max(by_old, default=0)
             assert begins_ms <= last_ms, "time that nobody tells"
@@ -39,17 +39,27 @@ def test_no_time_is_missing_between_the_windows_of_two_versions():
     assert twice > 100, "windows that do not end together were not tried"
 
 
-def test_a_moment_at_which_windows_end_together():
+def test_no_time_is_counted_twice_when_window_boundaries_of_both_versions_coincide():
     five, ten = Windows(0, 300_000), Windows(0, 600_000)
-    assert counted_twice_ms(Closed(five, 1, {0: 727_000}), ten) == 0  # up to 600
-    assert counted_twice_ms(Closed(five, 1, {0: 927_000}), ten) == 300_000
-    assert counted_twice_ms(Closed(ten, 1, {0: 727_000}), five) == 0
-    assert counted_twice_ms(Closed(ten, 2, {0: 727_000}), five) == 0, "one has not begun"
+    assert window_overlap_ms(WindowClosingProgress(five, 1, {0: 727_000}), ten) == 0  # up to 600
+    assert window_overlap_ms(WindowClosingProgress(five, 1, {0: 927_000}), ten) == 300_000
+    assert window_overlap_ms(WindowClosingProgress(ten, 1, {0: 727_000}), five) == 0
+    assert window_overlap_ms(WindowClosingProgress(ten, 2, {0: 727_000}), five) == 0, (
+        "one has not begun"
+    )
 
 
-def test_with_another_number_of_partitions_the_slowest_decides():
-    closed = Closed(Windows(0, 100), 2, {0: 350, 1: 720})
-    assert closed.bound_ms(1, 2, Windows(10, 100)) == 710
-    assert closed.bound_ms(1, 3, Windows(10, 100)) == 310
-    assert Closed(Windows(0, 100), 2, {0: 350}).bound_ms(0, 3, Windows(0, 100)) is None
-    assert closed.with_others(Closed(Windows(0, 100), 2, {0: 400})).clocks_ms == {0: 400, 1: 720}
+def test_with_different_partition_counts_the_slowest_partition_decides():
+    closed = WindowClosingProgress(Windows(0, 100), 2, {0: 350, 1: 720})
+    assert closed.watermark_limit_ms(1, 2, Windows(10, 100)) == 710
+    assert closed.watermark_limit_ms(1, 3, Windows(10, 100)) == 310
+    assert (
+        WindowClosingProgress(Windows(0, 100), 2, {0: 350}).watermark_limit_ms(
+            0, 3, Windows(0, 100)
+        )
+        is None
+    )
+    assert closed.merge(WindowClosingProgress(Windows(0, 100), 2, {0: 400})).clocks_ms == {
+        0: 400,
+        1: 720,
+    }

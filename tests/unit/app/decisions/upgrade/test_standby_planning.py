@@ -8,15 +8,18 @@ import pytest
 from msgspec.structs import replace
 
 import onceflow
-from onceflow.decisions.upgrade.manifest import Manifest, Treatment
+from onceflow.decisions.upgrade.manifest import Manifest, TableTreatment
 from onceflow.decisions.upgrade.standby_planning import (
-    Dataflow,
-    Pairing,
-    changed_tables,
+    StandbyDataflow,
+    UpgradeVersionPair,
+    find_invalidated_tables,
     plan_standby,
 )
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.upgrade_manifest import definitions_of, processors_of
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.upgrade_manifest import (
+    build_dataflow_processors,
+    build_table_definitions,
+)
 from onceflow.errors import ConfigError
 
 SHARED = frozenset({"orders", "payments", "customers"})
@@ -69,27 +72,32 @@ def shop(version, *, window=60, default=int, has_refunds=False, has_join=False, 
         add_refunds(app, out)
     if has_join:
         balance.join(customers, name="accounts")
-    return runtime_of(app)
+    return get_runtime(app)
 
 
 def plan(standby, active, rebuild=(), *, is_rollback=False, carries_state=True, names=None):
     newer = {"carries_state": carries_state, "rebuild": rebuild}
-    pairing = Pairing(
+    pairing = UpgradeVersionPair(
         Manifest(
-            definitions_of(standby.context, standby.state_registry),
+            build_table_definitions(standby.context, standby.state_registry),
             **({} if is_rollback else newer),
         ),
         Manifest(
-            definitions_of(active.context, active.state_registry), **(newer if is_rollback else {})
+            build_table_definitions(active.context, active.state_registry),
+            **(newer if is_rollback else {}),
         ),
         names or {},
         is_rollback,
     )
-    processors = processors_of(standby.context, standby.state_registry, standby.graph)
+    processors = build_dataflow_processors(standby.context, standby.state_registry, standby.graph)
     read = {topic for each in processors for topic in each.reads}
     added = frozenset(read - SHARED - standby.context.repartition_topics)
-    timed = frozenset(each.name for each in standby.state_registry.sources() if each.follows_clock)
-    return plan_standby(pairing, Dataflow(processors, SHARED, frozenset(), added, timed, added), 0)
+    timed = frozenset(
+        each.name for each in standby.state_registry.list_state_sources() if each.follows_clock
+    )
+    return plan_standby(
+        pairing, StandbyDataflow(processors, SHARED, frozenset(), added, timed, added), 0
+    )
 
 
 def running(runtime, found):
@@ -134,7 +142,7 @@ def test_a_table_that_carried_state_writes_to_cannot_be_rebuilt_alone(table, nee
     assert plan(shop(2), shop(1), tuple(needed)).computed.keys() >= {*needed}
 
 
-def test_an_old_version_computes_what_the_new_one_cannot_give_back():
+def test_an_old_version_computes_tables_that_it_cannot_carry_from_the_new_one():
     found = plan(shop(1), shop(2, window=30), ("hourly", "fees"), is_rollback=True)
     assert found.computed.keys() == {"hourly", "fees", "reminders"}
 
@@ -155,7 +163,7 @@ def test_a_new_topic_with_output_waits_for_the_cutover(carries_state):
 
 def test_a_join_over_carried_tables_begins_at_the_cutover():
     found = plan(new := shop(2, has_join=True), shop(1))
-    assert found.tables["accounts"].treatment is Treatment.DORMANT
+    assert found.tables["accounts"].treatment is TableTreatment.DORMANT
     assert running(new, found) == set()
 
 
@@ -166,20 +174,20 @@ def test_after_runs_all_agents_and_carries_nothing():
 
 def test_a_standby_cannot_begin_to_compute_a_table_whose_input_it_has_skipped():
     published = plan(shop(2), shop(1))
-    assert changed_tables(published, plan(shop(2), shop(1))) == []
-    assert changed_tables(published, plan(shop(2), shop(1), ("hourly",))) == ["hourly"]
-    assert changed_tables(published, plan(shop(2, name="other"), shop(1))) == ["other"]
+    assert find_invalidated_tables(published, plan(shop(2), shop(1))) == []
+    assert find_invalidated_tables(published, plan(shop(2), shop(1), ("hourly",))) == ["hourly"]
+    assert find_invalidated_tables(published, plan(shop(2, name="other"), shop(1))) == ["other"]
 
 
 def test_a_computed_table_cannot_begin_to_use_input_that_was_skipped():
     found = plan(shop(2), shop(1), ("hourly",))
-    assert changed_tables(found, found) == []
-    assert changed_tables(replace(found, skipped=SHARED), found) == ["hourly"]
+    assert find_invalidated_tables(found, found) == []
+    assert find_invalidated_tables(replace(found, skipped=SHARED), found) == ["hourly"]
 
 
 def test_a_table_whose_name_a_rename_has_taken_is_not_copied_as_well():
     found = plan(shop(2), shop(1), names={"matched": "fees"}, is_rollback=True)
-    assert found.tables["fees"].treatment is Treatment.NEW
+    assert found.tables["fees"].treatment is TableTreatment.NEW
     with pytest.raises(ConfigError, match="state of fees to more than one table"):
         plan(shop(2), shop(1), names={"matched": "fees", "balance": "fees"})
 

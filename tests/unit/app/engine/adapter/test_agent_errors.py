@@ -1,4 +1,4 @@
-"""Faust's own callback for failures is told of them."""
+"""Faust's agent error callback is called for failures."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import onceflow
 from onceflow.testing import TopologyDriver
 
 
-async def test_the_apps_callback_is_told_after_the_failure_was_taken_care_of(tmp_path):
+async def test_the_apps_error_callback_runs_after_the_failure_was_handled(tmp_path):
     told = []
 
     class App(faust.App):
@@ -34,7 +34,7 @@ async def test_the_apps_callback_is_told_after_the_failure_was_taken_care_of(tmp
 
 
 @pytest.mark.parametrize(("level", "told"), [("DEBUG", ["yielded: 1.0"]), ("INFO", [])])
-async def test_a_line_for_each_yielded_value_is_made_only_if_it_is_written(
+async def test_the_log_line_for_a_yielded_value_is_formatted_only_if_it_is_logged(
     tmp_path, caplog, level, told
 ):
     app = onceflow.App("telling", topic_partitions=1)
@@ -86,8 +86,8 @@ async def behind_a_call(stream):
     ("read", "options"),
     [(plainly, {}), (behind_group_by, {}), (behind_a_call, {"ahead": call_and_leave_at_2})],
 )
-async def test_a_record_for_which_the_program_calls_exit_fails_alone(tmp_path, read, options):
-    """The worker would end for it at each start."""
+async def test_calling_exit_fails_only_the_record(tmp_path, read, options):
+    """Otherwise the worker would exit on this record at each start."""
     app = onceflow.App("leaving", topic_partitions=1, retry_backoff_ms=1)
     out = app.topic("out", value_serializer="json")
     app.agent(app.topic("numbers", value_type=int), sink=[out], **options)(read)
@@ -117,7 +117,7 @@ async def test_an_actor_that_is_replaced_before_it_began_leaves_no_warning(tmp_p
     async with TopologyDriver(app, tmp_path):
         actor = await agent._start_one(channel=agent.channel)
         actor.actor_task.cancel()
-        agent._forget(actor)
+        agent._discard_actor(actor)
         await asyncio.wait([actor.actor_task])
         assert actor.actor_task.cancelled()
         del actor

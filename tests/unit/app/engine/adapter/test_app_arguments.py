@@ -19,23 +19,23 @@ from onceflow.settings import PREFERRED_NAMES, Settings
     ("typed", "meant"),
     [("commit_intervall_ms", "commit_interval_ms"), ("retry_max", "retries_max")],
 )
-def test_a_misspelt_argument_is_refused_with_the_one_that_is_meant(typed, meant):
+def test_a_misspelt_argument_is_rejected_with_a_suggestion(typed, meant):
     with pytest.raises(ConfigError, match=f"no argument {typed}.*Did you mean {meant}"):
         onceflow.App("x", **{typed: 5})
 
 
-def test_a_broker_that_is_no_kafka_is_named_without_its_password():
+def test_a_non_kafka_broker_url_is_reported_without_its_password():
     with pytest.raises(ConfigError, match=r"redis://me:\*\*\*@host"):
         onceflow.App("shop", broker="redis://me:hunter2@host")
 
 
-def test_arguments_that_are_like_none_of_ours_pass_as_in_faust():
+def test_arguments_unlike_any_onceflow_setting_pass_through_as_in_faust():
     app = onceflow.App("x", commit_interval=5, region="north", topic_partitions=3)
     with pytest.warns(FutureWarning, match="broker_commit_interval"):
         assert app.conf.topic_partitions == 3
 
 
-def test_options_of_the_kafka_client_may_stand_alone_as_in_the_url():
+def test_kafka_client_options_may_be_passed_directly_as_in_the_url():
     app = onceflow.App("x", kafka={"acks": "all"}, **{"kafka.linger.ms": 7})
     assert load_settings(app, []).kafka == {"acks": "all", "linger.ms": 7}
 
@@ -55,6 +55,6 @@ def test_editors_show_every_setting_with_its_default():
     assert Settings.load(shown, {}).model_dump() == Settings.load({}, {}).model_dump()
 
 
-def test_the_package_lists_its_names_and_tells_its_version():
+def test_the_package_exposes_its_names_and_version():
     assert {*onceflow.__all__, "__version__"} <= {*dir(onceflow)}
     assert onceflow.__version__ == version("onceflow")

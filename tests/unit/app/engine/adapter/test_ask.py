@@ -1,4 +1,6 @@
-"""Questions and answers: who waits, who is told, and what the gate lets through meanwhile."""
+"""Request-reply with ``ask``: waiting callers, reply delivery, and what the gate lets through
+meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +15,10 @@ import onceflow
 from onceflow.engine.adapter.replies import ReplyConsumer
 from onceflow.engine.adapter.router import Router
 from onceflow.engine.execution.gate import Cursor, Gate
-from onceflow.engine.execution.stream_reader import Batch
+from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.errors import ConfigError, OutcomeUnknown, Unreachable
-from onceflow.ids import Partition, Stamp
-from onceflow.kafka.records import Run
+from onceflow.ids import AttemptId, Partition
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import REPLY_TOPICS_KEPT
 from onceflow.testing import TopologyDriver
 
@@ -60,7 +62,7 @@ async def consumer(app):
         future.cancel()
 
 
-async def test_a_reply_reaches_who_asked_and_is_forgotten(consumer):
+async def test_a_reply_reaches_its_caller_and_is_forgotten(consumer):
     promise = ReplyPromise("here", "1")
     await consumer.add("1", promise)
     consumer.channel.answer("unknown", 0)
@@ -74,7 +76,7 @@ class Priced(faust.Record):
     cents: int
 
 
-async def test_odd_replies_leave_the_others_alone(consumer):
+async def test_malformed_replies_do_not_affect_other_requests(consumer):
     promises = [ReplyPromise("here", each) for each in "12"]
     for promise in promises:
         await consumer.add(promise.correlation_id, promise)
@@ -89,7 +91,7 @@ async def test_odd_replies_leave_the_others_alone(consumer):
 
 @pytest.mark.parametrize("name", ["two words", "..", "x" * 250, "ü"])
 @pytest.mark.parametrize("is_reply", [True, False])
-async def test_a_record_that_names_a_topic_which_cannot_be_is_given_up(name, is_reply, tmp_path):
+async def test_a_record_that_names_an_invalid_topic_is_dead_lettered(name, is_reply, tmp_path):
     asked = onceflow.App("asked", topic_partitions=1)
     orders = asked.topic("orders", value_serializer="json")
 
@@ -119,9 +121,7 @@ async def test_a_record_that_names_a_topic_which_cannot_be_is_given_up(name, is_
         ({"partition": "1"}, "TypeError"),
     ],
 )
-async def test_a_record_that_says_where_to_send_it_is_given_up_where_nothing_is(
-    place, why, tmp_path
-):
+async def test_a_record_sent_to_a_nonexistent_destination_is_dead_lettered(place, why, tmp_path):
     app = onceflow.App("placed", topic_partitions=2, on_error="dead_letter")
 
     @app.agent(app.topic("orders", value_serializer="json"))
@@ -139,13 +139,13 @@ async def test_a_record_that_says_where_to_send_it_is_given_up_where_nothing_is(
         assert len(driver.outputs("copies")) == 2
 
 
-async def test_a_reply_topic_is_made_once_for_many_questions(consumer):
+async def test_a_reply_topic_is_created_once_for_many_requests(consumer):
     promises = [ReplyPromise("here", str(n)) for n in range(5)]
     await asyncio.gather(*(consumer.add(p.correlation_id, p) for p in promises))
     assert consumer.channel.declared == 1
 
 
-async def test_asking_again_after_kafka_was_away_works(consumer):
+async def test_ask_works_again_after_a_kafka_outage(consumer):
     consumer.channel = Channel(failing=True)
     with pytest.raises(Unreachable):
         await consumer.add("1", ReplyPromise("here", "1"))
@@ -153,11 +153,11 @@ async def test_asking_again_after_kafka_was_away_works(consumer):
     await consumer.add("2", ReplyPromise("here", "2"))
 
 
-async def test_who_waits_for_a_question_that_was_not_sent_is_told(consumer):
+async def test_the_caller_gets_an_error_if_its_request_was_not_sent(consumer):
     promise, barrier = ReplyPromise("here", "1"), BarrierState("here")
     await consumer.add("1", promise)
     await consumer.add("2", barrier)
-    consumer.fail("1", OutcomeUnknown("perhaps"))
+    consumer.fail_promise("1", OutcomeUnknown("perhaps"))
     with pytest.raises(OutcomeUnknown):
         await promise
     consumer.fail_all(Unreachable("gone"))
@@ -165,21 +165,21 @@ async def test_who_waits_for_a_question_that_was_not_sent_is_told(consumer):
         await barrier
 
 
-async def test_answer_topics_are_kept_within_a_bound(consumer):
+async def test_the_number_of_cached_reply_topics_is_limited(consumer):
     consumer._reply_topic = lambda name: name
     for n in range(REPLY_TOPICS_KEPT + 1):
-        assert consumer.answer_topic(str(n)) == str(n)
-    assert len(consumer.answering) <= REPLY_TOPICS_KEPT
+        assert consumer.get_reply_topic(str(n)) == str(n)
+    assert len(consumer.reply_topics) <= REPLY_TOPICS_KEPT
 
 
 def batch_of(partition, offsets, stamp):
-    run = Run(partition, offsets, [], [], [], None, 0, 0)
-    return Batch(run, stamp, 1)
+    run = RecordRun(partition, offsets, [], [], [], None, 0, 0)
+    return InFlightBatch(run, stamp, 1)
 
 
 @pytest.fixture
 def gate():
-    made = Gate(Stamp(1, 1))
+    made = Gate(AttemptId(1, 1))
     for partition in (OTHER, ASKED):
         cursor = Cursor(made, lambda batch: None)
         made.add(cursor)
@@ -189,43 +189,43 @@ def gate():
 
 
 @pytest.mark.parametrize("was_read", [True, False])
-async def test_a_closing_gate_lets_the_asked_topic_flow_until_the_answer_came(gate, was_read):
+async def test_a_closing_gate_lets_the_request_topic_flow_until_the_reply_arrives(gate, was_read):
     asking, answers = gate.cursors
     asking.in_progress = 1
     if not was_read:
         answers.done.clear()
     gate.close([OTHER, ASKED])
-    with gate.answering("asked"):
-        answers.push(batch_of(ASKED, [10, 11], gate.stamp))
+    with gate.awaiting_reply("asked"):
+        answers.push(batch_of(ASKED, [10, 11], gate.attempt_id))
         assert answers.ready_batch() is not None
         answers.index = 2
-        answers.finish(answers.batch)
+        answers.finish_batch(answers.batch)
         asking.in_progress = 0
         assert not gate.is_drained()
     assert gate.is_drained()
-    assert gate.committable() == {OTHER: 10, ASKED: 12}
+    assert gate.get_commit_offsets() == {OTHER: 10, ASKED: 12}
 
 
-async def test_other_topics_do_not_flow_while_an_answer_is_awaited(gate):
+async def test_other_topics_do_not_flow_while_a_reply_is_awaited(gate):
     asking, _ = gate.cursors
     gate.close([OTHER, ASKED])
-    with gate.answering("asked"):
-        asking.push(batch_of(OTHER, [10], gate.stamp))
+    with gate.awaiting_reply("asked"):
+        asking.push(batch_of(OTHER, [10], gate.attempt_id))
         assert asking.ready_batch() is None
 
 
-async def test_a_reader_that_waits_for_the_opening_looks_again_when_it_is_asked(gate):
+async def test_a_reader_waiting_at_the_gate_rechecks_when_a_request_arrives(gate):
     _, answers = gate.cursors
-    waiting = batch_of(ASKED, [10], gate.stamp)
+    waiting = batch_of(ASKED, [10], gate.attempt_id)
     answers.push(waiting)
     answers.ready_batch()
     gate.close([OTHER, ASKED])
-    admitted = asyncio.ensure_future(gate.admits(answers, waiting))
+    admitted = asyncio.ensure_future(gate.wait_for_admission(answers, waiting))
     await asyncio.sleep(0)
     assert not admitted.done()
-    with gate.answering("asked"):
+    with gate.awaiting_reply("asked"):
         assert await admitted is False
-        assert await gate.admits(answers, waiting)
+        assert await gate.wait_for_admission(answers, waiting)
 
 
 @pytest.mark.parametrize(
@@ -236,7 +236,7 @@ async def test_a_reader_that_waits_for_the_opening_looks_again_when_it_is_asked(
         ("external_topics_metadata", ()),
     ],
 )
-def test_the_workers_of_a_table_are_not_told(app, question, arguments):
+def test_router_methods_that_locate_table_workers_raise_a_config_error(app, question, arguments):
     assert isinstance(app.router, Router)
     with pytest.raises(ConfigError, match="GlobalTable"):
         getattr(app.router, question)(*arguments)

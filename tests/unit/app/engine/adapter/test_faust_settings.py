@@ -1,4 +1,4 @@
-"""What an application set in Faust's settings is honoured, refused, or named as without effect."""
+"""Each Faust setting of an application is honoured, rejected, or reported as having no effect."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from faust.auth import GSSAPICredentials, OAuthCredentials, SASLCredentials, SSL
 import onceflow
 from onceflow.engine.adapter import faust_settings as fs
 from onceflow.engine.adapter.transport import load_settings
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.testing import TopologyDriver
@@ -33,8 +33,8 @@ def loaded(**options):
 
 def test_an_app_that_sets_nothing_gets_our_defaults():
     app = app_with()
-    assert fs.translated(app) == {}
-    assert fs.without_effect(app) == {}
+    assert fs.translate_faust_settings(app) == {}
+    assert fs.find_ignored_settings(app) == {}
     settings = load_settings(app, app.conf.broker)
     assert settings.commit_interval_ms == 100
     assert settings.session_timeout_ms == 10_000
@@ -42,18 +42,18 @@ def test_an_app_that_sets_nothing_gets_our_defaults():
 
 def test_the_clients_are_called_onceflow_unless_the_app_names_them(monkeypatch):
     name = f"onceflow-{onceflow.__version__}"
-    assert runtime_of(app_with()).clients.config.client_id == name
-    assert runtime_of(app_with(broker_client_id="shop-7")).clients.config.client_id == "shop-7"
+    assert get_runtime(app_with()).clients.config.client_id == name
+    assert get_runtime(app_with(broker_client_id="shop-7")).clients.config.client_id == "shop-7"
     monkeypatch.setenv("BROKER_CLIENT_ID", "shop-8")
-    assert runtime_of(app_with()).clients.config.client_id == "shop-8"
+    assert get_runtime(app_with()).clients.config.client_id == "shop-8"
 
 
-def test_every_setting_of_the_tables_is_one_of_fausts():
+def test_every_setting_in_the_mapping_tables_exists_in_faust():
     names = app_with().conf.SETTINGS
-    assert {*fs.HONOURED, *fs.USED_BY_FAUST, *fs.WITHOUT_EFFECT} <= set(names)
+    assert {*fs.TRANSLATIONS, *fs.USED_BY_FAUST, *fs.IGNORED_SETTINGS} <= set(names)
 
 
-def test_explicit_settings_become_ours():
+def test_explicit_faust_settings_become_onceflow_settings():
     settings = loaded(
         broker_commit_interval=0.5,
         broker_commit_every=123,
@@ -70,12 +70,12 @@ def test_explicit_settings_become_ours():
     assert settings.worker_id == "w1"
 
 
-def test_a_wrong_value_is_told_by_the_name_that_the_app_uses():
+def test_an_invalid_value_is_reported_under_the_name_that_the_app_uses():
     with pytest.raises(ConfigError, match=r"commit_interval_ms comes from .* setting broker_comm"):
         loaded(broker_commit_interval=86_400, broker_commit_every=1_000_000)
 
 
-def test_a_value_equal_to_fausts_default_counts_when_it_was_written_down():
+def test_an_explicit_value_counts_even_if_it_equals_fausts_default():
     assert loaded(broker_commit_interval=2.8).commit_interval_ms == 2800
     with pytest.warns(FutureWarning, match="broker_commit_interval"):
         assert loaded(commit_interval=2.8).commit_interval_ms == 2800
@@ -146,7 +146,7 @@ def test_kerberos_credentials_reach_librdkafka():
     assert options["sasl.mechanism"] == "GSSAPI"
 
 
-def test_an_ssl_context_gives_its_trust_and_its_checks():
+def test_an_ssl_context_passes_on_its_trust_and_verification_settings():
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -159,7 +159,7 @@ def test_an_ssl_context_gives_its_trust_and_its_checks():
     assert loaded(ssl_context=context).kafka == expected
 
 
-def test_a_token_provider_is_asked_off_the_event_loop():
+def test_a_token_provider_is_called_off_the_event_loop():
     threads = []
 
     class Provider(AbstractTokenProvider):
@@ -174,7 +174,7 @@ def test_a_token_provider_is_asked_off_the_event_loop():
     options = loaded(broker_credentials=OAuthCredentials(oauth_cb=Provider())).kafka
 
     async def on_an_event_loop():
-        return ClientConfig("broker:1", options).authentication.tokens.get()
+        return ClientConfig("broker:1", options).authentication.tokens.get_token()
 
     token = asyncio.run(on_an_event_loop())
     assert (token.value, token.extensions) == ("secret", {"pool": "p"})
@@ -188,12 +188,12 @@ def test_a_token_provider_is_asked_off_the_event_loop():
         ({"consumer_auto_offset_reset": "none"}, "consumer_auto_offset_reset"),
     ],
 )
-def test_what_would_not_be_exactly_once_is_refused(options, named):
+def test_settings_that_would_break_exactly_once_are_rejected(options, named):
     with pytest.raises(ConfigError, match=named):
         loaded(**options)
 
 
-def test_classes_of_the_engine_cannot_be_replaced_unseen():
+def test_engine_classes_cannot_be_replaced_silently():
     class Stream(faust.Stream): ...
 
     with pytest.raises(ConfigError, match="Stream"):
@@ -201,15 +201,15 @@ def test_classes_of_the_engine_cannot_be_replaced_unseen():
 
 
 def test_settings_without_effect_are_named_with_the_reason():
-    told = fs.without_effect(app_with(producer_acks=1, stream_wait_empty=False))
+    told = fs.find_ignored_settings(app_with(producer_acks=1, stream_wait_empty=False))
     assert set(told) == {"producer_acks", "stream_wait_empty"}
 
 
-def test_the_replication_of_a_new_topic_is_the_brokers_unless_it_was_set():
-    assert fs.replication_factor(app_with()) == -1
-    assert fs.replication_factor(app_with(), 3) == 3
-    assert fs.replication_factor(app_with(topic_replication_factor=1)) == 1
-    assert runtime_of(app_with()).context.settings.kafka == {}
+def test_a_new_topic_uses_the_brokers_replication_factor_unless_one_is_set():
+    assert fs.resolve_replication_factor(app_with()) == -1
+    assert fs.resolve_replication_factor(app_with(), 3) == 3
+    assert fs.resolve_replication_factor(app_with(topic_replication_factor=1)) == 1
+    assert get_runtime(app_with()).context.settings.kafka == {}
 
 
 def faust_takes_none(name):
@@ -220,18 +220,18 @@ def faust_takes_none(name):
     return True
 
 
-TOLD = sorted({*fs.HONOURED, *fs.USED_BY_FAUST, *fs.WITHOUT_EFFECT})
+TOLD = sorted({*fs.TRANSLATIONS, *fs.USED_BY_FAUST, *fs.IGNORED_SETTINGS})
 
 
 @pytest.mark.parametrize("name", [name for name in TOLD if faust_takes_none(name)])
-def test_a_setting_that_is_none_is_no_wish(name):
+def test_a_setting_of_none_counts_as_unset(name):
     app = app_with()
     setattr(app.conf, name, None)
     assert load_settings(app, app.conf.broker) == loaded()
-    assert name not in fs.without_effect(app)
+    assert name not in fs.find_ignored_settings(app)
 
 
-async def test_settings_without_effect_are_told_when_a_worker_starts(tmp_path, caplog):
+async def test_settings_without_effect_are_logged_when_a_worker_starts(tmp_path, caplog):
     app = app_with(producer_acks=1, store="rocksdb://", table_standby_replicas=2)
     caplog.set_level(logging.INFO)
     async with TopologyDriver(app, tmp_path):
@@ -239,17 +239,17 @@ async def test_settings_without_effect_are_told_when_a_worker_starts(tmp_path, c
     assert sorted(told) == ["producer_acks", "store", "table_standby_replicas"]
 
 
-def test_a_sensor_of_the_apps_own_is_named():
+def test_a_custom_sensor_is_reported():
     class Prometheus(faust.Monitor):
         pass
 
     app = app_with()
     app.monitor = Prometheus()
-    assert "/metrics" in fs.without_effect(app)["Prometheus"]
+    assert "/metrics" in fs.find_ignored_settings(app)["Prometheus"]
 
 
 def test_the_banner_shows_the_store_that_is_used():
     assert str(app_with().conf.store) == "rocksdb:"
     memory = app_with(store="memory://")
     assert str(memory.conf.store) == "rocksdb:"
-    assert "store" in fs.without_effect(memory)
+    assert "store" in fs.find_ignored_settings(memory)

@@ -1,4 +1,4 @@
-"""An application is found by the names that people give their files, or the cause is told."""
+"""An application is found by its file or module name, or the error gives the cause."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from onceflow.engine.adapter.worker import find_app
+from onceflow.engine.adapter.worker import import_app
 from onceflow.errors import ConfigError, OnceflowError
 
 SHOP = 'import faust\napp = faust.App("found", broker="onceflow://localhost:1")\ntable = {}\n'
@@ -44,7 +44,7 @@ def folder(tmp_path, monkeypatch):
     "path", ["found_shop:app", "found_shop", "found_shop:", "found-shop:app", "found_marked:app"]
 )
 def test_an_application_is_found_by_its_file(folder, path):
-    assert find_app(path).conf.id == "found"
+    assert import_app(path).conf.id == "found"
 
 
 @pytest.mark.parametrize(
@@ -64,23 +64,23 @@ def test_an_application_is_found_by_its_file(folder, path):
         ("found_wrong:app", r"found_wrong.py, line 1: '\(' was never closed: app = \("),
     ],
 )
-def test_what_is_no_application_ends_with_2_and_the_cause(folder, path, why):
+def test_a_target_that_is_not_an_application_exits_with_code_2_and_the_cause(folder, path, why):
     with pytest.raises(ConfigError, match=why) as refused:
-        find_app(path)
+        import_app(path)
     assert refused.value.exit_code == 2
 
 
 @pytest.mark.parametrize("name", IN_MODULES)
-def test_an_error_in_the_module_shows_its_own_lines_and_none_of_ours(folder, name):
+def test_an_error_in_the_module_shows_a_traceback_without_onceflow_frames(folder, name):
     with pytest.raises(ConfigError) as refused:
-        find_app(f"{name}:app")
+        import_app(f"{name}:app")
     places = re.findall(r'File "(.*)", line (\d+), in .*\n +(.*)', str(refused.value))
     file = str(folder / f"{name}.py")
     assert places == [(file, "6", "app = make()"), (file, "4", IN_MODULES[name])]
 
 
-def test_what_may_pass_lets_a_supervisor_start_the_worker_again(folder):
+def test_a_transient_import_error_exits_with_code_1_so_a_supervisor_restarts(folder):
     (folder / "found_asking.py").write_text("raise ConnectionError('the database is away')\n")
     with pytest.raises(OnceflowError, match="ConnectionError: the database is away") as raised:
-        find_app("found_asking:app")
+        import_app("found_asking:app")
     assert raised.value.exit_code == 1

@@ -1,4 +1,4 @@
-"""Which applications get a group that is hosted for them, and what they are made to use."""
+"""Which applications get a hosted coordinator, and how they are configured to use it."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import pytest
 import onceflow
 from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.engine.adapter.worker import (
-    GROUP_DIRECTORY,
-    group_directory,
-    needs_group,
-    use_group,
+    COORDINATOR_DIRECTORY,
+    find_coordinator_directory,
+    needs_coordinator,
+    use_hosted_coordinator,
 )
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.supervisor.embedded_coordinator import COORDINATOR_PROGRAM, EXIT_NOT_NEEDED
-from onceflow.supervisor.parent_watchdog import open_lifeline
+from onceflow.supervisor.parent_watchdog import open_lifeline_pipe
 
 
 def app_with(tmp_path, sinks, **settings):
@@ -32,25 +32,25 @@ def app_with(tmp_path, sinks, **settings):
     return app
 
 
-def test_an_app_with_two_phase_sinks_that_names_no_group_gets_one(tmp_path):
+def test_an_app_with_two_phase_sinks_and_no_coordinator_gets_a_hosted_one(tmp_path):
     sink = SqliteParticipant(tmp_path / "rows", name="rows")
     app = app_with(tmp_path, [sink])
-    assert needs_group(app)
-    assert group_directory(app) == tmp_path / GROUP_DIRECTORY
-    use_group(app, "127.0.0.1:7000")
-    settings = runtime_of(app).context.settings
+    assert needs_coordinator(app)
+    assert find_coordinator_directory(app) == tmp_path / COORDINATOR_DIRECTORY
+    use_hosted_coordinator(app, "127.0.0.1:7000")
+    settings = get_runtime(app).context.settings
     assert (settings.coordinator, settings.coordinator_cluster) == ("127.0.0.1:7000", "onceflow")
-    assert not needs_group(app)
+    assert not needs_coordinator(app)
 
 
-def test_an_app_without_two_phase_sinks_or_with_a_group_gets_none(tmp_path):
+def test_an_app_without_two_phase_sinks_or_with_a_coordinator_gets_no_hosted_one(tmp_path):
     sink = SqliteParticipant(tmp_path / "rows", name="rows")
-    assert not needs_group(app_with(tmp_path, []))
-    assert not needs_group(app_with(tmp_path, [sink], coordinator="10.0.0.1:7401"))
+    assert not needs_coordinator(app_with(tmp_path, []))
+    assert not needs_coordinator(app_with(tmp_path, [sink], coordinator="10.0.0.1:7401"))
 
 
 @pytest.mark.parametrize("path", ["shop:app", "no_such_module:app"])
-def test_the_groups_program_looks_at_the_app_first(tmp_path, path):
+def test_the_hosted_coordinator_exits_if_the_app_does_not_need_it(tmp_path, path):
     (tmp_path / "shop.py").write_text(
         textwrap.dedent(
             """
@@ -59,7 +59,7 @@ def test_the_groups_program_looks_at_the_app_first(tmp_path, path):
             """
         )
     )
-    lifeline, _writer = open_lifeline()
+    lifeline, _writer = open_lifeline_pipe()
     done = subprocess.run(
         [*COORDINATOR_PROGRAM, f"--app={path}", "--port=1", f"--lifeline={lifeline}"],
         cwd=tmp_path,
@@ -71,11 +71,11 @@ def test_the_groups_program_looks_at_the_app_first(tmp_path, path):
     assert sys.executable == COORDINATOR_PROGRAM[0]
 
 
-def test_a_later_version_has_its_own_directory_unless_it_has_run_with_the_first(tmp_path):
-    app, own = app_with(tmp_path, [], version=2), tmp_path / "v2" / GROUP_DIRECTORY
-    (tmp_path / GROUP_DIRECTORY).mkdir()
-    assert group_directory(app) == own
+def test_a_later_version_has_its_own_directory_unless_it_already_used_the_shared_one(tmp_path):
+    app, own = app_with(tmp_path, [], version=2), tmp_path / "v2" / COORDINATOR_DIRECTORY
+    (tmp_path / COORDINATOR_DIRECTORY).mkdir()
+    assert find_coordinator_directory(app) == own
     (tmp_path / "worker-0/v2/onceflow").mkdir(parents=True)
-    assert group_directory(app) == tmp_path / GROUP_DIRECTORY
+    assert find_coordinator_directory(app) == tmp_path / COORDINATOR_DIRECTORY
     own.mkdir(parents=True)
-    assert group_directory(app) == own
+    assert find_coordinator_directory(app) == own

@@ -1,4 +1,4 @@
-"""When the broker is named does not matter, and apps of other brokers notice nothing."""
+"""The broker may be set at any time, and apps that use other brokers are unaffected."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
 
@@ -45,10 +45,10 @@ WAYS = [by_argument, by_handler, by_assignment]
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_the_engine_is_on_whenever_the_broker_is_named(way):
+def test_the_engine_is_enabled_whenever_the_broker_is_set(way):
     app = way(URL)
     assert type(app.Table("t")) is Table
-    assert runtime_of(app).clients.config.bootstrap_servers == "localhost:1"
+    assert get_runtime(app).clients.config.bootstrap_servers == "localhost:1"
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -60,7 +60,7 @@ def test_an_app_of_another_broker_is_left_alone(way):
 
 
 @pytest.mark.parametrize("part", [lambda app: app.topic("t"), lambda app: app.Table("t")])
-def test_a_broker_that_is_named_after_parts_were_made_is_refused(part):
+def test_setting_the_broker_after_declaring_topics_tables_or_agents_is_rejected(part):
     app = faust.App("late")
     part(app)
     with pytest.raises(ConfigError, match="declare the first topic, table or agent"):
@@ -68,41 +68,41 @@ def test_a_broker_that_is_named_after_parts_were_made_is_refused(part):
 
 
 @pytest.mark.filterwarnings("ignore::faust.exceptions.AlreadyConfiguredWarning")
-def test_another_broker_after_the_first_was_used_is_refused():
+def test_another_broker_after_the_first_was_used_is_rejected():
     app = by_argument(URL)
     app.conf.broker = URL
-    runtime_of(app)
+    get_runtime(app)
     app.conf.broker = URL
     with pytest.raises(ConfigError, match="onceflow://other:1"):
         app.conf.broker = "onceflow://other:1"
 
 
 @pytest.mark.parametrize("url", ["kafka://later:9", "later:9", "onceflow://later:9"])
-def test_our_own_app_takes_a_broker_later_as_it_does_at_first(url):
+def test_an_onceflow_app_treats_a_broker_set_later_like_one_set_at_creation(url):
     app = onceflow.App("late")
     app.conf.broker = url
-    assert runtime_of(app).clients.config.bootstrap_servers == "later:9"
+    assert get_runtime(app).clients.config.bootstrap_servers == "later:9"
 
 
 def test_an_ipv6_address_keeps_its_brackets():
     app = by_argument("onceflow://[::1]:9092;[fe80::1]")
-    assert runtime_of(app).clients.config.bootstrap_servers == "[::1]:9092,[fe80::1]:9092"
+    assert get_runtime(app).clients.config.bootstrap_servers == "[::1]:9092,[fe80::1]:9092"
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_variable_replaces_the_brokers_that_the_program_names(way, monkeypatch):
+def test_an_environment_variable_overrides_the_brokers_set_in_code(way, monkeypatch):
     """In a container they have another address."""
     monkeypatch.setenv("ONCEFLOW_BROKER", "kafka://kafka-1,kafka-2:9093")
-    runtime = runtime_of(way(f"{URL}?commit_interval_ms=70"))
+    runtime = get_runtime(way(f"{URL}?commit_interval_ms=70"))
     assert runtime.clients.config.bootstrap_servers == "kafka-1:9092,kafka-2:9093"
     assert runtime.context.settings.commit_interval_ms == 70
 
 
-def test_the_variable_of_faust_stands_above_ours(monkeypatch):
+def test_the_faust_environment_variable_overrides_the_onceflow_one(monkeypatch):
     monkeypatch.setenv("ONCEFLOW_BROKER", "kafka:9092")
     monkeypatch.setenv("BROKER_URL", "onceflow://other:9092")
     assert (
-        runtime_of(faust.App("late", broker=URL)).clients.config.bootstrap_servers == "other:9092"
+        get_runtime(faust.App("late", broker=URL)).clients.config.bootstrap_servers == "other:9092"
     )
 
 

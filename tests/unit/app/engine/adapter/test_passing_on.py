@@ -1,4 +1,4 @@
-"""What the engine hands on: key, value or its absence, headers and time, on every way."""
+"""The engine preserves key, value or tombstone, headers and timestamp on every forwarding path."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def app_that(way):
 
 
 @pytest.mark.parametrize("way", [forward, send, through, group_by, echo, sink])
-async def test_a_record_that_is_handed_on_stays_whole(way, tmp_path):
+async def test_a_forwarded_record_is_preserved_completely(way, tmp_path):
     async with TopologyDriver(app_that(way), tmp_path) as driver:
         for value in VALUES:
             await driver.feed("in", value, key=b"k", timestamp=TIMESTAMP, headers=HEADERS)
@@ -105,7 +105,7 @@ async def test_an_agent_as_sink_gets_key_and_time_of_each_record_and_the_time_of
     assert sorted(seen, key=str) == [(1, b"a", 1000.0), (2, b"b", 2000.0), ([1, 2], None, 2000.0)]
 
 
-async def test_none_is_sent_as_a_deletion_whoever_sends_it(tmp_path):
+async def test_none_is_sent_as_a_tombstone_on_every_path(tmp_path):
     app = onceflow.App("passing", topic_partitions=1)
     out = app.topic("out", key_type=str, value_serializer="json")
 

@@ -1,4 +1,4 @@
-"""JSON and times are read and written as a whole, whatever libraries are installed beside us."""
+"""JSON and timestamps are parsed and written consistently, whichever libraries are installed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Optional
 import faust
 import pytest
 
-from onceflow.columns.json_parsing import read_json, read_time
+from onceflow.columns.json_parsing import parse_iso_time, read_json
 from onceflow.engine.serde.json_codec import write_json
 
 
@@ -48,10 +48,15 @@ TIMES = {
 
 
 @pytest.mark.parametrize("text", TIMES)
-def test_a_time_is_what_its_text_says(text):
+def test_a_timestamp_is_parsed_exactly_as_written(text):
     raw = b'{"at":"%b","times":["%b"]}' % (text.encode(), text.encode())
     seen = events.codecs.decode_value(raw)
-    for read in (read_time(text), seen.at, seen.times[0], Later.loads(raw, serializer="json").at):
+    for read in (
+        parse_iso_time(text),
+        seen.at,
+        seen.times[0],
+        Later.loads(raw, serializer="json").at,
+    ):
         assert read == TIMES[text]
         assert (read.tzinfo is None) is (TIMES[text].tzinfo is None)
 
@@ -59,9 +64,9 @@ def test_a_time_is_what_its_text_says(text):
 @pytest.mark.parametrize(
     "text", ["", "soon", "2024-05-01T10:00:00 CEST", "2024-05-01T10:00:00.5Zx"]
 )
-def test_a_text_that_is_no_time_is_refused(text):
+def test_text_that_is_not_a_timestamp_is_rejected(text):
     with pytest.raises(ValueError, match="isoformat"):
-        read_time(text)
+        parse_iso_time(text)
 
 
 DOCUMENTS = {
@@ -83,7 +88,7 @@ def test_json_is_read_as_other_programs_write_it(text):
 
 
 @pytest.mark.parametrize("text", [b"", b"{", b"1e400", b"\xff", b"ann", b'{"a":1}{'])
-def test_what_is_no_json_or_fits_no_float_is_refused(text):
+def test_invalid_json_and_numbers_too_large_for_a_float_are_rejected(text):
     with pytest.raises(ValueError):  # noqa: PT011 - each has a message of its own
         read_json(text)
 
@@ -98,7 +103,7 @@ VALUES = [
 
 
 @pytest.mark.parametrize("value", VALUES, ids=repr)
-def test_what_is_sent_is_read_back(value):
+def test_sent_values_round_trip(value):
     expected = {
         1: {"wei": 2**80, str(2**70): ["2024-05-01T10:00:00Z", [1, None]]},
     }
@@ -111,4 +116,4 @@ def test_models_are_sent_with_their_nan():
 
 def test_an_offset_in_another_zone_is_kept():
     zone = timezone(timedelta(hours=5, minutes=30))
-    assert read_time("2024-05-01T15:30:00+05:30").utcoffset() == zone.utcoffset(None)
+    assert parse_iso_time("2024-05-01T15:30:00+05:30").utcoffset() == zone.utcoffset(None)

@@ -1,4 +1,4 @@
-"""``group_by`` over runs of records: each is as if it had come alone."""
+"""``group_by`` over runs of records treats each record as if it had arrived alone."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def by_what_it_skips(number, calls):
     return f"k{number}!"
 
 
-async def test_records_that_the_function_skips_are_left_out_and_what_it_wrote_stays(tmp_path):
+async def test_records_that_the_key_function_skips_are_omitted_and_its_writes_are_kept(tmp_path):
     got, letters, calls = await regrouped(by_what_it_skips, tmp_path)
     assert letters == []
     assert [(each.key, each.value, each.timestamp) for each in got] == [
@@ -124,7 +124,7 @@ async def test_topics_are_joined_by_another_key_and_pairs_are_grouped_by_a_third
         }
 
 
-def test_a_wrong_argument_is_refused_and_so_is_a_name_that_is_taken():
+def test_invalid_arguments_and_duplicate_names_are_rejected():
     app = onceflow.App("regrouping")
     with pytest.raises(ConfigError, match=r"app.group_by\(\) takes exactly one topic, but got 17"):
         app.group_by(17, str, name="text")

@@ -1,4 +1,4 @@
-"""Settings may be replaced until the worker starts: what was made before goes by the new ones."""
+"""Settings may be replaced until the worker starts, and earlier objects use the new ones."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import asyncio
 
 import faust
 
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.settings import OnError
 from onceflow.testing import TopologyDriver
 
 
-async def test_records_of_no_agent_fail_by_the_settings_that_the_worker_starts_with(tmp_path):
+async def test_records_without_an_agent_use_the_failure_settings_at_worker_start(tmp_path):
     app = faust.App("replaced", broker="onceflow://localhost:1", topic_partitions=1)
     numbers = app.topic("numbers", value_type=int)
     seen, is_read = [], asyncio.Event()
@@ -22,7 +22,7 @@ async def test_records_of_no_agent_fail_by_the_settings_that_the_worker_starts_w
             seen.append(number)
             is_read.set()
 
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     runtime.context.settings = runtime.context.settings.model_copy(
         update={"on_error": OnError.SKIP}
     )

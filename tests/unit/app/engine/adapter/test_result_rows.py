@@ -114,13 +114,13 @@ async def yields_nothing(key, value):
 
 
 @pytest.mark.parametrize("callback", [None, yields_nothing])
-def test_a_sink_without_rows_is_refused(callback):
+def test_a_sink_without_rows_is_rejected(callback):
     app = onceflow.App("rows")
     with pytest.raises(ConfigError, match="Yield the rows from the callback"):
         app.Table("minutes", default=int, on_window_close=callback, sink=table("minutes"))
 
 
-async def test_rows_without_a_sink_are_refused_at_the_start(tmp_path):
+async def test_rows_without_a_sink_are_rejected_at_the_start(tmp_path):
     app = onceflow.App("rows", topic_partitions=1)
 
     async def yields(key, value):

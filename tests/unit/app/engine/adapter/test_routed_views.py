@@ -1,4 +1,6 @@
-"""Views that route answer for what their worker has, and never for what another one may have."""
+"""Routed web views answer for keys that their worker owns, never for keys that another worker may
+own.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 from harness.driver.table_driver import TableDriver, make_app
-from onceflow.engine.adapter.router import NotRouted
+from onceflow.engine.adapter.router import KeyOwnerUnknown
 from onceflow.ids import Partition
 
 
 def is_here(find, *arguments):
     try:
         find(*arguments)
-    except NotRouted:
+    except KeyOwnerUnknown:
         return False
     return True
 
@@ -29,7 +31,9 @@ def is_here(find, *arguments):
         ((0,), "windows", {"ann": False, "bob": False}),
     ],
 )
-async def test_a_key_is_looked_up_where_it_can_be_found(tmp_path, opened, table, here):
+async def test_a_routed_view_serves_a_key_only_if_its_table_partition_is_local(
+    tmp_path, opened, table, here
+):
     app = make_app()
     tables = app.Table("counts", default=int), app.GlobalTable("everywhere", default=int)
     windows = app.Table("windows", default=int).tumbling(10)

@@ -1,11 +1,11 @@
-"""What an agent sends to another app is part of its own record's epoch; tables there are not."""
+"""A send to another app belongs to the agent's record's epoch, but that app's tables do not."""
 
 from __future__ import annotations
 
 import pytest
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OutsideRecord
 from onceflow.testing import TopologyDriver
 
@@ -18,7 +18,7 @@ def app_at(name, broker):
 async def test_a_send_to_another_app_is_committed_with_the_record(tmp_path, broker):
     shop, monitor = app_at("shop", "onceflow://one:1"), app_at("monitor", broker)
     events = monitor.topic("events", value_serializer="json")
-    runtime_of(monitor).sender.existing.add("events")
+    get_runtime(monitor).sender.existing.add("events")
 
     @monitor.agent(events)
     async def count(stream):

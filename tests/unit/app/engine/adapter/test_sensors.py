@@ -1,4 +1,4 @@
-"""Sensors that the application brings hear of the records that its agents get."""
+"""An application's sensors are notified of the records that its agents receive."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SimpleSpanProcess
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import onceflow
-from onceflow.engine.adapter.sensor_hooks import Sensed
+from onceflow.engine.adapter.sensor_hooks import SensorHooks
 from onceflow.engine.execution.tracing import ABORTED
 from onceflow.testing import TopologyDriver
 
@@ -48,7 +48,7 @@ def an_app(sensor=None):
     return app, app.topic("words", key_type=str, value_type=str)
 
 
-async def test_a_sensor_hears_of_each_record_and_of_its_end(tmp_path):
+async def test_a_sensor_is_notified_when_each_record_starts_and_ends(tmp_path):
     sensor = Heard()
     app, words = an_app(sensor)
     failed = set()
@@ -68,11 +68,11 @@ async def test_a_sensor_hears_of_each_record_and_of_its_end(tmp_path):
     assert sensor.events == [(way, 0, offset) for offset in tried for way in ("in", "out")]
 
 
-def test_an_application_without_such_a_sensor_pays_nothing():
+def test_an_application_without_a_custom_sensor_has_no_sensor_overhead():
     app, _ = an_app()
-    assert Sensed.of(app, None) is None
+    assert SensorHooks.for_stream(app, None) is None
     app.sensors.add(faust.Sensor())
-    assert Sensed.of(app, None) is None
+    assert SensorHooks.for_stream(app, None) is None
 
 
 @pytest.fixture
@@ -123,7 +123,7 @@ def collected():
         thread.join()
 
 
-async def test_a_collector_gets_one_chain_through_agents_a_group_by_and_a_call_ahead(
+async def test_a_collector_gets_one_trace_through_agents_a_group_by_and_an_async_call(
     collected, tmp_path
 ):
     exporter, spans = collected
@@ -177,7 +177,7 @@ async def test_a_collector_gets_one_chain_through_agents_a_group_by_and_a_call_a
 
 
 @pytest.mark.parametrize("how", ["take", "batches"])
-async def test_records_that_come_together_have_one_span_with_links(how, traced, tmp_path):
+async def test_records_delivered_together_have_one_span_with_links(how, traced, tmp_path):
     app, words, spans = traced
 
     @app.agent(words)
@@ -194,7 +194,7 @@ async def test_records_that_come_together_have_one_span_with_links(how, traced, 
     assert linked == [1, 2, 3]
 
 
-async def test_spans_of_an_aborted_attempt_say_so(traced, tmp_path):
+async def test_spans_of_an_aborted_attempt_are_marked_as_aborted(traced, tmp_path):
     app, words, spans = traced
     copies = app.topic("copies", key_type=str, value_type=str)
     failed = []

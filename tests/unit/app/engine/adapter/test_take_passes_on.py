@@ -1,4 +1,4 @@
-"""A ``take()`` agent in the midst of a batch reads another one that the closing gate waits for."""
+"""A ``take()`` agent in mid-batch reads another batch that the closing gate waits for."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ import aiohttp
 import faust
 import pytest
 
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 
 DEFAULT_PORT = 6066
@@ -27,7 +27,7 @@ async def serve():
             app.page("/port")(port)
 
         left = []
-        runtime_of(app).context.leave = lambda error, code: left.append((error, code))
+        get_runtime(app).context.exit_with_error = lambda error, code: left.append((error, code))
         app.web.init_server()
         servers.append(app.web)
         await app.web.start_server()
@@ -59,7 +59,7 @@ async def test_workers_of_one_host_serve_their_views_each_at_a_port_of_its_own(s
     assert "web_port_taken" in caplog.text
 
 
-async def test_an_app_without_views_says_nothing_of_their_port(serve, caplog):
+async def test_an_app_without_views_does_not_log_a_web_port(serve, caplog):
     first, _ = await serve()
     caplog.clear()  # another program may have the port that the first one wants
     second, left = await serve(has_view=False)
@@ -68,7 +68,7 @@ async def test_an_app_without_views_says_nothing_of_their_port(serve, caplog):
     assert "web_port_taken" not in caplog.text
 
 
-async def test_a_port_that_was_chosen_and_is_taken_ends_the_worker(serve):
+async def test_a_configured_port_that_is_in_use_stops_the_worker(serve):
     first, _ = await serve()
     second, left = await serve(web_port=first.web_port)
     [(error, exit_code)] = left
@@ -78,7 +78,7 @@ async def test_a_port_that_was_chosen_and_is_taken_ends_the_worker(serve):
     assert second.web_port == first.web_port
 
 
-async def test_an_address_that_the_application_gave_itself_stays(serve):
+async def test_an_explicit_canonical_url_is_kept(serve):
     await serve()
     conf, _ = await serve(canonical_url="http://shop.example")
     assert str(conf.canonical_url) == "http://shop.example"

@@ -1,4 +1,4 @@
-"""A worker's process ends as soon as nothing is left to do."""
+"""A worker's process exits as soon as nothing is left to do."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import faust
 import pytest
 
 import onceflow
-from harness.driver.rebalancing import Rebalancing
+from harness.driver.rebalancing import RebalanceDriver
 from harness.driver.table_driver import make_app
 from onceflow.decisions.commit import events as ev
 from onceflow.engine.adapter import worker as worker_module
 from onceflow.engine.adapter.worker import Worker
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tasks import task_manager
 from onceflow.errors import TopologyError
 from onceflow.ids import Partition
@@ -62,13 +62,13 @@ def test_tasks_that_do_not_end_are_cancelled_and_may_tidy_up(worker, monkeypatch
     assert (done, task.cancelled()) == (["tidy"], True)
 
 
-async def test_a_refused_start_ends_the_process_with_the_exit_code_of_the_error():
+async def test_a_rejected_start_exits_with_the_exit_code_of_the_error():
     class Declaring(faust.Service):
         async def on_start(self):
             raise TopologyError("three replicas on one broker")
 
     app, left = make_app(), []
-    runtime_of(app).context.leave = lambda error, code: left.append((str(error), code))
+    get_runtime(app).context.exit_with_error = lambda error, code: left.append((str(error), code))
     worker = Worker(app, Declaring(), override_logging=False)
     with pytest.raises(TopologyError):
         await worker.start()
@@ -77,19 +77,19 @@ async def test_a_refused_start_ends_the_process_with_the_exit_code_of_the_error(
 
 
 async def test_a_stopped_worker_leaves_no_task_behind():
-    runtime = runtime_of(make_app())
-    epochs = runtime.make_epochs()
+    runtime = get_runtime(make_app())
+    epochs = runtime.create_epoch_driver()
     epochs.start()
     epochs.inbox.post(ev.StopRequested())
     await epochs.inbox.stopped.wait()
-    await runtime.inbox.end()
+    await runtime.inbox.cancel_jobs()
     assert epochs._loop_task.done()
 
 
 async def test_a_worker_that_fails_in_a_rebalance_leaves_no_store_open(tmp_path, monkeypatch):
     """A partition that comes back while its store is still being closed."""
     closing, ending = threading.Event(), threading.Event()
-    close_stores, close_all = task_manager._close_all, task_manager.Tasks.close_all
+    close_stores, close_all = task_manager._close_stores, task_manager.TaskManager.close_all
 
     def close_late(stores):
         closing.set()
@@ -100,8 +100,8 @@ async def test_a_worker_that_fails_in_a_rebalance_leaves_no_store_open(tmp_path,
         ending.set()
         await close_all(self)
 
-    monkeypatch.setattr(task_manager, "_close_all", close_late)
-    monkeypatch.setattr(task_manager.Tasks, "close_all", end)
+    monkeypatch.setattr(task_manager, "_close_stores", close_late)
+    monkeypatch.setattr(task_manager.TaskManager, "close_all", end)
 
     def counting():
         app = onceflow.App("killed", topic_partitions=1)
@@ -115,12 +115,12 @@ async def test_a_worker_that_fails_in_a_rebalance_leaves_no_store_open(tmp_path,
         return app
 
     app = counting()
-    group, driver = Rebalancing(app), TopologyDriver(app, tmp_path)
+    group, driver = RebalanceDriver(app), TopologyDriver(app, tmp_path)
     async with driver:
         await group.lose(Partition("clicks", 0))
         group.assign(Partition("clicks", 0))
         assert await asyncio.to_thread(closing.wait, 60)
-        driver._left(RuntimeError("killed"), 9)
+        driver._on_worker_exit(RuntimeError("killed"), 9)
     async with TopologyDriver(counting(), tmp_path) as driver:
         await driver.feed("clicks", "", key="a")
         await driver.settle()

@@ -1,4 +1,4 @@
-"""What ``run`` makes of an application before its worker starts."""
+"""How ``run`` prepares an application before its worker starts."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.decisions.event_time.bounded_run import RunUntil
-from onceflow.engine.adapter.worker import Printed, find_app, run
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
+from onceflow.engine.adapter.worker import PrintLogger, import_app, run
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 
 
@@ -39,24 +39,24 @@ def program(tmp_path, monkeypatch):
     sys.modules.pop("run_shop", None)
 
 
-def test_an_app_of_stock_faust_runs_and_is_said_to_lack_exactly_once(program, capsys):
+def test_a_stock_faust_app_runs_with_a_warning_that_it_lacks_exactly_once(program, capsys):
     assert run(program("kafka://127.0.0.1:1")) == 3
     said = capsys.readouterr().err
     assert "shop runs without exactly-once. Its broker URL starts with kafka://" in said
     assert "change it to onceflow://" in said
 
 
-def test_an_app_of_ours_is_said_to_lack_nothing(program, capsys):
+def test_an_onceflow_app_runs_without_the_exactly_once_warning(program, capsys):
     assert run(program("onceflow://127.0.0.1:1")) == 3
     assert "without exactly-once" not in capsys.readouterr().err
 
 
-def test_an_app_of_stock_faust_cannot_end_by_itself(program):
+def test_a_stock_faust_app_does_not_support_bounded_runs(program):
     with pytest.raises(ConfigError, match="does not support bounded runs"):
-        run(program("kafka://127.0.0.1:1"), until=RunUntil.CLOSED)
+        run(program("kafka://127.0.0.1:1"), until=WorkerExitCondition.CLOSED)
 
 
-def test_a_state_directory_that_cannot_be_written_is_named_before_anything_starts(tmp_path):
+def test_an_unwritable_state_directory_is_reported_before_anything_starts(tmp_path):
     datadir = tmp_path / "taken" / "state"
     datadir.parent.write_text("")
     worker = onceflow.App("shop", datadir=datadir).Worker()
@@ -67,11 +67,11 @@ def test_a_state_directory_that_cannot_be_written_is_named_before_anything_start
 def test_a_kafka_that_was_started_for_the_app_replaces_the_one_that_it_names(program):
     path = program("onceflow://127.0.0.1:1")
     run(path, broker="127.0.0.1:2")
-    assert runtime_of(find_app(path)).clients.config.bootstrap_servers == "127.0.0.1:2"
+    assert get_runtime(import_app(path)).clients.config.bootstrap_servers == "127.0.0.1:2"
 
 
 def test_each_print_is_one_line_of_the_log(caplog):
-    with closing(Printed(logging.getLogger("printed"))) as printed, redirect_stdout(printed):
+    with closing(PrintLogger(logging.getLogger("printed"))) as printed, redirect_stdout(printed):
         print("A", 1, ["b"])
         print()
         print("two\nlines")

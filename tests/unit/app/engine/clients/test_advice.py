@@ -1,4 +1,4 @@
-"""What an error advises about topics and tables is done, and then the application runs."""
+"""Following the advice in an error about topics and tables makes the application run."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, TopologyError
 from onceflow.testing import TopologyDriver, WorkerFailed
-from onceflow.testing.memory_clients import MemoryLog, makers
+from onceflow.testing.memory_clients import MemoryLog, create_client_factories
 
 DEFAULT = 8
 
@@ -85,7 +85,9 @@ ADVICE = {
 
 @pytest.mark.parametrize("windowed", [False, True])
 @pytest.mark.parametrize("followed", ADVICE)
-async def test_a_table_beside_a_topic_of_other_partitions(tmp_path, followed, windowed):
+async def test_advice_fixes_a_partition_mismatch_between_table_and_topic(
+    tmp_path, followed, windowed
+):
     log = made_by_others(orders=1)
     advised, changed = ADVICE[followed]
     changed.windowed = windowed
@@ -105,13 +107,13 @@ async def test_a_table_beside_a_topic_of_other_partitions(tmp_path, followed, wi
         {"advised_spent_changelog": 2},
     ],
 )
-async def test_partition_counts_that_the_app_does_not_name_are_as_they_are(tmp_path, topics):
+async def test_unspecified_partition_counts_are_taken_from_the_existing_topics(tmp_path, topics):
     log = made_by_others(**topics)
     assert await run(Program(), log, tmp_path) == [5]
     assert log.topic("advised-spent-changelog").partition_count == 2
 
 
-async def test_a_changelog_that_no_topic_of_the_app_could_feed_is_refused(tmp_path):
+async def test_a_changelog_that_no_topic_of_the_app_could_feed_is_rejected(tmp_path):
     log = made_by_others(orders=2, advised_spent_changelog=3)
     refused = await run(Program(), log, tmp_path)
     assert "Table spent has 3 partitions" in refused
@@ -134,7 +136,7 @@ CHANGELOG_ADVICE = {
 
 
 @pytest.mark.parametrize("followed", CHANGELOG_ADVICE)
-async def test_a_changelog_of_other_partitions(tmp_path, followed):
+async def test_advice_fixes_a_changelog_with_the_wrong_partition_count(tmp_path, followed):
     log = made_by_others(orders=1, advised_spent_changelog=DEFAULT)
     advised, changed = CHANGELOG_ADVICE[followed]
     refused = await run(Program(of_table={"partitions": 1}), log, tmp_path / "first")
@@ -142,8 +144,8 @@ async def test_a_changelog_of_other_partitions(tmp_path, followed):
     assert await run(changed, log, tmp_path / "second") == [5]
 
 
-async def test_a_write_from_a_source_of_other_partitions(tmp_path):
-    """The changelog exists here, so that nothing is said before the first write."""
+async def test_advice_fixes_a_write_from_a_source_with_another_partition_count(tmp_path):
+    """The changelog exists here, so no error is raised before the first write."""
     topics = {"orders": 1, "advised_spent_changelog": DEFAULT}
     refused = await run(Program(), made_by_others(**topics), tmp_path / "first")
     assert "a new name and partitions=1" in refused
@@ -151,20 +153,22 @@ async def test_a_write_from_a_source_of_other_partitions(tmp_path):
     assert await run(anew, made_by_others(**topics), tmp_path / "second") == [5]
 
 
-async def test_a_changelog_that_may_not_be_made_is_named():
+async def test_a_changelog_that_may_not_be_created_is_reported():
     app = Program().app()
     app.conf.topic_allow_declare = False
-    declarations = runtime_of(app).declarations
-    runtime_of(app).clients.makers = makers(made_by_others(orders=DEFAULT))
+    declarations = get_runtime(app).topic_creator
+    get_runtime(app).clients.factories = create_client_factories(made_by_others(orders=DEFAULT))
     with pytest.raises(TopologyError, match="advised-spent-changelog does not exist"):
-        await declarations.check_table_topics(runtime_of(app).state_registry.sources(), {})
+        await declarations.check_table_topics(
+            get_runtime(app).state_registry.list_state_sources(), {}
+        )
 
 
-async def test_an_aggregate_with_the_name_of_a_table_is_refused():
+async def test_an_aggregate_with_the_name_of_a_table_is_rejected():
     """Each would find the rows of the other, and every record would fail."""
     app = Program().app()
     app.windowed_aggregate("spent", 60.0)
     with pytest.raises(ConfigError, match="are named spent"):
-        await runtime_of(app).declarations.check_table_topics(
-            runtime_of(app).state_registry.sources(), {}
+        await get_runtime(app).topic_creator.check_table_topics(
+            get_runtime(app).state_registry.list_state_sources(), {}
         )

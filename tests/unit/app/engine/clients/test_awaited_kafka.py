@@ -1,4 +1,4 @@
-"""A worker says that it waits for Kafka, and how to get one."""
+"""A worker logs that it is waiting for Kafka, and how to start one."""
 
 from __future__ import annotations
 
@@ -9,15 +9,13 @@ from onceflow.testing import TopologyDriver
 from onceflow.testing.memory_clients import MemoryAdmin
 
 
-async def test_a_kafka_that_does_not_answer_yet_is_told_with_the_next_step(
-    tmp_path, monkeypatch, caplog
-):
+async def test_an_unreachable_kafka_is_logged_with_the_next_step(tmp_path, monkeypatch, caplog):
     async def answer_when_it_is_told(_):
         await until(lambda: "kafka_unreachable" in caplog.text)
         return "memory"
 
-    monkeypatch.setattr(kafka_clients, "AWAITED_S", 0.0)
-    monkeypatch.setattr(MemoryAdmin, "cluster_id", answer_when_it_is_told)
+    monkeypatch.setattr(kafka_clients, "STARTUP_WARNING_S", 0.0)
+    monkeypatch.setattr(MemoryAdmin, "fetch_cluster_id", answer_when_it_is_told)
     async with TopologyDriver(onceflow.App("awaiting"), tmp_path):
         pass
     assert "Kafka is not reachable at localhost:9092 yet; the worker keeps trying." in caplog.text

@@ -9,10 +9,10 @@ from dataclasses import replace
 
 import pytest
 
-from harness.commands.in_memory import World
+from harness.commands.in_memory import RestartableApp
 from onceflow.engine.clients import broker_features
 from onceflow.engine.delivery import outbox_applier
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, DataAtRisk, OutcomeUnknown, Unreachable
 from onceflow.ids import NO_TOPIC_ID, Partition
 from onceflow.sinks import SQLite
@@ -32,7 +32,7 @@ def world(tmp_path, monkeypatch):
                 counts[word] += 1
                 yield {"n": counts[word]}
 
-    return World(tmp_path, monkeypatch, declare)
+    return RestartableApp(tmp_path, monkeypatch, declare)
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def driver_of(world, **settings):
     app = world.make_app()
     driver = TopologyDriver(app, world.directory, sinks="real")
     driver._log = world.log = world.log or driver._log
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     runtime.context.settings = runtime.context.settings.model_copy(update=settings)
     return driver, runtime
 
@@ -100,14 +100,14 @@ async def test_an_outbox_works_without_delete_records(world, monkeypatch, warnin
 
 
 async def test_tables_and_outboxes_work_without_describe_configs(world, monkeypatch, warnings):
-    refuse(monkeypatch, "topic_configs", ConfigError("denied"))
+    refuse(monkeypatch, "fetch_topic_configs", ConfigError("denied"))
     driver, _ = driver_of(world)
     async with driver:
         await count_to(1, driver, world)
     assert warnings == [("topic_settings_unknown", "describe_configs")]
 
 
-async def test_an_outage_is_no_missing_feature(world, monkeypatch, warnings):
+async def test_an_outage_is_not_mistaken_for_a_missing_feature(world, monkeypatch, warnings):
     driver, runtime = driver_of(world)
     async with driver:
         refuse(monkeypatch, "delete_records", Unreachable("down"))
@@ -116,7 +116,7 @@ async def test_an_outage_is_no_missing_feature(world, monkeypatch, warnings):
     assert not warnings
 
 
-async def test_brokers_without_topic_ids_are_refused(world, monkeypatch):
+async def test_brokers_without_topic_ids_are_rejected(world, monkeypatch):
     report_ids(monkeypatch, NO_TOPIC_ID)
     with pytest.raises((ConfigError, WorkerFailed), match="topic_ids=optional"):
         await driver_of(world)[0].__aenter__()

@@ -1,14 +1,14 @@
-"""Reports of transactional producers are taken also while they have nothing to do."""
+"""Transactional producers are polled for reports even while they are idle."""
 
 from __future__ import annotations
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
-from onceflow.testing.memory_clients import MemoryTransactions, makers
+from onceflow.testing.memory_clients import MemoryTransactionalProducer, create_client_factories
 
 
-class Reporting(MemoryTransactions):
+class Reporting(MemoryTransactionalProducer):
     """A producer in memory that reports its state each time it is served, as librdkafka does."""
 
     def __init__(self, log, hooks):
@@ -33,7 +33,7 @@ def reporting(log, made):
         made.append(Reporting(log, hooks))
         return made[-1]
 
-    return makers(log)._replace(transactional=transactional)
+    return create_client_factories(log)._replace(transactional=transactional)
 
 
 async def test_each_producer_shows_its_state_and_a_destroyed_one_is_left_alone(tmp_path):
@@ -45,15 +45,15 @@ async def test_each_producer_shows_its_state_and_a_destroyed_one_is_left_alone(t
             pass
 
     async with TopologyDriver(app, tmp_path) as driver:
-        runtime, made = runtime_of(app), []
+        runtime, made = get_runtime(app), []
         clients = runtime.clients
-        clients.makers = reporting(driver._log, made)
+        clients.factories = reporting(driver._log, made)
         await clients.replace_producer()
-        clients.take_turns()
+        clients.alternate_producer()
         await clients.replace_producer()
         assert len(made) == 2
-        clients.serve()
-        text = runtime.context.metrics.exposition().decode()
+        clients.poll_producers()
+        text = runtime.context.metrics.render_prometheus().decode()
         for number in (0, 1):
             assert f'rdkafka_eos_producer_epoch{{client="producer-{number}"}} 7.0' in text
 
@@ -62,16 +62,16 @@ async def test_each_producer_shows_its_state_and_a_destroyed_one_is_left_alone(t
 
         def destroy_and_serve():
             destroy()
-            clients.serve()
+            clients.poll_producers()
 
         spent.destroy = destroy_and_serve
         await clients.replace_producer()
-        clients.serve()
+        clients.poll_producers()
         assert clients.transaction is made[-1]
         assert spent.is_destroyed
 
 
-async def test_batches_fit_the_topic_that_takes_least(tmp_path):
+async def test_producer_batches_fit_the_topic_with_the_smallest_size_limit(tmp_path):
     app = onceflow.App("fits", topic_partitions=1)
     sizes = []
 
@@ -81,18 +81,18 @@ async def test_batches_fit_the_topic_that_takes_least(tmp_path):
             await app.topic("copies").send(value=number)
 
     async with TopologyDriver(app, tmp_path) as driver:
-        clients = runtime_of(app).clients
+        clients = get_runtime(app).clients
 
         def transactional(config, *_):
             sizes.append(int(config.options["batch.size"]))
-            return MemoryTransactions(driver._log)
+            return MemoryTransactionalProducer(driver._log)
 
-        clients.makers = clients.makers._replace(transactional=transactional)
-        clients.fit_batches(2_000_000)
+        clients.factories = clients.factories._replace(transactional=transactional)
+        clients.limit_batch_size(2_000_000)
         await driver.feed("words", 1)
         await driver.settle()
         assert not sizes
-        clients.fit_batches(50_000)
+        clients.limit_batch_size(50_000)
         for number in range(4):
             await driver.feed("words", number)
             await driver.settle()
@@ -103,11 +103,11 @@ async def test_batches_fit_the_topic_that_takes_least(tmp_path):
 
 
 async def test_sends_to_a_topic_outside_of_transactions_keep_their_producer(tmp_path):
-    """The records that a former one still has would be passed by."""
+    """A new producer could overtake records that the previous one still has queued."""
     app = onceflow.App("ordered", topic_partitions=1)
     async with TopologyDriver(app, tmp_path):
-        clients = runtime_of(app).clients
-        first = clients.plain("words")
-        clients.fit_batches(50_000)
-        assert clients.plain("small") is not first
-        assert clients.plain("words") is first
+        clients = get_runtime(app).clients
+        first = clients.get_plain_producer("words")
+        clients.limit_batch_size(50_000)
+        assert clients.get_plain_producer("small") is not first
+        assert clients.get_plain_producer("words") is first

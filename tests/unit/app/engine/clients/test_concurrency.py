@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from onceflow.engine.clients.concurrency import concurrently
+from onceflow.engine.clients.concurrency import run_concurrently
 
 
 async def test_the_error_of_the_earliest_step_is_raised_and_later_steps_are_cancelled():
@@ -19,5 +19,5 @@ async def test_the_error_of_the_earliest_step_is_raised_and_later_steps_are_canc
         raise ValueError
 
     with pytest.raises(KeyError):
-        await concurrently(first(), second(), never)
+        await run_concurrently(first(), second(), never)
     assert never.cancelled()

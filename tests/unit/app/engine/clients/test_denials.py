@@ -11,20 +11,20 @@ import onceflow
 from onceflow.engine.clients import client_factories, context
 from onceflow.engine.delivery import outbox_applier
 from onceflow.engine.runtime import upgrade_watcher
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.kafka.errors import classify
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.kafka.errors import classify_error
 from onceflow.sinks import SQLite
 from onceflow.testing import TopologyDriver
 from onceflow.testing.memory_clients import MemoryAdmin, MemoryReader
 
-DENIED = classify(KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED))
+DENIED = classify_error(KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED))
 
 
 @pytest.fixture
 def app(tmp_path, monkeypatch):
     monkeypatch.setattr(outbox_applier, "OUTBOX_MEASURE_S", 0.005)
     monkeypatch.setattr(outbox_applier, "PARTICIPANT_RETRY_S", 0.001)
-    monkeypatch.setattr(upgrade_watcher, "LOOK_S", 0.005)
+    monkeypatch.setattr(upgrade_watcher, "ROLE_POLL_S", 0.005)
     monkeypatch.setattr(client_factories, "TAKEOVER_RETRY_S", 0.001)
     monkeypatch.setattr(context, "DENIAL_S_MAX", 3600)
     app = onceflow.App("shop", topic_partitions=1)
@@ -43,8 +43,8 @@ def app(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("client", "request_name", "topic"),
     [
-        (MemoryAdmin, "end_offsets", "positions"),
-        (MemoryAdmin, "end_offsets", "outbox"),
+        (MemoryAdmin, "fetch_end_offsets", "positions"),
+        (MemoryAdmin, "fetch_end_offsets", "outbox"),
         (MemoryReader, "poll", "outbox"),
         (MemoryReader, "poll", "changelog"),
     ],
@@ -68,7 +68,7 @@ async def test_a_denied_request_is_sent_again(
         await driver.feed("words", "a", key="a")
         await driver.settle()
         monkeypatch.setattr(
-            runtime_of(app).context, "leave", lambda error, _: failures.append(error)
+            get_runtime(app).context, "exit_with_error", lambda error, _: failures.append(error)
         )
         is_running = True
         while len(asked) < 2 and not failures:  # noqa: ASYNC110

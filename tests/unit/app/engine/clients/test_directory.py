@@ -1,53 +1,62 @@
-"""What workers note about themselves and their tables, in the topic of positions."""
+"""The metadata records about workers and their tables in the offset backup topic."""
 
 from __future__ import annotations
 
-from onceflow.decisions.commit.marker import KeptPosition, recall
+from onceflow.decisions.commit.marker import OffsetBackupRecord, restore_offsets_from_backup
 from onceflow.decisions.topic_identity import KnownTopic
 from onceflow.engine.clients.offset_backup import (
-    Directory,
-    WorkerPlace,
-    fold_positions,
-    known_topics,
-    no_note_of_topic,
-    note_of_table,
-    note_of_topic,
-    note_of_worker,
-    record_of,
+    WorkerDirectory,
+    WorkerEndpoint,
+    apply_backup_records,
+    encode_backup_record,
+    encode_scattered_table_record,
+    encode_topic_record,
+    encode_topic_tombstone,
+    encode_worker_record,
+    find_known_topics,
 )
 from onceflow.ids import Partition
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 
 ORDERS = Partition("orders", 0)
-POSITION = record_of(ORDERS, KeptPosition("id", 7, "", is_last=True))
+POSITION = encode_backup_record(ORDERS, OffsetBackupRecord("id", 7, "", is_last=True))
 
 
 def kept(*records):
     """What a worker has read of the topic."""
     keys, values = ([record[part] for record in records] for part in (0, 1))
     found = {}
-    fold_positions(found, Run(Partition("p", 0), range(len(keys)), keys, values, [], None, 0, 0))
+    apply_backup_records(
+        found, RecordRun(Partition("p", 0), range(len(keys)), keys, values, [], None, 0, 0)
+    )
     return found
 
 
 def test_the_last_start_of_a_worker_is_found_by_its_incarnation():
-    first = WorkerPlace("w-1", "one", "https://a:1", "http://a:2")
-    again, other = first._replace(incarnation="two"), WorkerPlace("w-2", "three", "", "", ("log",))
-    notes = [note_of_worker(each) for each in (first, other, again)]
-    found = Directory.of(kept(POSITION, *notes, note_of_table("total")))
+    first = WorkerEndpoint("w-1", "one", "https://a:1", "http://a:2")
+    again, other = (
+        first._replace(incarnation="two"),
+        WorkerEndpoint("w-2", "three", "", "", ("log",)),
+    )
+    notes = [encode_worker_record(each) for each in (first, other, again)]
+    found = WorkerDirectory.from_metadata(
+        kept(POSITION, *notes, encode_scattered_table_record("total"))
+    )
     assert found.workers == {"two": again, "three": other}
     assert found.scattered == {"total"}
 
 
-def test_earlier_versions_pass_over_notes():
-    place = WorkerPlace("w-1", "id", "https://a:1", "")
-    topic = note_of_topic("orders", KnownTopic("id", 2))
-    found = kept(note_of_worker(place), POSITION, note_of_table("orders"), topic)
-    assert recall(found, {"orders": "id"}).keys() == {ORDERS}
+def test_earlier_versions_skip_metadata_records():
+    place = WorkerEndpoint("w-1", "id", "https://a:1", "")
+    topic = encode_topic_record("orders", KnownTopic("id", 2))
+    found = kept(
+        encode_worker_record(place), POSITION, encode_scattered_table_record("orders"), topic
+    )
+    assert restore_offsets_from_backup(found, {"orders": "id"}).keys() == {ORDERS}
 
 
-def test_a_topic_is_known_until_its_note_is_taken_back():
+def test_a_topic_is_known_until_its_metadata_record_is_deleted():
     orders, log = KnownTopic("id-1", 2), KnownTopic("id-2", 4)
-    notes = [note_of_topic("orders", orders), note_of_topic("log", log), POSITION]
-    assert known_topics(kept(*notes)) == {"orders": orders, "log": log}
-    assert known_topics(kept(*notes, no_note_of_topic("log"))) == {"orders": orders}
+    notes = [encode_topic_record("orders", orders), encode_topic_record("log", log), POSITION]
+    assert find_known_topics(kept(*notes)) == {"orders": orders, "log": log}
+    assert find_known_topics(kept(*notes, encode_topic_tombstone("log"))) == {"orders": orders}

@@ -1,4 +1,4 @@
-"""How far a partition is read: up to the end where nothing but markers of transactions is left."""
+"""A partition counts as read to its end when only transaction markers remain."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from onceflow.engine.clients.end_offsets import LogEnds
+from onceflow.engine.clients.end_offsets import EndOffsetTracker
 from onceflow.ids import Partition
-from onceflow.kafka.admin import Watermarks
+from onceflow.kafka.admin import LogOffsets
 
 IN = Partition("in", 0)
 
@@ -18,18 +18,18 @@ IN = Partition("in", 0)
     [(0, None, 10), (3, None, 10), (0, 1003, 3), (5, None, 3)],
     ids=["markers alone", "just deleted", "a record", "deleted before it was read"],
 )
-async def test_what_is_left_is_told(log_start, next_ms, passed):
+async def test_only_remaining_data_records_count_as_unread(log_start, next_ms, passed):
     class Admin:
-        async def end_offsets(self, _):
+        async def fetch_end_offsets(self, _):
             return {IN: 10}
 
-        last_stable_offsets = end_offsets
+        last_stable_offsets = fetch_end_offsets
 
-        async def watermarks(self, _):
-            return {IN: Watermarks(log_start, 10)}
+        async def fetch_watermarks(self, _):
+            return {IN: LogOffsets(log_start, 10)}
 
     makers = SimpleNamespace(next_timestamps=lambda *_: {IN: next_ms})
-    ends = LogEnds(SimpleNamespace(admin=Admin(), config=None, makers=makers))
+    ends = EndOffsetTracker(SimpleNamespace(admin=Admin(), config=None, factories=makers))
     for _ in range(2):
-        await ends.look({IN: 3})
-    assert ends.passed(IN, 3) == passed
+        await ends.fetch_end_offsets({IN: 3})
+    assert ends.skip_empty_tail(IN, 3) == passed

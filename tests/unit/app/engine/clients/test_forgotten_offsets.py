@@ -1,6 +1,6 @@
 """Applications whose committed offsets Kafka has deleted, as it does a week after the last worker.
 
-Over a log in memory, with the state, the sinks and the topics that they had.
+The tests use an in-memory log, and keep the application's state, sinks and topics.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.engine.clients import offset_backup
 from onceflow.engine.delivery import branch_resolution
 from onceflow.ids import Partition
-from onceflow.operate.reset.planning import ResetWish, StartAt, Tables
+from onceflow.operate.reset.planning import ResetRequest, StartAt, TableResetMode
 from onceflow.sinks import SQLite
 from onceflow.testing import TopologyDriver, WorkerFailed
-from onceflow.testing.memory_clients import Entry, MemoryAdmin
+from onceflow.testing.memory_clients import MemoryAdmin, PendingRecord
 
 KINDS = ["tables", "none", "two_phase", "outbox"]
 RESETS = ["earliest", "latest"]
@@ -31,7 +31,7 @@ POSITIONS = "shop-onceflow-positions"
 @pytest.fixture(autouse=True)
 def _nobody_to_fence(monkeypatch):
     """Who was killed has no producer in the log in memory."""
-    monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)
+    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
 
 
 class World:
@@ -71,7 +71,7 @@ class World:
 
     def arrives(self, *words, topic="words"):
         """Records come while no worker runs."""
-        self.log.add([Entry(topic, None, word, 0) for word in words], {})
+        self.log.add([PendingRecord(topic, None, word, 0) for word in words], {})
 
     def forget(self):
         """Kafka deletes the group's offsets."""
@@ -129,7 +129,7 @@ async def refused(world):
 
 @pytest.mark.parametrize("reset", RESETS)
 @pytest.mark.parametrize("kind", KINDS)
-async def test_an_application_goes_on_where_it_was(tmp_path, kind, reset):
+async def test_an_application_resumes_from_the_offset_backup(tmp_path, kind, reset):
     world = World(tmp_path, kind, reset)
     async with world.start() as driver:
         await feed(driver, b"a", b"a")
@@ -142,7 +142,7 @@ async def test_an_application_goes_on_where_it_was(tmp_path, kind, reset):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_who_was_killed_while_records_flowed_is_not_started_on_a_guess(
+async def test_an_application_killed_while_processing_does_not_guess_its_offsets(
     tmp_path, monkeypatch, kind
 ):
     world = World(tmp_path, kind)
@@ -154,14 +154,16 @@ async def test_who_was_killed_while_records_flowed_is_not_started_on_a_guess(
     message = await refused(world)
     assert "of words[0]" in message
     assert "onceflow reset MODULE:APP --keep-tables --to kept --execute" in message
-    wish = ResetWish(StartAt.KEPT, tables=Tables.KEPT)
+    wish = ResetRequest(StartAt.KEPT, tables=TableResetMode.KEPT)
     await reset(world.start()._app, world.log, tmp_path / "stores", monkeypatch, wish)
     world.arrives(b"b")
     await run(world, until=["a1", "a2", "b1"] if kind == "tables" else ["a", "a", "b"])
 
 
-async def test_who_was_killed_at_rest_goes_on_where_it_was(tmp_path, monkeypatch):
-    monkeypatch.setattr(offset_backup, "POSITIONS_LOOK_S", 0.0)
+async def test_an_application_killed_while_idle_resumes_from_the_offset_backup(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(offset_backup, "IDLE_CHECK_S", 0.0)
     world = World(tmp_path)
     async with world.start() as driver:
         await feed(driver, b"a", b"a")
@@ -177,7 +179,7 @@ async def test_who_was_killed_at_rest_goes_on_where_it_was(tmp_path, monkeypatch
     assert world.seen() == ["a1", "a2", "a3"]
 
 
-async def test_a_topic_that_is_new_begins_by_the_setting(tmp_path):
+async def test_a_new_topic_starts_according_to_the_reset_setting(tmp_path):
     world = World(tmp_path, reset="latest")
     async with world.start() as driver:
         await feed(driver, b"a")
@@ -201,8 +203,8 @@ async def test_an_application_that_reads_another_topic_now_keeps_its_tables(tmp_
     assert world.seen() == ["a1", "a2"]
 
 
-async def test_state_without_any_position_is_no_first_start(tmp_path):
-    """As after a version that kept no positions, or in a copy of a cluster."""
+async def test_state_without_any_offsets_is_not_treated_as_a_first_start(tmp_path):
+    """This happens after a version without an offset backup, or in a copy of a cluster."""
     world = World(tmp_path)
     async with world.start() as driver:
         await feed(driver, b"a")
@@ -212,7 +214,7 @@ async def test_state_without_any_position_is_no_first_start(tmp_path):
     assert "shop has run before: there are records in shop-counts-changelog" in message
 
 
-async def test_positions_of_a_topic_that_was_made_again_count_for_nothing(tmp_path):
+async def test_backed_up_offsets_of_a_recreated_topic_are_ignored(tmp_path):
     world = World(tmp_path, "none")
     async with world.start() as driver:
         await feed(driver, b"a", b"b")
@@ -227,7 +229,7 @@ async def test_positions_of_a_topic_that_was_made_again_count_for_nothing(tmp_pa
     ("config", "is_writable"),
     [({}, False), ({"cleanup.policy": "delete", "retention.ms": "1"}, True)],
 )
-async def test_where_nothing_can_be_kept_the_application_works_without(
+async def test_the_application_runs_with_a_warning_if_the_backup_topic_is_unusable(
     tmp_path, caplog, config, is_writable
 ):
     world = World(tmp_path, "none")
@@ -240,7 +242,7 @@ async def test_where_nothing_can_be_kept_the_application_works_without(
     assert "positions_not_kept" in caplog.text
 
 
-async def test_offsets_are_committed_again_before_they_grow_old(tmp_path, monkeypatch):
+async def test_offsets_are_committed_again_before_they_expire(tmp_path, monkeypatch):
     world = World(tmp_path, "none")
     async with world.start() as driver:
         await feed(driver, b"a")
@@ -253,10 +255,10 @@ async def test_offsets_are_committed_again_before_they_grow_old(tmp_path, monkey
     assert (after.offset, after.metadata != before.metadata) == (before.offset, True)
 
 
-async def test_a_broker_that_does_not_know_the_topics_yet_is_asked_again(tmp_path, monkeypatch):
-    """As one that has just been started, together with the workers."""
+async def test_a_broker_that_does_not_know_the_topics_yet_is_retried(tmp_path, monkeypatch):
+    """This happens when the broker starts together with the workers."""
     world, asked = World(tmp_path, "none"), []
-    topics = MemoryAdmin.topics
+    topics = MemoryAdmin.describe_topics
 
     async def forgetful(admin, names):
         found = await topics(admin, names)
@@ -270,7 +272,7 @@ async def test_a_broker_that_does_not_know_the_topics_yet_is_asked_again(tmp_pat
         await feed(driver, b"a")
     world.forget()
     world.arrives(b"b")
-    monkeypatch.setattr(MemoryAdmin, "topics", forgetful)
+    monkeypatch.setattr(MemoryAdmin, "describe_topics", forgetful)
     await run(world)
     assert world.seen() == ["a", "b"]
     assert len(asked) > 1

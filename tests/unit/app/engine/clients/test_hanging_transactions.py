@@ -6,12 +6,12 @@ import pytest
 
 import onceflow
 from onceflow.engine.clients import hanging_transactions
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition
-from onceflow.kafka.hanging_transactions import BlockedPartition, Survey
-from onceflow.kafka.offsets import Pending
-from onceflow.kafka.transaction_admin import Address
+from onceflow.kafka.hanging_transactions import BlockedPartition, BlockedPartitionsReport
+from onceflow.kafka.offsets import OffsetsPending
+from onceflow.kafka.transaction_admin import ListenerAddress
 from onceflow.testing import TopologyDriver
 
 NOTES, COPIES = Partition("notes", 0), Partition("copies", 0)
@@ -32,7 +32,7 @@ async def clients(tmp_path, monkeypatch):
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("words", 1)
         await driver.settle()
-        yield runtime_of(app).clients
+        yield get_runtime(app).clients
 
 
 def surveying(clients, survey):
@@ -43,12 +43,12 @@ def surveying(clients, survey):
         asked.append(set(topics))
         return survey(len(asked))
 
-    clients.makers = clients.makers._replace(find_blocked=find_blocked)
+    clients.factories = clients.factories._replace(find_blocked=find_blocked)
     return asked
 
 
 async def pending():
-    raise Pending("app", BLOCKED, 5.0)
+    raise OffsetsPending("app", BLOCKED, 5.0)
 
 
 async def answered():
@@ -56,22 +56,26 @@ async def answered():
 
 
 @pytest.mark.parametrize(("read", "topic"), [(BLOCKED, "__consumer_offsets"), (NOTES, "notes")])
-async def test_readings_that_succeed_beside_it_delay_nothing(clients, monkeypatch, read, topic):
+async def test_unrelated_successful_reads_do_not_delay_the_hanging_transaction_check(
+    clients, monkeypatch, read, topic
+):
     now_s, times_s = [0.0], []
-    asked = surveying(clients, lambda _: times_s.append(now_s[0]) or Survey())
+    asked = surveying(clients, lambda _: times_s.append(now_s[0]) or BlockedPartitionsReport())
     with monkeypatch.context() as patch:
         patch.setattr(hanging_transactions.env, "monotonic", lambda: now_s[0])
         for now_s[0] in range(0, 45, 5):
-            with pytest.raises(Pending):
-                await clients.forgotten.unblocking(pending(), read)
-            await clients.forgotten.unblocking(answered(), OTHERS)
+            with pytest.raises(OffsetsPending):
+                await clients.hanging_txns.read_with_repair(pending(), read)
+            await clients.hanging_txns.read_with_repair(answered(), OTHERS)
     assert times_s == [5, 35]
     assert asked == [{topic}, {topic}]
 
 
 async def test_a_replaced_producer_waits_for_the_leaders_of_the_written_topics(clients):
-    asked = surveying(clients, lambda number: Survey(leaderless=[COPIES] if number == 1 else []))
-    await clients.forgotten.end_own(["hanging.a.0"])
+    asked = surveying(
+        clients, lambda number: BlockedPartitionsReport(leaderless=[COPIES] if number == 1 else [])
+    )
+    await clients.hanging_txns.repair_own_transactions(["hanging.a.0"])
     assert len(asked) == 2
     assert {"copies", "__consumer_offsets"} <= asked[0]
     assert "words" not in asked[0]
@@ -95,9 +99,9 @@ async def test_a_failed_repair_is_bounded_and_never_raises(
     monkeypatch.setattr(
         "onceflow.kafka.hanging_transactions.has_transaction_log", has_transaction_log
     )
-    blocked = {COPIES: BlockedPartition(Address("127.0.0.1", 0), 1, in_sync_replicas)}
-    asked = surveying(clients, lambda _: Survey(blocked))
-    await clients.forgotten.end_own(["hanging.a.0"])
+    blocked = {COPIES: BlockedPartition(ListenerAddress("127.0.0.1", 0), 1, in_sync_replicas)}
+    asked = surveying(clients, lambda _: BlockedPartitionsReport(blocked))
+    await clients.hanging_txns.repair_own_transactions(["hanging.a.0"])
     assert len(asked) == attempts
     assert ("transaction_forgotten" in caplog.text) is is_logged
 
@@ -110,12 +114,16 @@ async def test_a_producer_is_not_used_while_its_transaction_is_known_to_hang(cli
     async def has_transaction_log(_admin):
         return True
 
-    monkeypatch.setattr(hanging_transactions, "FORGOTTEN_AGAIN_S", 0)
+    monkeypatch.setattr(hanging_transactions, "HANGING_TXN_RECHECK_S", 0)
     monkeypatch.setattr(
         "onceflow.kafka.hanging_transactions.has_transaction_log", has_transaction_log
     )
-    monkeypatch.setattr("onceflow.kafka.hanging_transactions.Repair._complete", complete)
-    blocked = {COPIES: BlockedPartition(Address("127.0.0.1", 0), 1, 1)}
-    asked = surveying(clients, lambda number: Survey(blocked if number < 20 else {}))
-    await clients.forgotten.end_own(["hanging.a.0"])
+    monkeypatch.setattr(
+        "onceflow.kafka.hanging_transactions.HangingTxnRepair._complete_transactions", complete
+    )
+    blocked = {COPIES: BlockedPartition(ListenerAddress("127.0.0.1", 0), 1, 1)}
+    asked = surveying(
+        clients, lambda number: BlockedPartitionsReport(blocked if number < 20 else {})
+    )
+    await clients.hanging_txns.repair_own_transactions(["hanging.a.0"])
     assert len(asked) == 20

@@ -25,6 +25,6 @@ async def test_a_repartition_topic_is_declared_again_while_kafka_is_down(tmp_pat
         await driver.feed("orders", "ann")
         await driver.settle()
         with monkeypatch.context() as outage:
-            outage.setattr(MemoryAdmin, "topics", unreachable)
-            outage.setattr(MemoryAdmin, "topic_configs", unreachable)
+            outage.setattr(MemoryAdmin, "describe_topics", unreachable)
+            outage.setattr(MemoryAdmin, "fetch_topic_configs", unreachable)
             await by_customer.maybe_declare()

@@ -1,4 +1,4 @@
-"""The record of how partitions grew: what this version writes, and what earlier ones wrote."""
+"""The stored rescale state, as this version and earlier ones write it."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from dataclasses import replace
 import orjson
 import pytest
 
-from onceflow.decisions.rescale import Copied, Grown, Growth, Stage
-from onceflow.engine.clients.rescale_state import decode_growth, encode_growth
+from onceflow.decisions.rescale import CopyProgress, RescaledTopic, RescaleStage, RescaleState
+from onceflow.engine.clients.rescale_state import decode_rescale_state, encode_rescale_state
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition
 
@@ -17,30 +17,30 @@ EARLIER = (
     b'"topics":{"log":{"topic_id":"a","before":2,"count":6,"first":2}},'
     b'"forms":{"totals":"text"},"copied":[["log",1,5,9,false]],"earlier":{}}'
 )
-GROWTH = Growth(
-    Stage.MOVING,
+GROWTH = RescaleState(
+    RescaleStage.MOVING,
     7,
-    {"log": Grown("a", 2, 6, 2)},
+    {"log": RescaledTopic("a", 2, 6, 2)},
     {"totals": "text"},
-    {Partition("log", 1): Copied(5, 9)},
+    {Partition("log", 1): CopyProgress(5, 9)},
 )
 
 
 def test_records_of_earlier_versions_are_read():
-    assert decode_growth(EARLIER) == GROWTH
+    assert decode_rescale_state(EARLIER) == GROWTH
 
 
 def test_a_record_is_read_as_it_was_written():
-    for stage in Stage:
+    for stage in RescaleStage:
         growth = replace(GROWTH, stage=stage, owners=["one"])
-        assert decode_growth(encode_growth(growth)) == growth
+        assert decode_rescale_state(encode_rescale_state(growth)) == growth
 
 
-def test_earlier_versions_refuse_what_they_do_not_know():
+def test_earlier_versions_reject_unknown_rescale_state():
     formats = {
-        stage: orjson.loads(encode_growth(replace(GROWTH, stage=stage)))["format"]
-        for stage in Stage
+        stage: orjson.loads(encode_rescale_state(replace(GROWTH, stage=stage)))["format"]
+        for stage in RescaleStage
     }
-    assert [stage for stage, number in formats.items() if number != 1] == [Stage.RETURNING]
+    assert [stage for stage, number in formats.items() if number != 1] == [RescaleStage.RETURNING]
     with pytest.raises(DataAtRisk, match="newer version"):
-        decode_growth(EARLIER.replace(b'"format":1', b'"format":3'))
+        decode_rescale_state(EARLIER.replace(b'"format":1', b'"format":3'))

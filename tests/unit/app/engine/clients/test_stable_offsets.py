@@ -7,11 +7,11 @@ import time
 import pytest
 
 import onceflow
-from onceflow.decisions.commit.marker import Marker
-from onceflow.engine.clients.kafka_clients import read_by_owner
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.commit.marker import CommitMarker
+from onceflow.engine.clients.kafka_clients import read_offsets_by_owner
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import CommitEpoch, Incarnation, Partition
-from onceflow.kafka.offsets import Committed, Pending, Stability
+from onceflow.kafka.offsets import OffsetAndMetadata, OffsetsPending, OffsetStability
 
 OURS, THEIRS = Partition("words", 0), Partition("words", 1)
 
@@ -23,15 +23,17 @@ class Offsets:
         self.pending = pending
         self.asked = []
 
-    async def committed(self, group, partitions, stability, timeout_s):
+    async def fetch_committed(self, group, partitions, stability, timeout_s):
         wanted = frozenset(partitions)
         self.asked.append((stability, wanted))
-        if stability is Stability.STABLE and self.pending:
+        if stability is OffsetStability.STABLE and self.pending:
             self.pending -= 1
-            raise Pending(group, wanted, timeout_s)
+            raise OffsetsPending(group, wanted, timeout_s)
         owners = {OURS: "ours", THEIRS: "theirs"}
         return {
-            each: Committed(7, Marker(Incarnation(owners[each]), CommitEpoch(1)).encode())
+            each: OffsetAndMetadata(
+                7, CommitMarker(Incarnation(owners[each]), CommitEpoch(1)).encode()
+            )
             for each in wanted
         }
 
@@ -43,27 +45,27 @@ def offsets():
 
 @pytest.fixture
 def clients(offsets):
-    clients = runtime_of(onceflow.App("stable", http="off")).clients
-    clients.makers = clients.makers._replace(offsets=lambda _: offsets)
+    clients = get_runtime(onceflow.App("stable", http="off")).clients
+    clients.factories = clients.factories._replace(offsets=lambda _: offsets)
     return clients
 
 
-async def test_offsets_are_read_at_one_moment_and_as_often_as_it_takes(clients, offsets):
-    found = await clients.read_stable([OURS, THEIRS])
+async def test_offsets_are_read_together_and_retried_until_stable(clients, offsets):
+    found = await clients.read_stable_offsets([OURS, THEIRS])
     assert {partition: at.offset for partition, at in found.items()} == {OURS: 7, THEIRS: 7}
-    assert offsets.asked == [(Stability.STABLE, {OURS, THEIRS})] * 3
+    assert offsets.asked == [(OffsetStability.STABLE, {OURS, THEIRS})] * 3
 
 
-async def test_those_of_many_owners_are_read_owner_by_owner(clients, offsets):
+async def test_offsets_of_many_owners_are_read_owner_by_owner(clients, offsets):
     offsets.pending = 0
-    assert (await read_by_owner(clients, [OURS, THEIRS])).keys() == {OURS, THEIRS}
-    assert {asked for stability, asked in offsets.asked if stability is Stability.STABLE} == {
+    assert (await read_offsets_by_owner(clients, [OURS, THEIRS])).keys() == {OURS, THEIRS}
+    assert {asked for stability, asked in offsets.asked if stability is OffsetStability.STABLE} == {
         frozenset({OURS}),
         frozenset({THEIRS}),
     }
 
 
-async def test_the_wait_ends_with_what_was_waited_for(clients, offsets):
-    with pytest.raises(Pending):
-        await clients.read_stable([OURS], time.monotonic() - 1)
+async def test_an_expired_deadline_raises_pending_after_one_read(clients, offsets):
+    with pytest.raises(OffsetsPending):
+        await clients.read_stable_offsets([OURS], time.monotonic() - 1)
     assert len(offsets.asked) == 1

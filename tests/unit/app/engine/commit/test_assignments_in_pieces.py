@@ -1,4 +1,6 @@
-"""Assignments that come and go in pieces, as with KIP-848: nothing is read by too few readers."""
+"""Incremental assignments, as with KIP-848: a partition is not read until all its readers are
+ready.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +11,8 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from harness.driver.rebalancing import Rebalancing
-from onceflow.engine.runtime.runtime import runtime_of
+from harness.driver.rebalancing import RebalanceDriver
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.settings import GroupProtocol
 from onceflow.testing import TopologyDriver
@@ -51,7 +53,7 @@ async def test_every_partition_has_its_readers_after_two_assignments_close_toget
         await asyncio.sleep(starting_s if added else 0)
         await rebalance(revoked, added)
 
-    group = Rebalancing(app)
+    group = RebalanceDriver(app)
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, range(3))
         await driver.settle()
@@ -66,7 +68,7 @@ async def test_every_partition_has_its_readers_after_two_assignments_close_toget
         assert values(driver, "others") == list(range(9))
 
 
-async def test_a_partition_is_not_read_while_one_that_belongs_to_it_is_away(tmp_path):
+async def test_a_partition_is_not_read_while_a_copartitioned_one_is_unassigned(tmp_path):
     app = onceflow.App("torn", topic_partitions=2)
     deposits = app.topic("deposits", key_type=str, value_type=int)
     payments = app.topic("payments", key_type=str, value_type=int)
@@ -85,7 +87,7 @@ async def test_a_partition_is_not_read_while_one_that_belongs_to_it_is_away(tmp_
             asked.append(key)
             await answers.send(value=[key, amount, balance[key]])
 
-    group = Rebalancing(app)
+    group = RebalanceDriver(app)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("deposits", 100, key="a", partition=0)
         await driver.settle()
@@ -104,7 +106,7 @@ async def test_a_partition_is_not_read_while_one_that_belongs_to_it_is_away(tmp_
 
 def with_classic_protocol(app):
     """Make rebalances as the classic protocol does: an assignment is whole, as far as it knows."""
-    group, runtime = Rebalancing(app), runtime_of(app)
+    group, runtime = RebalanceDriver(app), get_runtime(app)
     classic = {"group_protocol": GroupProtocol.CLASSIC}
     runtime.context.settings = runtime.context.settings.model_copy(update=classic)
     return group
@@ -124,12 +126,12 @@ async def test_a_worker_waits_for_another_one_whose_agents_have_not_called_group
         await driver.feed_many("orders", [(None, 1), (None, 2)])
         await driver.settle()
         # The other one reads only orders so far, and gets half of that topic.
-        owned = runtime_of(app).membership.assigned
+        owned = get_runtime(app).membership.assigned
         await group.revoke(*owned)
         group.assign(*(owned - {Partition("orders", 0)}))
         await driver.feed("orders", 3, partition=1)
-        await until(lambda: runtime_of(app).inbox.machine.committed_offsets)
-        await group.revoke(*runtime_of(app).membership.assigned)
+        await until(lambda: get_runtime(app).inbox.machine.committed_offsets)
+        await group.revoke(*get_runtime(app).membership.assigned)
         group.assign(*owned)
         await driver.settle()
         assert values(driver, "copies") == [1, 2, 3]
@@ -145,7 +147,7 @@ async def test_a_worker_that_is_given_nothing_is_done_with_the_rebalance(tmp_pat
 
     group = with_classic_protocol(app)
     async with TopologyDriver(app, tmp_path):
-        await group.revoke(*runtime_of(app).membership.assigned)
+        await group.revoke(*get_runtime(app).membership.assigned)
         group.assign()
         await until(lambda: not app.rebalancing)
-        assert runtime_of(app).context.health.ready().document["worker"] == "running"
+        assert get_runtime(app).context.health.check_readiness().document["worker"] == "running"

@@ -1,4 +1,4 @@
-"""Corners of the engine: openings that fail, revokes that overlap, full queues, closing stores."""
+"""Engine edge cases: failed gate openings, overlapping revokes, full queues, closing stores."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from harness.awaiting import until
 from harness.driver.table_driver import SOURCE, make_app
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.error_policy import Ending
-from onceflow.engine.adapter.router import NotRouted
+from onceflow.decisions.error_policy import FailureAction
+from onceflow.engine.adapter.router import KeyOwnerUnknown
 from onceflow.engine.output import sender as sender_module
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.task import Task
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.errors import ProducerFull
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import STORE_MEMORY_BYTES_MIN
-from onceflow.state.database import MemoryBudget
+from onceflow.state.database import StoreMemoryBudget
 from onceflow.testing import TopologyDriver
 
 P0, P1 = Partition(SOURCE, 0), Partition(SOURCE, 1)
@@ -36,69 +36,71 @@ WAIT_S_MAX = 600.0
 
 
 def worker():
-    runtime = runtime_of(make_app())
-    runtime.make_epochs()
+    runtime = get_runtime(make_app())
+    runtime.create_epoch_driver()
     return runtime
 
 
 # -- epochs --
 
 
-async def test_an_error_in_a_late_opening_ends_the_worker():
+async def test_an_error_in_a_delayed_gate_opening_stops_the_worker():
     runtime = worker()
     left = []
-    runtime.context.leave = lambda error, code: left.append((error, code))
+    runtime.context.exit_with_error = lambda error, code: left.append((error, code))
 
     def broken(_effect):
         raise RuntimeError("cannot open")
 
-    runtime.epochs._open_now = broken
-    runtime.epochs._open_gate(fx.OpenGate(runtime.inbox.machine.stamp, 0.01))
+    runtime.epochs._open_gate_now = broken
+    runtime.epochs._open_gate(fx.OpenGate(runtime.inbox.machine.attempt_id, 0.01))
     await until(lambda: left)
     [(error, code)] = left
     assert (str(error), code) == ("cannot open", 1)
 
 
-async def test_a_late_opening_can_be_called_off():
+async def test_a_delayed_gate_opening_can_be_cancelled():
     epochs = worker().epochs
     opened = []
-    epochs._open_now = opened.append
-    epochs._open_gate(fx.OpenGate(epochs.machine.stamp, 0.01))
-    await epochs._call_off()
+    epochs._open_gate_now = opened.append
+    epochs._open_gate(fx.OpenGate(epochs.machine.attempt_id, 0.01))
+    await epochs._cancel_wait_task()
     await asyncio.sleep(0.05)
     assert opened == []
 
 
-async def test_a_revoke_is_not_answered_by_the_end_of_an_earlier_one():
-    """The poll thread gives a revoke up after its bound; the next one may come before the end."""
+async def test_a_revoke_is_not_completed_by_the_end_of_an_earlier_one():
+    """The poll thread abandons a revoke after its timeout, so the next one may arrive before the
+    first ends.
+    """
     epochs = worker().epochs
     finish = []
     epochs.machine.handle = lambda _event: [fx.FinishRevoke()] if finish else []
     first = asyncio.ensure_future(epochs.work.membership.revoke(frozenset({P0}), 60))
     await asyncio.sleep(0)
-    await epochs._take(epochs.inbox.events.popleft())
+    await epochs._handle_event(epochs.inbox.events.popleft())
     second = asyncio.ensure_future(epochs.work.membership.revoke(frozenset({P1}), 60))
     await asyncio.sleep(0)
     finish.append(True)
-    await epochs._take(ev.CommitDue(ev.CommitReason.INTERVAL))
+    await epochs._handle_event(ev.CommitDue(ev.CommitReason.INTERVAL))
     await first
     await asyncio.sleep(0.01)
     assert not second.done()
-    await epochs._take(epochs.inbox.events.popleft())
+    await epochs._handle_event(epochs.inbox.events.popleft())
     await second
 
 
-async def test_the_end_of_the_epochs_answers_every_revoke():
+async def test_the_end_of_the_commit_loop_completes_every_revoke():
     epochs = worker().epochs
     waiting = [
         asyncio.ensure_future(epochs.work.membership.revoke(frozenset({p}), 60)) for p in (P0, P1)
     ]
     await asyncio.sleep(0)
-    epochs._stop()
+    epochs._mark_stopped()
     await asyncio.gather(*waiting)
 
 
-async def test_a_stop_waits_for_a_record_as_long_as_a_record_may_take(tmp_path):
+async def test_a_stop_waits_for_a_record_up_to_the_processing_timeout(tmp_path):
     app = onceflow.App("stopping", topic_partitions=1, record_bound_s=21)
     words = app.topic("words", key_type=str, value_type=str)
 
@@ -109,7 +111,7 @@ async def test_a_stop_waits_for_a_record_as_long_as_a_record_may_take(tmp_path):
 
     bounds = []
     async with TopologyDriver(app, tmp_path):
-        epochs = runtime_of(app).epochs
+        epochs = get_runtime(app).epochs
         stop = epochs.stop
 
         async def stopped(bound_s):
@@ -147,24 +149,24 @@ def dead_letter(refusals):
     runtime.clients.transaction = Full(refusals)
     posted = []
     runtime.inbox.post = posted.append
-    run = Run(P0, [5], [b"k"], [b"v"], [0], None, 2, 0)
-    runtime.failures.letters.remember(P0, 5, "agent", ValueError("no"))
-    runtime.failures.letters.end(Ending.DEAD_LETTER, run, 0, "agent")
+    run = RecordRun(P0, [5], [b"k"], [b"v"], [0], None, 2, 0)
+    runtime.failures.dead_letters.store_error(P0, 5, "agent", ValueError("no"))
+    runtime.failures.dead_letters.apply_action(FailureAction.DEAD_LETTER, run, 0, "agent")
     return runtime, posted
 
 
-def test_a_dead_letter_waits_for_room_in_the_queue():
+def test_a_dead_letter_waits_for_space_in_the_producer_queue():
     runtime, posted = dead_letter(refusals=1)
     assert runtime.clients.transaction.produced == [("tables-dead-letter", b"v", b"k")]
     assert posted == []
 
 
-def test_a_dead_letter_without_room_aborts_the_epoch_and_keeps_its_error(monkeypatch):
-    monkeypatch.setattr(sender_module, "_ROOM_POLLS", 1)
+def test_a_dead_letter_that_finds_the_queue_full_aborts_the_epoch_and_keeps_its_error(monkeypatch):
+    monkeypatch.setattr(sender_module, "_QUEUE_POLLS_MAX", 1)
     runtime, posted = dead_letter(refusals=9)
     assert not posted
     assert isinstance(runtime.gate.rejected, ProducerFull)
-    assert (P0, 5, "agent") in runtime.failures.letters.errors
+    assert (P0, 5, "agent") in runtime.failures.dead_letters.errors
     assert not runtime.sender.has_effects
 
 
@@ -192,7 +194,7 @@ async def test_a_store_whose_closing_was_cancelled_is_waited_for_before_it_is_op
     async def identified():
         return SimpleNamespace()
 
-    runtime.stores.identify = identified
+    runtime.stores.fetch_identity = identified
     restoring = asyncio.ensure_future(tasks.restore([]))
     await asyncio.sleep(0.05)
     assert not restoring.done()
@@ -203,14 +205,14 @@ async def test_a_store_whose_closing_was_cancelled_is_waited_for_before_it_is_op
 
 
 def test_stores_may_come_and_go_while_a_restoring_thread_writes():
-    budget = MemoryBudget(STORE_MEMORY_BYTES_MIN)
+    budget = StoreMemoryBudget(STORE_MEMORY_BYTES_MIN)
     flushes = [partial(list, (number,)) for number in range(200)]
     errors, until_s = [], time.monotonic() + 0.3
 
     def write():
         while time.monotonic() < until_s:
             try:
-                budget.after_write(0)
+                budget.flush_stores_if_needed(0)
             except RuntimeError as error:
                 errors.append(error)
                 return
@@ -239,8 +241,8 @@ async def test_a_built_in_view_that_routes_answers_with_the_reason_as_json():
     assert "GlobalTable" in json.loads(response.body)["error"]
 
 
-def test_the_refusal_is_a_configuration_error_and_a_web_error():
-    with pytest.raises(NotRouted, match="GlobalTable") as refused:
+def test_the_routing_error_is_a_configuration_error_and_a_web_error():
+    with pytest.raises(KeyOwnerUnknown, match="GlobalTable") as refused:
         make_app().router.tables_metadata()
     assert isinstance(refused.value, ConfigError)
     assert isinstance(refused.value, WebError)
@@ -249,7 +251,9 @@ def test_the_refusal_is_a_configuration_error_and_a_web_error():
 # -- declaring --
 
 
-async def test_a_caller_that_is_cancelled_leaves_a_declaration_to_the_others(monkeypatch):
+async def test_a_cancelled_caller_does_not_cancel_a_topic_declaration_for_other_callers(
+    monkeypatch,
+):
     app = make_app()
     known = asyncio.Event()
 
@@ -257,7 +261,7 @@ async def test_a_caller_that_is_cancelled_leaves_a_declaration_to_the_others(mon
         await known.wait()
 
     topic = app.topic("declared")
-    monkeypatch.setattr(topic.sender, "declarations", SimpleNamespace(ensure=ensure))
+    monkeypatch.setattr(topic.sender, "topic_creator", SimpleNamespace(ensure_topic=ensure))
     first, second = (asyncio.ensure_future(topic.maybe_declare()) for _ in range(2))
     for _ in range(3):
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Ends of epochs in unlucky moments: sends between two, refused claims, full queues."""
+"""Races at the end of an epoch: sends between epochs, rejected claims, full queues."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ import pytest
 from harness.driver.table_driver import TableDriver, make_app
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.state_machine import CommitEpochs, EpochState
+from onceflow.decisions.commit.epoch_states import EpochState
+from onceflow.decisions.commit.state_machine import CommitStateMachine
 from onceflow.decisions.error_policy import FailureOptions, FailurePolicy
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.stores.epoch_seal import SealedRows, seal
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.stores.epoch_seal import SealedRows, seal_epoch
 from onceflow.errors import OutsideRecord, TransactionAborted
 from onceflow.ids import Incarnation, Offset, Partition
 from onceflow.kafka.errors import ProducerFull
-from onceflow.kafka.membership import Assignment
+from onceflow.kafka.membership import PartitionAssignment
 
 P0, P1 = Partition("in", 0), Partition("in", 1)
 
@@ -47,37 +48,39 @@ class Transaction:
 
 
 def worker():
-    runtime = runtime_of(make_app())
-    runtime.make_epochs()
+    runtime = get_runtime(make_app())
+    runtime.create_epoch_driver()
     runtime.sender.in_worker = True
     runtime.sender.existing.add("out")
     return runtime
 
 
 async def test_a_send_from_outside_does_not_join_a_transaction_that_may_become_a_claim():
-    """An epoch without effects hands its transaction on; the claim resolves and repeats nothing."""
+    """An epoch without effects passes its transaction on, and a claim neither resolves nor repeats
+    sends.
+    """
     runtime = worker()
     transaction = Transaction()
-    runtime.sender.begin(transaction)
+    runtime.sender.attach_transaction(transaction)
     runtime.epochs._report_drained()
     sent = runtime.sender.send("out", None, b"tick")
     assert transaction.produced == []
-    runtime.sender.begin(transaction)
+    runtime.sender.attach_transaction(transaction)
     assert transaction.produced == [("out", b"tick")]
-    runtime.sender.committed()
+    runtime.sender.on_commit()
     await sent
 
 
-async def test_a_transaction_that_takes_no_more_ends_and_the_send_is_repeated_in_the_next():
+async def test_a_broken_transaction_ends_and_its_send_is_repeated_in_the_next():
     runtime = worker()
     broken = Transaction(TransactionAborted("it must be aborted"))
-    runtime.sender.begin(broken)
+    runtime.sender.attach_transaction(broken)
     sent = runtime.sender.send("out", None, b"tick")
     assert runtime.sender.has_effects, "the epoch has to end, although nothing is in it"
-    runtime.sender.aborted()
+    runtime.sender.on_abort()
     transaction = Transaction()
-    runtime.sender.begin(transaction)
-    runtime.sender.committed()
+    runtime.sender.attach_transaction(transaction)
+    runtime.sender.on_commit()
     await sent
     assert transaction.produced == [("out", b"tick")]
 
@@ -88,7 +91,7 @@ async def test_a_queue_that_is_full_at_the_last_changelog_record_is_waited_for()
     rows.values = [b"1", b"2"]
     source = SimpleNamespace(name="t", changelog_topic_name="log", seal=lambda: {0: rows})
     transaction = Transaction(ProducerFull("full"), ProducerFull("full"))
-    sealed = await seal([source], transaction)
+    sealed = await seal_epoch([source], transaction)
     assert transaction.produced == [("log", b"1"), ("log", b"2")]
     assert sealed.positions == {("t", 0): 42}
 
@@ -101,7 +104,9 @@ async def test_group_metadata_lives_as_long_as_a_transaction_may_carry_it():
 
     def assign(number):
         nothing = frozenset()
-        membership.on_assigned(Assignment(number, nothing, nothing, f"metadata {number}", "m"))
+        membership.on_assigned(
+            PartitionAssignment(number, nothing, nothing, f"metadata {number}", "m")
+        )
 
     machine._membership = 1
     for number in (1, 2, 3, 4):
@@ -114,49 +119,61 @@ async def test_group_metadata_lives_as_long_as_a_transaction_may_carry_it():
 
 def opened(machine):
     """Claim a partition and open the gate."""
-    machine.handle(ev.Assigned(frozenset({P0}), 1))
-    machine.handle(ev.TakenOver(machine.stamp.assignment, {P0: ev.Start(Offset(0))}))
-    machine.handle(ev.TransactionEnded(machine.commit_epoch, ev.Outcome.COMMITTED, spent=False))
+    machine.handle(ev.PartitionsAssigned(frozenset({P0}), 1))
+    machine.handle(
+        ev.TakeoverCompleted(machine.attempt_id.assignment, {P0: ev.StartPosition(Offset(0))})
+    )
+    machine.handle(
+        ev.TransactionEnded(
+            machine.commit_epoch, ev.CommitOutcome.COMMITTED, is_producer_unusable=False
+        )
+    )
     assert machine.state is EpochState.OPEN
 
 
 def test_a_begun_transaction_ends_when_all_partitions_are_lost_during_a_takeover():
-    """Sends without a record begin one of their own while no partition is here."""
-    machine = CommitEpochs(Incarnation("own"))
+    """Sends without a record begin their own transaction while no partition is assigned."""
+    machine = CommitStateMachine(Incarnation("own"))
     opened(machine)
-    machine.handle(ev.Assigned(frozenset({P1}), 2))
-    machine.handle(ev.Drained(machine.commit_epoch, {P0: Offset(0)}, has_effects=False))
+    machine.handle(ev.PartitionsAssigned(frozenset({P1}), 2))
+    machine.handle(ev.GateDrained(machine.commit_epoch, {P0: Offset(0)}, has_effects=False))
     assert machine.state is EpochState.TAKING_OVER
-    effects = machine.handle(ev.Lost(frozenset({P0, P1})))
+    effects = machine.handle(ev.PartitionsLost(frozenset({P0, P1})))
     assert fx.AbortTransaction(machine.commit_epoch) in effects
-    effects = machine.handle(ev.Aborted(machine.commit_epoch, spent=False))
+    effects = machine.handle(ev.AbortCompleted(machine.commit_epoch, is_producer_unusable=False))
     assert machine.state is EpochState.UNASSIGNED
     assert any(isinstance(effect, fx.ForgetPartitions) for effect in effects)
 
 
-def test_partitions_whose_claim_came_to_nothing_hold_up_no_commit_of_others():
+def test_partitions_with_a_failed_claim_do_not_block_commits_of_others():
     policy = FailurePolicy({}, FailureOptions())
-    start = ev.Start(Offset(5), attempts=3)
-    policy.claimed({P0: start, P1: start})
-    policy.committed({P0: Offset(9)}, {P0: 0})
-    policy.claimed({P1: start})
-    policy.plan({P0: Offset(9)}, {P0: Offset(9)})
-    policy.committed({P0: Offset(4_000)}, {P0: 0})
+    start = ev.StartPosition(Offset(5), attempts=3)
+    policy.on_claimed({P0: start, P1: start})
+    policy.on_commit({P0: Offset(9)}, {P0: 0})
+    policy.on_claimed({P1: start})
+    policy.plan_isolation({P0: Offset(9)}, {P0: Offset(9)})
+    policy.on_commit({P0: Offset(4_000)}, {P0: 0})
 
 
-def test_partitions_given_up_before_their_revoke_was_obeyed_may_join_again():
-    """The poll thread does not wait for ever for a busy loop; the group then gives them anew."""
-    machine = CommitEpochs(Incarnation("own"))
+def test_partitions_lost_before_their_revoke_was_handled_may_be_assigned_again():
+    """The poll thread does not wait forever for a busy event loop, and the group then reassigns the
+    partitions.
+    """
+    machine = CommitStateMachine(Incarnation("own"))
     opened(machine)
     machine.handle(ev.CommitDue(ev.CommitReason.INTERVAL))
-    machine.handle(ev.Drained(machine.commit_epoch, {P0: Offset(3)}, has_effects=True))
-    machine.handle(ev.Sealed(machine.commit_epoch))
+    machine.handle(ev.GateDrained(machine.commit_epoch, {P0: Offset(3)}, has_effects=True))
+    machine.handle(ev.EpochSealed(machine.commit_epoch))
     machine.handle(ev.RevokeRequested(frozenset({P0})))
-    machine.handle(ev.Lost(frozenset({P0})))
-    machine.handle(ev.Assigned(frozenset({P0}), 2))
+    machine.handle(ev.PartitionsLost(frozenset({P0})))
+    machine.handle(ev.PartitionsAssigned(frozenset({P0}), 2))
     machine.handle(ev.RevokeRequested(frozenset()))
-    machine.handle(ev.TransactionEnded(machine.commit_epoch, ev.Outcome.COMMITTED, spent=False))
-    effects = machine.handle(ev.Applied(machine.commit_epoch))
+    machine.handle(
+        ev.TransactionEnded(
+            machine.commit_epoch, ev.CommitOutcome.COMMITTED, is_producer_unusable=False
+        )
+    )
+    effects = machine.handle(ev.EpochApplied(machine.commit_epoch))
     begun = [effect for effect in effects if isinstance(effect, fx.BeginTakeover)]
     assert [effect.partitions for effect in begun] == [frozenset({P0})]
 
@@ -173,19 +190,19 @@ async def test_a_rewind_does_not_wait_for_a_poll_thread_that_waits_for_a_revoke(
         asked.append(offsets)
         return answered()
 
-    runtime.inflow.poll = SimpleNamespace(start_at=start_at, started=frozenset())
+    runtime.intake.poll = SimpleNamespace(start_at=start_at, started_partitions=frozenset())
     machine = runtime.inbox.machine
-    machine.handle = lambda _event: [fx.Rewind({P0: Offset(7)})]
-    await runtime.epochs._take(ev.StopRequested())
+    machine.handle = lambda _event: [fx.RewindConsumer({P0: Offset(7)})]
+    await runtime.epochs._handle_event(ev.StopRequested())
     assert asked == [{P0: Offset(7)}]
     answer.set_result(1)
     await asyncio.sleep(0)
 
 
 async def test_a_task_that_outlives_its_record_sends_nothing():
-    """Whether the record's object is still in memory must not decide what becomes of the send."""
+    """Whether the record's object is still in memory must not affect the outcome of the send."""
     runtime = worker()
-    runtime.sender.begin(Transaction())
+    runtime.sender.attach_transaction(Transaction())
     finished = asyncio.Event()
 
     async def late():

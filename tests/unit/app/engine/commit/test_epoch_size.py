@@ -1,4 +1,4 @@
-"""How much an epoch holds, and the commit that follows when it is enough."""
+"""The size of an epoch, and the commit that is triggered at the size limit."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import pytest
 
 from harness.driver.table_driver import SOURCE, TableDriver, make_app
 from onceflow.decisions.commit import events as ev
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 
 MIB = 1024 * 1024
 
@@ -26,33 +26,35 @@ def world(tmp_path):
     app = make_app()
     texts = app.Table("texts", default=str)
     driver = TableDriver(app, tmp_path).open()
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     runtime.context.settings = runtime.context.settings.model_copy(update={"commit_bytes": MIB})
     posted = []
-    work = runtime.make_epochs().work
-    runtime.inflow.inbox = SimpleNamespace(is_open=True, post=posted.append)
+    work = runtime.create_epoch_driver().work
+    runtime.intake.inbox = SimpleNamespace(is_open=True, post=posted.append)
     runtime.sender.in_worker = True
     runtime.sender.existing.add("out")
-    runtime.sender.begin(Producer())
-    return SimpleNamespace(driver=driver, texts=texts, runtime=runtime, posted=posted, work=work)
+    runtime.sender.attach_transaction(Producer())
+    return SimpleNamespace(
+        driver=driver, string_indexes=texts, runtime=runtime, posted=posted, work=work
+    )
 
 
 def finish_a_batch(world, size_bytes=0):
     nothing = [None]
-    run = Run(Partition(SOURCE, 0), [0], nothing, nothing, [0], None, size_bytes, 0)
-    world.runtime.inflow.account(run)
+    run = RecordRun(Partition(SOURCE, 0), [0], nothing, nothing, [0], None, size_bytes, 0)
+    world.runtime.intake.on_run_finished(run)
     return [event.reason for event in world.posted]
 
 
-def test_changed_rows_end_the_epoch_when_they_are_enough(world):
+def test_the_changed_row_limit_ends_the_epoch(world):
     with world.driver.record():
-        world.texts["a"] = "x" * (MIB // 2)
+        world.string_indexes["a"] = "x" * (MIB // 2)
         assert finish_a_batch(world) == []
-        world.texts["b"] = "x" * (MIB // 2)
+        world.string_indexes["b"] = "x" * (MIB // 2)
     assert finish_a_batch(world) == [ev.CommitReason.BYTES]
 
 
-def test_records_end_the_epoch_when_they_are_enough_because_an_abort_needs_them(world):
+def test_the_record_limit_ends_the_epoch_because_an_abort_must_reprocess_them(world):
     assert finish_a_batch(world, MIB // 2) == []
     assert finish_a_batch(world, MIB // 2) == [ev.CommitReason.BYTES]
 
@@ -60,27 +62,27 @@ def test_records_end_the_epoch_when_they_are_enough_because_an_abort_needs_them(
 def test_a_row_written_often_is_held_once(world):
     with world.driver.record():
         for _ in range(10):
-            world.texts["a"] = "x" * (MIB // 4)
-    assert MIB // 4 < world.work.held_bytes() < MIB // 2
+            world.string_indexes["a"] = "x" * (MIB // 4)
+    assert MIB // 4 < world.work.estimate_memory_bytes() < MIB // 2
     world.driver.abort()
-    assert world.work.held_bytes() == 0
+    assert world.work.estimate_memory_bytes() == 0
 
 
 async def test_a_committed_epoch_holds_nothing_any_more(world):
     with world.driver.record():
-        world.texts["a"] = "x" * 100
-        del world.texts["a"]
-    assert world.work.held_bytes() > 0
+        world.string_indexes["a"] = "x" * 100
+        del world.string_indexes["a"]
+    assert world.work.estimate_memory_bytes() > 0
     await world.driver.commit()
-    assert world.work.held_bytes() == 0
+    assert world.work.estimate_memory_bytes() == 0
 
 
 async def test_sends_with_and_without_a_record_and_dead_letters_count(world):
     with world.driver.record():
         world.runtime.sender.send("out", b"k", b"v" * 99)
-    assert world.work.held_bytes() == 100
+    assert world.work.estimate_memory_bytes() == 100
     sent = world.runtime.sender.send("out", b"k", b"v" * (MIB // 2))
-    world.runtime.sender.note_effect("letters", MIB // 2)
+    world.runtime.sender.count_engine_send("letters", MIB // 2)
     assert finish_a_batch(world) == [ev.CommitReason.BYTES]
     sent.cancel()
 

@@ -1,4 +1,4 @@
-"""Offsets that are refused, or never answered, on the engine over a log in memory."""
+"""Offset commits that are rejected or get no response, on the engine over an in-memory log."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ import pytest
 import onceflow
 from onceflow.engine.commit import transaction_jobs
 from onceflow.errors import TransactionAborted
-from onceflow.kafka.producer import EndOutcome, EndResult
+from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.testing import TopologyDriver
-from onceflow.testing.memory_clients import MemoryTransactions
+from onceflow.testing.memory_clients import MemoryTransactionalProducer
 
 
 @pytest.fixture
 def refuse(monkeypatch):
     """Lets Kafka refuse the offsets of some epochs: ``refuse(times, is_spent)`` from there on."""
     left, spent = [0], [False]
-    send_offsets = MemoryTransactions.send_offsets
-    abort_transaction = MemoryTransactions.abort_transaction
+    send_offsets = MemoryTransactionalProducer.send_offsets
+    abort_transaction = MemoryTransactionalProducer.abort_transaction
 
     def refusing(self, offsets, group_metadata):
         if left[0]:
@@ -31,10 +31,10 @@ def refuse(monkeypatch):
 
     def aborting(self, timeout_s):
         abort_transaction(self, timeout_s)
-        return EndResult(EndOutcome.ABORTED, spent[0], 0.0)
+        return TxnEndResult(TxnEndOutcome.ABORTED, spent[0], 0.0)
 
-    monkeypatch.setattr(MemoryTransactions, "send_offsets", refusing)
-    monkeypatch.setattr(MemoryTransactions, "abort_transaction", aborting)
+    monkeypatch.setattr(MemoryTransactionalProducer, "send_offsets", refusing)
+    monkeypatch.setattr(MemoryTransactionalProducer, "abort_transaction", aborting)
 
     def start(times, is_spent):
         left[0], spent[0] = times, is_spent
@@ -43,10 +43,10 @@ def refuse(monkeypatch):
 
 
 @pytest.mark.parametrize(("times", "is_spent"), [(1, False), (2, True)])
-async def test_refused_offsets_are_replayed_when_the_gate_opens_and_not_before(
+async def test_after_rejected_offsets_records_are_reprocessed_only_when_the_gate_opens(
     tmp_path, refuse, times, is_spent
 ):
-    """The replayed records come while the worker waits for news of the group: they have to wait."""
+    """The records are fetched again while the worker waits for a group update and must wait too."""
     app = onceflow.App("refused", topic_partitions=1)
     words = app.topic("words", key_type=str, value_type=str)
     copies = app.topic("copies", key_type=str, value_type=str)
@@ -81,7 +81,7 @@ async def test_a_call_that_never_returns_is_abandoned_and_commits_nothing_later(
     words = app.topic("words", key_type=str, value_type=str)
     copies = app.topic("copies", key_type=str, value_type=str)
     answered, blocked = threading.Event(), []
-    send_offsets = MemoryTransactions.send_offsets
+    send_offsets = MemoryTransactionalProducer.send_offsets
 
     def block_once(self, *arguments):
         if blocked:
@@ -98,7 +98,7 @@ async def test_a_call_that_never_returns_is_abandoned_and_commits_nothing_later(
     async with TopologyDriver(app, tmp_path) as driver:
         # The claims of the start are answered, however long that takes.
         monkeypatch.setattr(transaction_jobs, "SEND_OFFSETS_S_MAX", 0.5)
-        monkeypatch.setattr(MemoryTransactions, "send_offsets", block_once)
+        monkeypatch.setattr(MemoryTransactionalProducer, "send_offsets", block_once)
         await driver.feed_many("words", [("k", "a")])
         await driver.settle()
         answered.set()

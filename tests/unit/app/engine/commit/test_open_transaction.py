@@ -1,14 +1,14 @@
-"""The age of the open transaction, on which an alert rests."""
+"""The age of the open transaction, which an alert uses."""
 
 from __future__ import annotations
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
 
 async def test_a_worker_without_work_has_no_old_transaction(tmp_path, monkeypatch):
-    """It goes on with the one it has begun, which brokers know nothing of."""
+    """It keeps the transaction that it has begun, which brokers do not know about yet."""
     app = onceflow.App("idle", topic_partitions=1)
     clicks = app.topic("clicks", value_type=str)
 
@@ -20,9 +20,9 @@ async def test_a_worker_without_work_has_no_old_transaction(tmp_path, monkeypatc
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("clicks", value="a")
         await driver.settle()
-        runtime = runtime_of(app)
+        runtime = get_runtime(app)
         for at_s in (30.0, 60.0):
             monkeypatch.setattr(runtime.context.metrics, "_clock", lambda at_s=at_s: at_s)
             assert await app.commit(None)
             await runtime.inbox.settled.wait()
-        assert runtime.context.metrics._open_age_s() == 0.0
+        assert runtime.context.metrics._open_transaction_age_s() == 0.0

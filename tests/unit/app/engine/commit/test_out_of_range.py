@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.kafka.errors import OffsetOutOfRange
 from onceflow.testing import TopologyDriver
@@ -14,7 +14,7 @@ from onceflow.testing import TopologyDriver
 @pytest.mark.parametrize(
     ("is_taken_over", "offset", "is_fatal"), [(False, 0, True), (True, 2, True), (True, 0, False)]
 )
-async def test_only_another_workers_progress_explains_it(
+async def test_an_out_of_range_offset_is_accepted_only_if_another_worker_made_progress(
     is_taken_over, offset, is_fatal, tmp_path, monkeypatch
 ):
     app = onceflow.App("shop", topic_partitions=1)
@@ -27,11 +27,11 @@ async def test_only_another_workers_progress_explains_it(
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed_many("orders", [(None, 1), (None, 2)])
         await driver.settle()
-        runtime, failed = runtime_of(app), []
+        runtime, failed = get_runtime(app), []
         error = OffsetOutOfRange("out of range", Partition("orders", 0), offset)
         with monkeypatch.context() as patch:
             patch.setattr(runtime.context, "fail", failed.append)
             if is_taken_over:  # The marker then names a worker other than this one.
                 patch.setattr(runtime.context, "incarnation", "zombie")
-            await runtime.membership._check_out_of_range(error)
+            await runtime.membership._handle_offset_out_of_range(error)
     assert failed == ([error] if is_fatal else [])

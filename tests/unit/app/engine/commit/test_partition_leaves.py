@@ -1,4 +1,4 @@
-"""Nothing is left of a partition that another worker has: its `Input` and `Task` are gone."""
+"""A partition that moves to another worker leaves no input or task object behind."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from harness.driver.rebalancing import Rebalancing
-from onceflow.engine.runtime.runtime import runtime_of
+from harness.driver.rebalancing import RebalanceDriver
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition, TaskId
 from onceflow.testing import TopologyDriver
 
@@ -52,10 +52,10 @@ def an_app(turn):
 
 @pytest.mark.parametrize("left_by", ["revoke", "lose"])
 @pytest.mark.parametrize("last", ["good", "slow", "bad"])
-async def test_no_object_of_a_partition_stays_when_it_leaves(tmp_path, left_by, last):
+async def test_no_object_of_a_partition_remains_after_it_is_revoked(tmp_path, left_by, last):
     turn = asyncio.Event()
     app = an_app(turn)
-    runtime, group = runtime_of(app), Rebalancing(app)
+    runtime, group = get_runtime(app), RebalanceDriver(app)
     async with TopologyDriver(app, tmp_path) as driver:
         for partition in (0, 1):
             for number in range(20):
@@ -64,10 +64,10 @@ async def test_no_object_of_a_partition_stays_when_it_leaves(tmp_path, left_by, 
         runtime.measure()
         await driver.feed("clicks", last, key="k", partition=0)
         if last != "good":
-            at = runtime.inflow.inputs[GONE]
+            at = runtime.intake.inputs[GONE]
             await until(lambda: at.retry or at.queue)
         left = [
-            weakref.ref(runtime.inflow.inputs[GONE]),
+            weakref.ref(runtime.intake.inputs[GONE]),
             weakref.ref(runtime.tasks.open[TaskId(2, 0)]),
         ]
         at = None
@@ -78,5 +78,5 @@ async def test_no_object_of_a_partition_stays_when_it_leaves(tmp_path, left_by, 
         runtime.measure()
         gc.collect()
         assert [each() for each in left] == [None, None]
-        assert STAYS in runtime.inflow.inputs
+        assert STAYS in runtime.intake.inputs
         turn.set()

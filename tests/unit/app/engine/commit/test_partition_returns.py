@@ -1,4 +1,4 @@
-"""A partition that the group gives back before its loss is obeyed, because a commit is slow."""
+"""A partition that is reassigned before its loss is handled, because a commit is slow."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import threading
 from harness.awaiting import until
 from harness.sinks.small_apps import feed, new_app
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.state_machine import EpochState
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.commit.epoch_states import EpochState
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
-from onceflow.kafka.membership import Assignment
-from onceflow.kafka.producer import EndOutcome, EndResult
+from onceflow.kafka.membership import PartitionAssignment
+from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.testing import TopologyDriver
-from onceflow.testing.memory_clients import MemoryTransactions
+from onceflow.testing.memory_clients import MemoryTransactionalProducer
 
 FIRST = Partition("words", 0)
 WAIT_S_MAX = 600.0
@@ -28,15 +28,15 @@ class Held:
         self.let_go.set()
         self.refuses = False
         for name in ("commit_transaction", "abort_transaction"):
-            monkeypatch.setattr(MemoryTransactions, name, self._held(name))
+            monkeypatch.setattr(MemoryTransactionalProducer, name, self._held(name))
 
     def _held(self, name):
-        end = getattr(MemoryTransactions, name)
+        end = getattr(MemoryTransactionalProducer, name)
 
         def wait_then_end(transactions, timeout_s):
             if name == "commit_transaction" and self.refuses:
                 self.refuses = False
-                return EndResult(EndOutcome.ABORTABLE, False, 0.0)
+                return TxnEndResult(TxnEndOutcome.ABORTABLE, False, 0.0)
             self.let_go.wait(WAIT_S_MAX)
             return end(transactions, timeout_s)
 
@@ -44,7 +44,9 @@ class Held:
 
 
 async def test_nothing_is_read_between_an_abort_and_its_rewind(tmp_path, monkeypatch):
-    """What comes of it then would be committed, and what was to be read again skipped."""
+    """Otherwise the output of those records would be committed, and the records to reprocess would
+    be skipped.
+    """
     app, words = new_app()
     copies = app.topic("copies", value_type=str)
 
@@ -55,8 +57,8 @@ async def test_nothing_is_read_between_an_abort_and_its_rewind(tmp_path, monkeyp
 
     held = Held(monkeypatch)
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
-        runtime = runtime_of(app)
-        epochs, poll = runtime.epochs, runtime.inflow.poll
+        runtime = get_runtime(app)
+        epochs, poll = runtime.epochs, runtime.intake.poll
 
         async def end_epoch(state):
             epochs.inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
@@ -64,7 +66,7 @@ async def test_nothing_is_read_between_an_abort_and_its_rewind(tmp_path, monkeyp
                 await asyncio.sleep(0.001)
 
         async def processed():
-            await until(lambda: not driver._behind(driver._processed_to()))
+            await until(lambda: not driver._compute_lag(driver._get_processed_offsets()))
 
         await feed(driver, "a")
         await processed()
@@ -72,7 +74,9 @@ async def test_nothing_is_read_between_an_abort_and_its_rewind(tmp_path, monkeyp
         await end_epoch(EpochState.DECIDING)
         await runtime.membership.on_lost(frozenset([FIRST]))
         poll._started.pop(FIRST)
-        runtime.membership.on_assigned(Assignment(9, poll.owned, frozenset([FIRST]), "m", "m"))
+        runtime.membership.on_assigned(
+            PartitionAssignment(9, poll.owned, frozenset([FIRST]), "m", "m")
+        )
         held.let_go.set()
         await driver.settle()
         assert runtime.membership.assigned == poll.owned

@@ -1,4 +1,4 @@
-"""The past ends where a module of the application changes, and nowhere else."""
+"""State history ends only when a module of the application changes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 import pytest
 
 import onceflow
-from onceflow.engine.commit.replay_checkpointer import program_of
+from onceflow.engine.commit.replay_checkpointer import hash_app_source
 
 AGENT = """
 import {}
@@ -45,23 +45,23 @@ def changed_by(place, module):
     """The files whose change makes another program of an app with the agent of a module."""
     app = onceflow.App("noted")
     app.agent(app.topic("orders"))(importlib.import_module(module).add)
-    found, before = set(), program_of(app)
+    found, before = set(), hash_app_source(app)
     for name in FILES:
         path = place / name
         text = path.read_text()
         path.write_text(text + "# changed\n")
-        if program_of(app) != before:
+        if hash_app_source(app) != before:
             found.add(name)
         path.write_text(text)
-    assert program_of(app) == before
+    assert hash_app_source(app) == before
     return found
 
 
-def test_the_packages_of_agents_and_what_lies_beside_them_is_the_program(place):
+def test_the_program_includes_agent_packages_and_their_sibling_modules(place):
     own = {"ourshop/__init__.py", "ourshop/rules.py", "ourshop/agents.py", "tariffs.py"}
     assert changed_by(place, "ourshop.agents") == own
 
 
-def test_beside_an_installed_application_nothing_belongs_to_it(place):
+def test_the_program_excludes_siblings_of_an_installed_application(place):
     (place / ".venv/site-packages/theirs.py").write_text(AGENT.format("tariffs"))
     assert changed_by(place, "theirs") == {".venv/site-packages/theirs.py"}

@@ -1,4 +1,4 @@
-"""A partition that was held back for its sink is read again once, also if a revoke meets it."""
+"""A partition paused for its sink is read again exactly once, even if a revoke coincides."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from harness.awaiting import until
 from harness.sinks.small_apps import copy_into, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.state_machine import EpochState
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.commit.epoch_states import EpochState
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ParticipantUnavailable
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
-from onceflow.testing.memory_clients import MemoryTransactions
+from onceflow.testing.memory_clients import MemoryTransactionalProducer
 
 FIRST, SECOND = Partition("words", 0), Partition("words", 1)
 WAIT_S_MAX = 600.0
@@ -35,27 +35,25 @@ class AwayOnce(SqliteParticipant):
         super().prepare(branch, rows)
 
 
-async def test_what_was_held_back_is_not_read_before_the_rewind_that_reads_it(
-    tmp_path, monkeypatch
-):
+async def test_paused_records_are_not_read_before_the_rewind(tmp_path, monkeypatch):
     app, words = new_app()
     sink = AwayOnce(tmp_path / "sink.db")
     copy_into(app, words, sink)
     release = threading.Event()
-    commit = MemoryTransactions.commit_transaction
+    commit = MemoryTransactionalProducer.commit_transaction
 
     def commit_when_let_go(transactions, timeout_s):
         if sink.let_go.is_set():
             release.wait(WAIT_S_MAX)
         return commit(transactions, timeout_s)
 
-    monkeypatch.setattr(MemoryTransactions, "commit_transaction", commit_when_let_go)
+    monkeypatch.setattr(MemoryTransactionalProducer, "commit_transaction", commit_when_let_go)
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
-        runtime = runtime_of(app)
+        runtime = get_runtime(app)
         runtime.context.settings = runtime.context.settings.model_copy(
             update={"revoke_bound_s": 60}
         )
-        epochs, poll = runtime.epochs, runtime.inflow.poll
+        epochs, poll = runtime.epochs, runtime.intake.poll
         await driver.feed("words", "a", partition=0)
         settling = asyncio.ensure_future(driver.settle())
         await asyncio.to_thread(sink.asked.wait, WAIT_S_MAX)
@@ -65,12 +63,12 @@ async def test_what_was_held_back_is_not_read_before_the_rewind_that_reads_it(
         sink.let_go.set()
         await until(lambda: epochs.machine.state is EpochState.DECIDING)
         # As the timers of the bound do.
-        epochs.inbox.post(ev.DepartureDue())
+        epochs.inbox.post(ev.HandoverDrainTimedOut())
         epochs.inbox.post(ev.RevokeTimedOut())
         await revoked
         assert epochs.machine.state is EpochState.DECIDING
         poll.owned = frozenset([FIRST])
-        await until(lambda: epochs.holding.is_due or not epochs.holding.partitions)
+        await until(lambda: epochs.paused.is_due or not epochs.paused.partitions)
         await asyncio.sleep(0.1)
         release.set()
         await settling

@@ -1,4 +1,4 @@
-"""Copying refused messages to the dead letters while commits stand still, fail, or come late."""
+"""Dead-lettering rejected outbox messages while commits stall, fail or are late."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from types import SimpleNamespace
 import pytest
 
 from onceflow.engine.delivery import outbox_applier
-from onceflow.engine.delivery.outbox_applier import OutboxRefused
+from onceflow.engine.delivery.outbox_applier import OutboxDeadLetters
 from onceflow.errors import OutcomeUnknown, OutsideRecord, ParticipantUnavailable
 from onceflow.sinks.outbox import RefusedMessage
-from onceflow.sinks.sql_outbox import encode_rows
+from onceflow.sinks.sql_outbox import encode_outbox_messages
 
-[MESSAGE] = encode_rows([(("word",), False, ("bad",))]).payload
+[MESSAGE] = encode_outbox_messages([(("word",), False, ("bad",))]).payload
 
 
 class Target:
@@ -55,21 +55,25 @@ class Target:
 
     def copier(self, *numbers):
         applier = SimpleNamespace(
-            sink=self, call=self.call, numbers=frozenset(numbers), topic="o", identity=b"me"
+            sink=self,
+            call_sink=self.call,
+            partition_numbers=frozenset(numbers),
+            topic="o",
+            identity=b"me",
         )
         context = SimpleNamespace(is_stopping=False, dead_letter_topic="dead")
-        copier = OutboxRefused(context, self, applier)
-        copier.search_again()
+        copier = OutboxDeadLetters(context, self, applier)
+        copier.request_rescan()
         return copier
 
 
 async def turns(copier, count=1):
     """Let it tell some times; it never waits for a commit."""
     for _ in range(count):
-        await copier.copy()
+        await copier.copy_rejected_messages()
 
 
-async def test_what_is_on_its_way_is_not_sent_again_nor_waited_for():
+async def test_an_in_flight_message_is_neither_resent_nor_awaited():
     target = Target(3, 5)
     copier = target.copier(0)
     await turns(copier, 3)
@@ -84,17 +88,17 @@ async def test_what_is_on_its_way_is_not_sent_again_nor_waited_for():
     assert target.looks == 1
 
 
-async def test_a_message_that_comes_later_is_sent_beside_those_on_their_way():
+async def test_a_later_message_is_sent_alongside_those_in_flight():
     target = Target(3)
     copier = target.copier(0)
     await turns(copier)
     target.refused += Target(7).refused
-    copier.search_again()
+    copier.request_rescan()
     await turns(copier, 2)
     assert sorted(target.sends) == [(0, 3), (0, 7)]
 
 
-async def test_what_is_on_its_way_is_bounded(monkeypatch):
+async def test_the_number_of_in_flight_messages_is_limited(monkeypatch):
     monkeypatch.setattr(outbox_applier, "OUTBOX_UNTOLD_MAX", 2)
     target = Target(1, 2, 3)
     copier = target.copier(0)
@@ -106,7 +110,7 @@ async def test_what_is_on_its_way_is_bounded(monkeypatch):
     assert sorted(target.sends) == [(0, 1), (0, 2), (0, 3)]
 
 
-async def test_messages_of_others_do_not_hold_ours_back(monkeypatch):
+async def test_messages_of_other_workers_do_not_block_ours(monkeypatch):
     monkeypatch.setattr(outbox_applier, "OUTBOX_UNTOLD_MAX", 2)
     target = Target(1, 2, 3)
     target.refused += Target(1, number=1).refused
@@ -121,12 +125,12 @@ async def test_a_send_that_failed_is_sent_again_at_the_next_occasion():
     target.sends.pop((0, 3)).set_exception(OutcomeUnknown("lost"))
     await turns(copier, 2)
     assert (target.sends, target.noted) == ({}, [])
-    copier.search_again()
+    copier.request_rescan()
     await turns(copier)
     assert list(target.sends) == [(0, 3)]
 
 
-async def test_a_target_that_does_not_answer_is_told_later():
+async def test_an_unavailable_target_is_updated_on_a_later_turn():
     target = Target(3)
     copier = target.copier(0)
     await turns(copier)
@@ -139,7 +143,7 @@ async def test_a_target_that_does_not_answer_is_told_later():
     assert [each.offset for each in target.noted] == [3]
 
 
-async def test_what_finds_no_room_among_the_sends_waits():
+async def test_a_message_waits_if_the_send_queue_is_full():
     target = Target(3, 5)
     target.room = 1
     copier = target.copier(0)

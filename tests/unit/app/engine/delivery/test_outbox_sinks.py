@@ -13,8 +13,8 @@ import pytest
 
 import onceflow
 from onceflow.engine.delivery import outbox_applier, outbox_sinks
-from onceflow.engine.delivery.participants import sinks_by_name
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.delivery.participants import collect_sinks
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, DataAtRisk, ParticipantUnavailable, RowsRefused
 from onceflow.sinks import SQLite, sql_outbox
 from onceflow.sinks.gid import Scope
@@ -81,13 +81,13 @@ async def drive(app, tmp_path, *words, foreign=None, meanwhile=None):
 
 def sample(app, name):
     """A metric of the sink; 0 before it was measured."""
-    text = runtime_of(app).context.metrics.exposition().decode()
+    text = get_runtime(app).context.metrics.render_prometheus().decode()
     line = f'{name}{{sink="lite"}} '
     found = [float(each[len(line) :]) for each in text.splitlines() if each.startswith(line)]
     return sum(found)
 
 
-async def test_what_is_yielded_is_applied_after_the_commit_and_once(tmp_path, path):
+async def test_yielded_rows_are_applied_once_after_the_commit(tmp_path, path):
     app = new_app(new_sink(path))
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         await feed(driver, "a", "b")
@@ -113,7 +113,7 @@ async def test_rows_of_an_aborted_attempt_are_not_applied(tmp_path, path):
     assert len(driver.outputs("outbox-lite-outbox")) == 3
 
 
-async def test_a_refused_row_is_kept_aside_and_told_and_the_others_are_applied(tmp_path, path):
+async def test_a_rejected_row_is_set_aside_and_reported_and_the_others_are_applied(tmp_path, path):
     app = new_app(new_sink(path))
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         await feed(driver, "a", "bad", "b", "c", "bad")
@@ -135,7 +135,7 @@ async def test_a_refused_row_is_kept_aside_and_told_and_the_others_are_applied(t
     assert sample(app, "onceflow_outbox_refused_total") == 2
 
 
-async def test_a_sink_that_stops_at_refused_rows_ends_the_worker_before_them(tmp_path, path):
+async def test_a_sink_that_stops_at_rejected_rows_stops_the_worker_before_them(tmp_path, path):
     app = new_app(new_sink(path, on_error="stop"))
     with pytest.raises(WorkerFailed) as failed:
         await drive(app, tmp_path, "a", "bad", "b")
@@ -144,11 +144,11 @@ async def test_a_sink_that_stops_at_refused_rows_ends_the_worker_before_them(tmp
     assert rows(path) == ["a"]
 
 
-async def test_rows_of_a_later_version_end_the_worker_and_stay_where_they_are(
+async def test_rows_of_a_later_version_stop_the_worker_and_stay_where_they_are(
     tmp_path, path, monkeypatch
 ):
     monkeypatch.setattr(sql_outbox, "_VERSION", 2)
-    encoded = sql_outbox.encode_rows([(("word",), False, ("b",))])
+    encoded = sql_outbox.encode_outbox_messages([(("word",), False, ("b",))])
     monkeypatch.undo()
     sink = new_sink(path)
     monkeypatch.setattr(sink, "encode", lambda _: encoded)
@@ -169,7 +169,7 @@ class AwaySink(SQLite):
         super().write(runs)
 
 
-async def test_a_target_that_is_away_holds_nothing_up_and_gets_its_rows_later(
+async def test_an_unavailable_target_blocks_nothing_and_gets_its_rows_later(
     tmp_path, path, monkeypatch
 ):
     monkeypatch.setattr(outbox_applier, "OUTBOX_MEASURE_S", 0.02)
@@ -187,7 +187,7 @@ async def test_a_target_that_is_away_holds_nothing_up_and_gets_its_rows_later(
         sink.is_away = False
         await shown(path, "abc")
         await eventually(lambda: sample(app, "onceflow_outbox_lag"), 0)
-    text = runtime_of(app).context.metrics.exposition().decode()
+    text = get_runtime(app).context.metrics.render_prometheus().decode()
     assert 'onceflow_participant_failures_total{participant="lite"}' in text
 
 
@@ -240,7 +240,9 @@ async def run_against(tmp_path, path, statement):
         ("UPDATE onceflow_progress SET topic_id = 'other'", "recreated"),
     ],
 )
-async def test_a_target_that_does_not_fit_the_log_ends_the_worker(tmp_path, path, statement, why):
+async def test_a_target_inconsistent_with_the_outbox_log_stops_the_worker(
+    tmp_path, path, statement, why
+):
     with pytest.raises(WorkerFailed, match=why) as failed:
         await run_against(tmp_path, path, statement)
     assert isinstance(failed.value.__cause__, DataAtRisk)
@@ -248,8 +250,8 @@ async def test_a_target_that_does_not_fit_the_log_ends_the_worker(tmp_path, path
     assert rows(path) == ["a", "b"]
 
 
-async def test_a_target_that_was_set_back_gets_its_rows_again(tmp_path, path):
-    """As one restored from a backup: rows and progress are of the same time."""
+async def test_a_target_restored_from_a_backup_gets_its_rows_again(tmp_path, path):
+    """Its rows and its stored progress date from the same time."""
 
     async def set_back():
         connection = sqlite3.connect(path)
@@ -268,19 +270,19 @@ async def test_a_target_that_was_set_back_gets_its_rows_again(tmp_path, path):
         await shown(path, "abc")
 
 
-async def test_rows_that_were_made_for_another_target_end_the_worker(tmp_path, path):
+async def test_rows_written_for_another_target_stop_the_worker(tmp_path, path):
     with pytest.raises(WorkerFailed, match="for a different target") as failed:
         await drive(new_app(new_sink(path)), tmp_path, foreign=b"of another host")
     assert failed.value.exit_code == 4
 
 
-async def test_what_is_applied_is_deleted_from_the_topic(tmp_path, path, monkeypatch):
+async def test_applied_rows_are_deleted_from_the_outbox_topic(tmp_path, path, monkeypatch):
     monkeypatch.setattr(outbox_applier, "OUTBOX_MEASURE_S", 0.01)
     monkeypatch.setattr(outbox_applier, "TRIM_INTERVAL_S", 0.0)
     deleted = []
     app = new_app(new_sink(path))
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
-        admin = runtime_of(app).clients.admin
+        admin = get_runtime(app).clients.admin
 
         async def delete_records(before):
             deleted.append({partition.number: offset for partition, offset in before.items()})
@@ -293,7 +295,7 @@ async def test_what_is_applied_is_deleted_from_the_topic(tmp_path, path, monkeyp
         await eventually(lambda: deleted[-1:], [{0: 2}])
 
 
-async def test_a_topic_that_is_made_again_ends_the_worker(tmp_path, path, monkeypatch):
+async def test_a_recreated_outbox_topic_stops_the_worker(tmp_path, path, monkeypatch):
     monkeypatch.setattr(outbox_applier, "OUTBOX_MEASURE_S", 0.01)
     app = new_app(new_sink(path))
 
@@ -301,7 +303,7 @@ async def test_a_topic_that_is_made_again_ends_the_worker(tmp_path, path, monkey
         return {}
 
     def delete():
-        monkeypatch.setattr(runtime_of(app).clients.admin, "topics", topics)
+        monkeypatch.setattr(get_runtime(app).clients.admin, "describe_topics", topics)
 
     with pytest.raises(WorkerFailed, match="was deleted while the worker was running") as failed:
         await drive(app, tmp_path, meanwhile=delete)
@@ -309,14 +311,14 @@ async def test_a_topic_that_is_made_again_ends_the_worker(tmp_path, path, monkey
 
 
 @pytest.mark.parametrize("setting", ["retention.ms", "retention.bytes", "cleanup.policy"])
-def test_a_topic_from_which_kafka_may_delete_is_refused(setting):
+def test_a_topic_from_which_kafka_may_delete_is_rejected(setting):
     safe = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
-    outbox_sinks.check_config("o", safe)
+    outbox_sinks.check_outbox_topic_config("o", safe)
     with pytest.raises(ConfigError, match="before they reach the sink"):
-        outbox_sinks.check_config("o", {**safe, setting: "1"})
+        outbox_sinks.check_outbox_topic_config("o", {**safe, setting: "1"})
 
 
-def test_sinks_are_told_apart_by_name_and_need_topics(path):
+def test_sinks_are_identified_by_name_and_need_topics(path):
     app = onceflow.App("outbox", topic_partitions=2)
     words, one, other = app.topic("words"), new_sink(path), new_sink(path)
 
@@ -327,7 +329,7 @@ def test_sinks_are_told_apart_by_name_and_need_topics(path):
     def configured(*sinks, channel=words):
         agents = {n: app.agent(channel, name=str(n), sink=[s])(fun) for n, s in enumerate(sinks)}
         app_of_agents = SimpleNamespace(agents=agents)
-        return sinks_by_name(app_of_agents, lambda agent: agent.outbox_sinks)
+        return collect_sinks(app_of_agents, lambda agent: agent.outbox_sinks)
 
     assert configured(one, one) == ({"lite": one}, {"lite": {"words"}})
     with pytest.raises(ConfigError, match="Two sinks are named lite"):

@@ -1,4 +1,4 @@
-"""A row that an agent yields before it fails on the record is no row of the application."""
+"""A row that an agent yields before it fails on the record is discarded."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from onceflow.testing import TopologyDriver
 
 
 @pytest.mark.parametrize("on_error", ["skip", "dead_letter", "retry"])
-async def test_no_row_stays_of_a_record_that_is_given_up(tmp_path, on_error):
+async def test_no_row_remains_of_a_record_that_exhausted_its_retries(tmp_path, on_error):
     app, words = new_app()
 
     @app.agent(words, sink=[SqliteParticipant(tmp_path / "sink.db")], on_error=on_error)

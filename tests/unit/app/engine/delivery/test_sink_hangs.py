@@ -1,4 +1,4 @@
-"""A two-phase sink whose PREPARE does not come back for a while, and a revoke meanwhile."""
+"""A revoke while the PREPARE of a two-phase sink hangs."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from harness.awaiting import until
 from harness.sinks.small_apps import copy_into, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.marker import Handover, parse
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.commit.marker import ReleaseState, parse_marker
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
 
@@ -34,14 +34,14 @@ class Hangs(SqliteParticipant):
         super().prepare(branch, rows)
 
 
-async def test_a_worker_hands_over_in_order_while_a_sink_hangs_and_goes_on(tmp_path):
+async def test_a_worker_hands_over_cleanly_while_a_sink_hangs_and_then_continues(tmp_path):
     path = tmp_path / "sink.db"
     app, words = new_app()
     sink = Hangs(path)
     copy_into(app, words, sink)
     driver = TopologyDriver(app, tmp_path, sinks="real")
     async with driver:
-        runtime = runtime_of(app)
+        runtime = get_runtime(app)
         epochs = runtime.epochs
         runtime.context.settings = runtime.context.settings.model_copy(
             update={"revoke_bound_s": 60}
@@ -54,12 +54,12 @@ async def test_a_worker_hands_over_in_order_while_a_sink_hangs_and_goes_on(tmp_p
         revoked = asyncio.ensure_future(runtime.membership.on_revoked(frozenset([FIRST])))
         await until(lambda: runtime.membership._revokes)
         # As the timer of the bound does; the other one, which gives the release up, stays far away.
-        epochs.inbox.post(ev.DepartureDue())
+        epochs.inbox.post(ev.HandoverDrainTimedOut())
         await revoked
-        marker = parse(driver._log.committed(FIRST).metadata)
+        marker = parse_marker(driver._log.committed(FIRST).metadata)
         assert marker is not None
-        assert marker.released is Handover.RELEASED
-        runtime.inflow.poll.owned = frozenset([SECOND])
+        assert marker.released is ReleaseState.RELEASED
+        runtime.intake.poll.owned = frozenset([SECOND])
         sink.let_go.set()
         await settling
         committed = epochs.machine.committed_offsets

@@ -1,4 +1,4 @@
-"""What dead workers left in sinks, resolved by the next one, over a log in memory and SQLite."""
+"""The next owner resolves the branches of dead workers, over an in-memory log and SQLite."""
 
 from __future__ import annotations
 
@@ -8,22 +8,33 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 import onceflow
-from harness.consensus.single_node_coordinator import CLUSTER, coordinator_group, reaching
+from harness.consensus.single_node_coordinator import (
+    CLUSTER,
+    build_client_options,
+    coordinator_group,
+)
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
 from onceflow.coordinator.client import CoordinatorClient
-from onceflow.coordinator.messages import Begun, ChangeResult, Decision, Leased, Told, TxnStanding
+from onceflow.coordinator.messages import (
+    Begun,
+    ChangeBatch,
+    ChangeResult,
+    Leased,
+    TxnCategory,
+    TxnDecision,
+)
 from onceflow.decisions.commit import branch_recovery as bs
 from onceflow.decisions.commit import takeover as td
 from onceflow.decisions.commit.effects import BeginTakeover
-from onceflow.decisions.commit.marker import Handover, Marker
+from onceflow.decisions.commit.marker import CommitMarker, ReleaseState
 from onceflow.engine.delivery import branch_resolution
-from onceflow.engine.delivery.branch_resolution import close_abandoned, scan_branches
-from onceflow.engine.delivery.participants import Participants
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.delivery.branch_resolution import close_abandoned_transactions, scan_branches
+from onceflow.engine.delivery.participants import TwoPhaseSinkSet
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OnceflowError, ParticipantUnavailable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
-from onceflow.kafka.offsets import Committed, Pending, Stability
-from onceflow.operate.resolve_transaction import committed_epochs
+from onceflow.kafka.offsets import OffsetAndMetadata, OffsetsPending, OffsetStability
+from onceflow.operate.resolve_transaction import fetch_committed_epochs
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.participant import Standing as RowStanding
 from onceflow.testing import TopologyDriver
@@ -43,7 +54,9 @@ def fenced(monkeypatch):
     """Transactional ids that were fenced; there is no broker here."""
     ids = []
     monkeypatch.setattr(
-        branch_resolution, "fence", lambda _config, name, _timeout_s: ids.append(name)
+        branch_resolution,
+        "fence_transactional_id",
+        lambda _config, name, _timeout_s: ids.append(name),
     )
     return ids
 
@@ -92,7 +105,7 @@ async def worker(app, tmp_path, marker=None):
     driver = TopologyDriver(app, tmp_path, sinks="real")
     driver._log.create("words", 1, {})
     if marker is not None:
-        driver._log.add([], {IN_WORDS: Committed(0, marker.encode())})
+        driver._log.add([], {IN_WORDS: OffsetAndMetadata(0, marker.encode())})
     return driver
 
 
@@ -100,9 +113,9 @@ async def worker(app, tmp_path, marker=None):
 async def recorded_by(app, driver, folder, scope, told):
     """A client of a group that was told something, and that the driver's worker tells too."""
     async with coordinator_group(folder) as port, AsyncExitStack() as closing:
-        client = await closing.enter_async_context(CoordinatorClient(reaching(port)))
-        await client.tell(Told(scope, "sinks", 7, told))
-        runtime = runtime_of(app)
+        client = await closing.enter_async_context(CoordinatorClient(build_client_options(port)))
+        await client.submit_changes(ChangeBatch(scope, "sinks", 7, told))
+        runtime = get_runtime(app)
         runtime.context.settings = runtime.context.settings.model_copy(
             update={"coordinator": f"127.0.0.1:{port}", "coordinator_cluster": CLUSTER}
         )
@@ -110,9 +123,9 @@ async def recorded_by(app, driver, folder, scope, told):
         yield client
 
 
-def marker(k, released=Handover.HELD, incarnation=DEAD, commit_epoch=9):
+def marker(k, released=ReleaseState.HELD, incarnation=DEAD, commit_epoch=9):
     of_k = ("lite",)
-    return Marker(
+    return CommitMarker(
         incarnation, CommitEpoch(commit_epoch), CommitEpoch(k), released, participants=of_k
     )
 
@@ -140,40 +153,38 @@ async def test_a_branch_that_no_marker_names_is_rolled_back_after_a_fence(tmp_pa
 
 
 @pytest.mark.parametrize(
-    ("handover", "in_doubt"), [(Handover.HELD, []), (Handover.RELEASED, [3, 4])]
+    ("handover", "in_doubt"), [(ReleaseState.HELD, []), (ReleaseState.RELEASED, [3, 4])]
 )
-async def test_an_owner_that_left_no_branch_leaves_nothing_in_doubt_in_the_record(
+async def test_an_owner_that_left_no_branch_leaves_nothing_in_doubt_in_the_transaction_log(
     tmp_path, path, handover, in_doubt
 ):
-    """It died before the first PREPARE of an epoch, and before it told the end of another."""
+    """It died before the first PREPARE of an epoch, and before it reported the end of another."""
     left_behind(path, committed=3)
     app, _ = new_app(path)
     driver = await worker(app, tmp_path, marker(3, handover))
     scope = Scope.of("memory", "sinks").scope
     begun = [Begun(DEAD, each, [("words", [0])], ["lite"]) for each in (3, 4)]
     async with coordinator_group(tmp_path / "group") as port, AsyncExitStack() as closing:
-        client = await closing.enter_async_context(CoordinatorClient(reaching(port)))
-        await client.tell(Told(scope, "sinks", 7, begun))
-        runtime = runtime_of(app)
+        client = await closing.enter_async_context(CoordinatorClient(build_client_options(port)))
+        await client.submit_changes(ChangeBatch(scope, "sinks", 7, begun))
+        runtime = get_runtime(app)
         runtime.context.settings = runtime.context.settings.model_copy(
             update={"coordinator": f"127.0.0.1:{port}", "coordinator_cluster": CLUSTER}
         )
         await closing.enter_async_context(driver)
-        await runtime.ledger.records.flush(20)
-        rows = await client.transactions(scope, TxnStanding.OPEN)
+        await runtime.coordinator_reports.reporter.flush(20)
+        rows = await client.transactions(scope, TxnCategory.OPEN)
         assert [row.transaction.commit_epoch for row in rows] == in_doubt
-        decided = (await client.transaction(scope, DEAD, 3)).rows[0].transaction.decision
-        assert decided is (Decision.NONE if in_doubt else Decision.COMMIT)
-        assert await close_abandoned(runtime.branches) == (
+        decided = (await client.fetch_transaction(scope, DEAD, 3)).rows[0].transaction.decision
+        assert decided is (TxnDecision.NONE if in_doubt else TxnDecision.COMMIT)
+        assert await close_abandoned_transactions(runtime.branches) == (
             frozenset({DEAD}) if in_doubt else frozenset()
         )
-        await runtime.ledger.records.flush(20)
-        assert await client.transactions(scope, TxnStanding.OPEN) == []
+        await runtime.coordinator_reports.reporter.flush(20)
+        assert await client.transactions(scope, TxnCategory.OPEN) == []
 
 
-async def test_transactions_in_the_record_stay_open_while_their_owner_may_live(
-    tmp_path, path, fenced
-):
+async def test_logged_transactions_stay_open_while_their_owner_may_be_alive(tmp_path, path, fenced):
     left_behind(path, 9, incarnation=Incarnation("prepared"))
     owners = [Incarnation(name) for name in ("leased", "holding", "prepared", "gone")]
     app, _ = new_app(path)
@@ -181,30 +192,30 @@ async def test_transactions_in_the_record_stay_open_while_their_owner_may_live(
     scope = Scope.of("memory", "sinks").scope
     told = [Begun(each, 9, [("words", [0])], ["lite"]) for each in owners]
     async with coordinator_group(tmp_path / "group") as port, AsyncExitStack() as closing:
-        client = await closing.enter_async_context(CoordinatorClient(reaching(port)))
+        client = await closing.enter_async_context(CoordinatorClient(build_client_options(port)))
         lease = Leased("leased", "w", "host", 1, 600_000)
-        await client.tell(Told(scope, "sinks", 7, [*told, lease]))
-        runtime = runtime_of(app)
+        await client.submit_changes(ChangeBatch(scope, "sinks", 7, [*told, lease]))
+        runtime = get_runtime(app)
         runtime.context.settings = runtime.context.settings.model_copy(
             update={"coordinator": f"127.0.0.1:{port}", "coordinator_cluster": CLUSTER}
         )
         await closing.enter_async_context(driver)
         runtime.context.partition_counts["others"] = 1
         driver._log.create("others", 1, {})
-        held = Marker(Incarnation("holding"), CommitEpoch(8), CommitEpoch(8)).encode()
-        driver._log.add([], {Partition("others", 0): Committed(0, held)})
-        assert await close_abandoned(runtime.branches) == {"gone"}
-        await runtime.ledger.records.flush(20)
-        rows = await client.transactions(scope, TxnStanding.OPEN)
+        held = CommitMarker(Incarnation("holding"), CommitEpoch(8), CommitEpoch(8)).encode()
+        driver._log.add([], {Partition("others", 0): OffsetAndMetadata(0, held)})
+        assert await close_abandoned_transactions(runtime.branches) == {"gone"}
+        await runtime.coordinator_reports.reporter.flush(20)
+        rows = await client.transactions(scope, TxnCategory.OPEN)
         assert [row.transaction.incarnation for row in rows] == ["leased", "holding", "prepared"]
     assert {name.split(".")[1] for name in fenced} == {"prepared", "gone"}
 
 
 @pytest.mark.parametrize("participants", [["removed"], ["lite", "removed"]])
-async def test_an_epoch_in_a_sink_that_the_app_does_not_have_stays_open_in_the_record(
+async def test_an_epoch_in_a_sink_that_the_app_lacks_stays_open_in_the_transaction_log(
     tmp_path, path, fenced, participants
 ):
-    """Nobody here can list what is prepared there, not even an earlier epoch's."""
+    """This worker cannot list that sink's prepared branches, not even those of an earlier epoch."""
     app, _ = new_app(path)
     driver = await worker(app, tmp_path)
     scope = Scope.of("memory", "sinks").scope
@@ -213,40 +224,42 @@ async def test_an_epoch_in_a_sink_that_the_app_does_not_have_stays_open_in_the_r
         Begun("dead", 4, [("words", [0])], ["lite"]),
     ]
     async with recorded_by(app, driver, tmp_path / "group", scope, begun) as client:
-        assert await close_abandoned(runtime_of(app).branches) == frozenset()
-        await runtime_of(app).ledger.records.flush(20)
-        rows = await client.transactions(scope, TxnStanding.OPEN)
+        assert await close_abandoned_transactions(get_runtime(app).branches) == frozenset()
+        await get_runtime(app).coordinator_reports.reporter.flush(20)
+        rows = await client.transactions(scope, TxnCategory.OPEN)
         assert [row.transaction.commit_epoch for row in rows] == [3, 4]
     assert fenced == []
 
 
-async def test_what_an_owner_tells_after_its_record_was_settled_is_recorded(tmp_path, path):
-    """Its lease ran out while it could not reach the group; it may live."""
+async def test_a_report_that_arrives_after_its_owner_was_settled_is_still_recorded(tmp_path, path):
+    """Its lease expired while it could not reach the coordinator, so it may be alive."""
     app, _ = new_app(path)
     driver = await worker(app, tmp_path)
     scope = Scope.of("memory", "sinks").scope
     begun = [Begun("dead", each, [("words", [0])], ["lite"]) for each in (3, 4)]
     async with recorded_by(app, driver, tmp_path / "group", scope, begun) as client:
-        runtime_of(app).context.partition_counts["others"] = 1
+        get_runtime(app).context.partition_counts["others"] = 1
         driver._log.create("others", 1, {})
-        proof = Committed(0, marker(5, Handover.RELEASED).encode())
+        proof = OffsetAndMetadata(0, marker(5, ReleaseState.RELEASED).encode())
         driver._log.add([], {Partition("others", 0): proof})
-        assert await close_abandoned(runtime_of(app).branches) == {DEAD}
-        await runtime_of(app).ledger.records.flush(20)
-        assert await client.transactions(scope, TxnStanding.OPEN) == []
-        ended = await client.transactions(scope, TxnStanding.ENDED)
+        assert await close_abandoned_transactions(get_runtime(app).branches) == {DEAD}
+        await get_runtime(app).coordinator_reports.reporter.flush(20)
+        assert await client.transactions(scope, TxnCategory.OPEN) == []
+        ended = await client.transactions(scope, TxnCategory.ENDED)
         decisions = {each.transaction.commit_epoch: each.transaction.decision for each in ended}
-        assert decisions == {3: Decision.NONE, 4: Decision.NONE, 5: Decision.COMMIT}
+        assert decisions == {3: TxnDecision.NONE, 4: TxnDecision.NONE, 5: TxnDecision.COMMIT}
         later = Begun("dead", 6, [("words", [0])], ["lite"])
-        assert await client.tell(Told(scope, "sinks", 8, [later])) == [ChangeResult.APPLIED]
-        [row] = await client.transactions(scope, TxnStanding.OPEN)
+        assert await client.submit_changes(ChangeBatch(scope, "sinks", 8, [later])) == [
+            ChangeResult.APPLIED
+        ]
+        [row] = await client.transactions(scope, TxnCategory.OPEN)
         assert row.transaction.commit_epoch == 6
 
 
-async def test_who_released_judges_its_branches_itself(tmp_path, path, fenced):
+async def test_an_owner_that_released_is_left_to_resolve_its_own_branches(tmp_path, path, fenced):
     left = left_behind(path, 4, committed=3)
     app, _ = new_app(path)
-    async with await worker(app, tmp_path, marker(3, Handover.RELEASED)) as driver:
+    async with await worker(app, tmp_path, marker(3, ReleaseState.RELEASED)) as driver:
         await driver.feed("words", "next")
         await driver.settle()
         assert of_the_dead(path) == [4]
@@ -254,15 +267,15 @@ async def test_who_released_judges_its_branches_itself(tmp_path, path, fenced):
     assert fenced == []
 
 
-async def test_a_scan_clears_what_no_takeover_looks_at(tmp_path, path, fenced):
+async def test_a_scan_resolves_branches_that_no_takeover_covers(tmp_path, path, fenced):
     left_behind(path, 4, committed=3)
     app, _ = new_app(path)
     async with await worker(app, tmp_path) as driver:
         await driver.feed("words", "next")
         await driver.settle()
-        assert await scan_branches(runtime_of(app).branches) == 1
+        assert await scan_branches(get_runtime(app).branches) == 1
         assert prepared_branches(path) == []
-        assert await scan_branches(runtime_of(app).branches) == 0
+        assert await scan_branches(get_runtime(app).branches) == 0
     assert sorted(fenced) == ["sinks.dead.0", "sinks.dead.1"]
 
 
@@ -270,10 +283,10 @@ async def test_a_scan_leaves_what_a_living_worker_has_prepared(tmp_path, path, f
     left_behind(path, 4, committed=3)
     app, _ = new_app(path)
     async with await worker(app, tmp_path) as driver:
-        runtime_of(app).context.partition_counts["others"] = 1
+        get_runtime(app).context.partition_counts["others"] = 1
         driver._log.create("others", 1, {})
-        driver._log.add([], {Partition("others", 0): Committed(0, marker(3).encode())})
-        assert await scan_branches(runtime_of(app).branches) == 0
+        driver._log.add([], {Partition("others", 0): OffsetAndMetadata(0, marker(3).encode())})
+        assert await scan_branches(get_runtime(app).branches) == 0
         assert of_the_dead(path) == [4]
     assert fenced == []
 
@@ -281,11 +294,11 @@ async def test_a_scan_leaves_what_a_living_worker_has_prepared(tmp_path, path, f
 @pytest.mark.parametrize(
     ("shown", "k", "says", "contradiction"),
     [
-        (2, 5, "restored from a backup", bs.Contradiction.BEHIND),
-        (7, 5, "Kafka lost commits", bs.Contradiction.AHEAD),
+        (2, 5, "restored from a backup", bs.SinkMismatch.BEHIND),
+        (7, 5, "Kafka lost commits", bs.SinkMismatch.AHEAD),
     ],
 )
-async def test_a_sink_that_contradicts_kafka_ends_the_worker(
+async def test_a_sink_that_contradicts_kafka_stops_the_worker(
     tmp_path, path, shown, k, says, contradiction
 ):
     left_behind(path, committed=shown)
@@ -296,44 +309,46 @@ async def test_a_sink_that_contradicts_kafka_ends_the_worker(
     async def contradicted(heuristic):
         found.append(heuristic)
 
-    runtime_of(app).ledger.contradicted = contradicted
+    get_runtime(app).coordinator_reports.report_contradiction = contradicted
     starting = asyncio.ensure_future(driver.__aenter__())
     while driver._failure is None:  # noqa: ASYNC110 - there is nothing to wait for
         await asyncio.sleep(0.01)
     # The process would be gone; here its start goes on, and the driver finds the failure.
-    runtime_of(app).epochs.ready.set()
+    get_runtime(app).epochs.ready.set()
     with pytest.raises(OnceflowError, match=says) as left:
         await starting
     assert left.value.exit_code == 4
     [heuristic] = found
     assert heuristic.contradiction is contradiction
     assert heuristic.branch == BranchId(DEAD, CommitEpoch(max(shown, k)))
-    text = runtime_of(app).context.metrics.exposition().decode()
+    text = get_runtime(app).context.metrics.render_prometheus().decode()
     assert "onceflow_heuristic_outcomes_total 1.0" in text
 
 
-async def test_a_rebalance_keeps_no_worker_going_that_found_a_contradiction(path, monkeypatch):
+async def test_a_rebalance_does_not_save_a_worker_that_found_a_contradiction(path, monkeypatch):
     app, _ = new_app(path)
-    runtime, telling, failures = runtime_of(app), asyncio.Event(), []
+    runtime, telling, failures = get_runtime(app), asyncio.Event(), []
 
     async def contradicted(_):
         telling.set()
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(runtime.ledger, "contradicted", contradicted)
+    monkeypatch.setattr(runtime.coordinator_reports, "report_contradiction", contradicted)
     monkeypatch.setattr(runtime.context, "fail", failures.append)
-    takeover = runtime.make_epochs().take_over(BeginTakeover(1, frozenset({IN_WORDS})))
+    takeover = runtime.create_epoch_driver().take_over(BeginTakeover(1, frozenset({IN_WORDS})))
     behind = BranchId(DEAD, CommitEpoch(5))
-    found = bs.HeuristicFound("set back", "lite", behind, bs.Contradiction.BEHIND)
+    found = bs.HeuristicOutcomeFound("set back", "lite", behind, bs.SinkMismatch.BEHIND)
     failed = td.TakeoverFailed("set back", 4, found)
-    task = asyncio.create_task(takeover._perform(failed))
+    task = asyncio.create_task(takeover._perform_effect(failed))
     await telling.wait()
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     assert [(str(each), each.exit_code) for each in failures] == [("set back", 4)]
 
 
-async def test_a_row_that_a_late_prepare_holds_is_raised_after_that_branch(tmp_path, path):
+async def test_a_marker_row_locked_by_a_late_prepare_is_fenced_after_that_branch_ends(
+    tmp_path, path
+):
     left = left_behind(path, committed=3)
     app, sink = new_app(path)
     raise_marker = sink.raise_marker
@@ -349,7 +364,7 @@ async def test_a_row_that_a_late_prepare_holds_is_raised_after_that_branch(tmp_p
         assert left.marker_row(DEAD).raised is RowStanding.RAISED
 
 
-@pytest.mark.parametrize("released", list(Handover))
+@pytest.mark.parametrize("released", list(ReleaseState))
 async def test_inv_2pc_2_a_marker_of_a_topic_that_is_read_no_more_proves_its_epoch(
     tmp_path, path, fenced, released
 ):
@@ -357,16 +372,14 @@ async def test_inv_2pc_2_a_marker_of_a_topic_that_is_read_no_more_proves_its_epo
     app, _ = new_app(path)
     driver = await worker(app, tmp_path)
     driver._log.create("refunds", 1, {})
-    proof = Committed(0, marker(4, released).encode())
+    proof = OffsetAndMetadata(0, marker(4, released).encode())
     driver._log.add([], {Partition("refunds", 0): proof})
     async with driver:
-        assert await scan_branches(runtime_of(app).branches) == 0
+        assert await scan_branches(get_runtime(app).branches) == 0
     assert of_the_dead(path) == [4]
 
 
-async def test_a_sink_that_does_not_answer_holds_up_the_claim_and_nothing_is_given_up(
-    tmp_path, path
-):
+async def test_an_unresponsive_sink_delays_the_claim_and_nothing_is_abandoned(tmp_path, path):
     left_behind(path, 3)
     app, sink = new_app(path)
     down = ParticipantUnavailable("down")
@@ -379,29 +392,31 @@ async def test_a_sink_that_does_not_answer_holds_up_the_claim_and_nothing_is_giv
 async def test_markers_are_read_although_one_of_many_owners_always_has_a_transaction(
     tmp_path, path, monkeypatch
 ):
-    """A stable reading comes only in a moment in which none of its partitions is pending."""
+    """A stable read succeeds only while none of its partitions has pending offsets."""
     app, _ = new_app(path)
     driver = await worker(app, tmp_path)
     owners = {Incarnation(f"w{number}"): Partition("more", number) for number in range(3)}
     driver._log.create("more", 4, {})
     for owner, partition in owners.items():
-        driver._log.add([], {partition: Committed(1, marker(3, incarnation=owner).encode())})
+        driver._log.add(
+            [], {partition: OffsetAndMetadata(1, marker(3, incarnation=owner).encode())}
+        )
     async with driver:
-        clients, asked = runtime_of(app).clients, set()
+        clients, asked = get_runtime(app).clients, set()
         read_offsets = clients.read_offsets
 
         async def read(partitions, stability):
             some = frozenset(partitions) & frozenset(owners.values())
             is_first = some not in asked
             asked.add(some)
-            if stability is Stability.STABLE and (len(some) > 1 or (some and is_first)):
-                raise Pending("sinks", some, 5.0)
+            if stability is OffsetStability.STABLE and (len(some) > 1 or (some and is_first)):
+                raise OffsetsPending("sinks", some, 5.0)
             return await read_offsets(partitions, stability)
 
         monkeypatch.setattr(clients, "read_offsets", read)
-        found = await runtime_of(app).branches.perform(bs.ReadAllMarkers())
+        found = await get_runtime(app).branches.perform(bs.ReadAllMarkers())
         asked.clear()
-        proven = await committed_epochs(runtime_of(app))
+        proven = await fetch_committed_epochs(get_runtime(app))
     named = {each: found.markers[each].marker.incarnation for each in owners.values()}
     assert named == {partition: owner for owner, partition in owners.items()}
     assert {proven[owner] for owner in owners} == {frozenset({CommitEpoch(3)})}
@@ -409,12 +424,12 @@ async def test_markers_are_read_although_one_of_many_owners_always_has_a_transac
     assert IN_WORDS in found.markers
 
 
-async def test_steps_tell_what_they_found(path, tmp_path):
+async def test_resolution_steps_return_their_findings(path, tmp_path):
     left_behind(path, 4, committed=3)
     app, sink = new_app(path)
     async with await worker(app, tmp_path):
-        runtime = runtime_of(app)
-        assert isinstance(runtime.participants, Participants)
+        runtime = get_runtime(app)
+        assert isinstance(runtime.participants, TwoPhaseSinkSet)
         branch = ("lite", BranchId(DEAD, CommitEpoch(4)))
         listed = await runtime.branches.perform(bs.ListBranches(None))
         assert listed == bs.BranchesListed(frozenset({branch}))
@@ -427,8 +442,8 @@ async def test_steps_tell_what_they_found(path, tmp_path):
         )
         own = ("lite", runtime.context.incarnation)
         assert rows == bs.MarkerRowsRead({("lite", DEAD): CommitEpoch(3), own: CommitEpoch(0)})
-        refused = await runtime.branches.perform(bs.RaiseMarkers(frozenset({DEAD})))
-        assert refused == bs.RaiseRefused()
+        refused = await runtime.branches.perform(bs.FenceMarkerRows(frozenset({DEAD})))
+        assert refused == bs.MarkerFenceRejected()
         lost = ("lite", BranchId(DEAD, CommitEpoch(8)))
         finished = await runtime.branches.perform(bs.FinishBranches(frozenset({lost}), frozenset()))
         assert finished == bs.BranchesFinished(frozenset({lost}))

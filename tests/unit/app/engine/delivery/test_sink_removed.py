@@ -1,4 +1,4 @@
-"""A worker that stops while a sink is away, and an app from which that sink was removed then."""
+"""A worker stops while a sink is unavailable, and the sink is then removed from the app."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import pytest
 
 from harness.sinks.small_apps import copy_into, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
-from onceflow.decisions.commit.marker import Handover, parse
+from onceflow.decisions.commit.marker import ReleaseState, parse_marker
 from onceflow.engine.delivery import branch_resolution
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ParticipantUnavailable
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
@@ -27,7 +27,7 @@ class CannotCommit(SqliteParticipant):
 @pytest.fixture(autouse=True)
 def _unfenced(monkeypatch):
     """There is no broker here."""
-    monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)
+    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
 
 
 async def run(tmp_path, log, sinks, word=None, stop_s=600.0):
@@ -37,20 +37,20 @@ async def run(tmp_path, log, sinks, word=None, stop_s=600.0):
     """
     app, words = new_app()
     copy_into(app, words, *sinks)
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     runtime.context.settings = runtime.context.settings.model_copy(
         update={"record_bound_s": stop_s, "retry_backoff_ms": 10}
     )
     driver = TopologyDriver(app, tmp_path, sinks="real")
     driver._log = log or driver._log
-    left = driver._left
+    left = driver._on_worker_exit
 
     def leave(error, exit_code):
         left(error, exit_code)
         # The process would be gone; here its start goes on, and the driver finds the failure.
         runtime.epochs.ready.set()
 
-    driver._left = leave
+    driver._on_worker_exit = leave
     async with driver:
         if word is not None:
             await driver.feed("words", word, partition=0)
@@ -59,7 +59,7 @@ async def run(tmp_path, log, sinks, word=None, stop_s=600.0):
 
 
 def handover(log):
-    marker = parse(log.committed(FIRST).metadata)
+    marker = parse_marker(log.committed(FIRST).metadata)
     assert marker is not None
     return marker.released
 
@@ -67,7 +67,7 @@ def handover(log):
 async def test_a_sink_that_holds_rows_of_a_stopped_worker_cannot_be_removed(tmp_path, caplog):
     path = tmp_path / "sink.db"
     log = await run(tmp_path, None, [CannotCommit(path)], "a", stop_s=0.4)
-    assert handover(log) is Handover.HELD
+    assert handover(log) is ReleaseState.HELD
     assert "the worker is exiting with prepared transactions in its sinks" in caplog.text
     assert len(prepared_branches(path)) == 1
     for others in ([], [SqliteParticipant(tmp_path / "other.db", "other")]):
@@ -77,13 +77,13 @@ async def test_a_sink_that_holds_rows_of_a_stopped_worker_cannot_be_removed(tmp_
     log = await run(tmp_path, log, [SqliteParticipant(path)])
     assert committed_rows(path) == [{"word": "a"}]
     assert prepared_branches(path) == []
-    assert handover(log) is Handover.RELEASED
+    assert handover(log) is ReleaseState.RELEASED
     await run(tmp_path, log, [])
 
 
 async def test_a_sink_that_has_finished_can_be_removed_after_a_stop(tmp_path):
     path = tmp_path / "sink.db"
     log = await run(tmp_path, None, [SqliteParticipant(path)], "a")
-    assert handover(log) is Handover.RELEASED
+    assert handover(log) is ReleaseState.RELEASED
     await run(tmp_path, log, [])
     assert committed_rows(path) == [{"word": "a"}]

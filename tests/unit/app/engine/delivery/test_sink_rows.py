@@ -13,15 +13,19 @@ from harness.awaiting import until
 from harness.sinks.small_apps import copy_into, feed, new_app, rows_of, sample
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
 from onceflow.decisions import error_policy
-from onceflow.decisions.commit.state_machine import EpochState
-from onceflow.engine.clients.upgrade_role import Succession
+from onceflow.decisions.commit.epoch_states import EpochState
+from onceflow.engine.clients.upgrade_role import UpgradeState
 from onceflow.engine.delivery import branch_resolution
-from onceflow.engine.delivery.participants import EpochRows
-from onceflow.engine.delivery.two_phase import HeldPartitions
+from onceflow.engine.delivery.participants import EpochRowBuffer
+from onceflow.engine.delivery.two_phase import SinkPausedPartitions
 from onceflow.engine.execution.engine_loop import EngineLoop
-from onceflow.engine.execution.input_partition import Inputs
-from onceflow.engine.execution.stream_reader import Blamed, HandedOut, Reader
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.execution.input_partition import InputPartitions
+from onceflow.engine.execution.stream_reader import (
+    DeliveredRecords,
+    FailureOffsetRange,
+    StreamReader,
+)
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import (
     ConfigError,
     OnceflowError,
@@ -47,7 +51,7 @@ def path(tmp_path):
 # -- the happy way --
 
 
-async def test_what_an_agent_yields_is_committed_with_the_epoch(tmp_path, path):
+async def test_yielded_rows_are_committed_with_the_epoch(tmp_path, path):
     app, words = new_app()
     sink = SqliteParticipant(path)
 
@@ -61,10 +65,10 @@ async def test_what_an_agent_yields_is_committed_with_the_epoch(tmp_path, path):
     assert committed_rows(path) == rows_of("abc")
     assert prepared_branches(path) == []
     # Gauges are renewed once a second, on a slow machine in the middle of an epoch.
-    runtime_of(app).epochs.two_phase.measure()
+    get_runtime(app).epochs.two_phase.update_metrics()
     assert sample(app, "onceflow_branches_in_doubt") == 0
     assert sample(app, "onceflow_branch_oldest_age_seconds") == 0
-    text = runtime_of(app).context.metrics.exposition().decode()
+    text = get_runtime(app).context.metrics.render_prometheus().decode()
     for metric in ("onceflow_branch_prepare_seconds", "onceflow_branch_commit_seconds"):
         assert f'{metric}_count{{participant="lite"}} 2.0' in text
     assert sample(app, "onceflow_transaction_duration_seconds_count", phase="prepare") == 2
@@ -148,7 +152,7 @@ async def test_rows_of_a_repartitioned_stream_commit_with_its_own_records(tmp_pa
     assert sorted(row["word"] for row in committed_rows(path)) == ["a", "c"]
 
 
-async def test_actors_side_by_side_yield_rows_of_their_own_records(tmp_path, path):
+async def test_concurrent_actors_yield_rows_of_their_own_records(tmp_path, path):
     app, words = new_app(retry_backoff_ms=1)
     sink = SqliteParticipant(path)
 
@@ -164,7 +168,7 @@ async def test_actors_side_by_side_yield_rows_of_their_own_records(tmp_path, pat
     assert sorted(row["word"] for row in committed_rows(path)) == list("abcdefgh")
 
 
-async def test_sinks_of_faust_and_participants_go_together(tmp_path, path):
+async def test_faust_sinks_and_participants_can_be_combined(tmp_path, path):
     app, words = new_app()
     copies = app.topic("copies", value_serializer="json")
     called = []
@@ -181,7 +185,7 @@ async def test_sinks_of_faust_and_participants_go_together(tmp_path, path):
 # -- rows that go wrong --
 
 
-async def test_a_value_that_cannot_become_rows_is_its_records_failure(tmp_path, path):
+async def test_a_value_that_cannot_become_rows_fails_its_record(tmp_path, path):
     app, words = new_app(on_error="dead_letter", retry_backoff_ms=1)
 
     @app.agent(words, sink=[SqliteParticipant(path)])
@@ -199,7 +203,7 @@ async def test_a_value_that_cannot_become_rows_is_its_records_failure(tmp_path, 
 
 @pytest.mark.parametrize("how", ["refuse", "refuse_silently"])
 @pytest.mark.parametrize("on_error", ["retry", "dead_letter"])
-async def test_a_refused_row_blames_its_record_and_no_other(tmp_path, path, how, on_error):
+async def test_a_rejected_row_blames_its_record_and_no_other(tmp_path, path, how, on_error):
     app, words = new_app(on_error=on_error, retries_max=2, retry_backoff_ms=1)
     sink = SqliteParticipant(path, **{how: "bad"})
 
@@ -214,7 +218,7 @@ async def test_a_refused_row_blames_its_record_and_no_other(tmp_path, path, how,
     assert prepared_branches(path) == []
 
 
-async def test_a_refused_row_stops_the_worker_where_the_agent_says_so(tmp_path, path):
+async def test_a_rejected_row_stops_the_worker_if_the_agents_policy_is_stop(tmp_path, path):
     app, words = new_app(on_error="stop")
 
     copy_into(app, words, SqliteParticipant(path, refuse="bad"))
@@ -245,34 +249,40 @@ async def test_rows_of_an_aborted_attempt_are_dropped(tmp_path, path):
 
 def buffered(gate=None, stamp=None, *, is_finished=False):
     """A buffer with one open participant, and a reader that was handed a record."""
-    gate = gate or SimpleNamespace(stamp=object(), left_out=set(), is_committing=False)
+    gate = gate or SimpleNamespace(attempt_id=object(), excluded_records=set(), is_committing=False)
     gate.loop = EngineLoop()
-    rows = EpochRows(gate, Succession(()))
+    rows = EpochRowBuffer(gate, UpgradeState(()))
     sized = SimpleNamespace(
-        name="p", encode=lambda value: EncodedRows(1, value, None), stamp=gate.stamp
+        name="p", encode=lambda value: EncodedRows(1, value, None), attempt_id=gate.attempt_id
     )
     rows.opened["p"] = sized
-    batch = SimpleNamespace(stamp=stamp or gate.stamp)
+    batch = SimpleNamespace(attempt_id=stamp or gate.attempt_id)
     record = SimpleNamespace(live=True, batch=batch)
-    reader = Reader(lambda: HandedOut(batch, Blamed.one(("words", 0), 5), is_finished, record))
+    reader = StreamReader(
+        lambda: DeliveredRecords(
+            batch, FailureOffsetRange.from_offset(("words", 0), 5), is_finished, record
+        )
+    )
     reader.agent = "agent"
     return rows, sized, reader
 
 
-def test_rows_are_kept_by_participant_with_who_is_to_blame():
+def test_rows_are_buffered_per_participant_with_their_source_records():
     rows, participant, reader = buffered()
-    assert not rows.exist()
+    assert not rows.has_rows()
     rows.add(participant, 10, reader)
     rows.add(participant, 20, reader)
-    assert rows.exist()
+    assert rows.has_rows()
     assert rows.size_bytes == 30
-    assert [(each.agent, each.blamed[1], each.encoded.size_bytes) for each in rows.of("p")] == [
+    assert [
+        (each.agent, each.culprits[1], each.encoded.size_bytes) for each in rows.get_rows("p")
+    ] == [
         ("agent", 5, 10),
         ("agent", 5, 20),
     ]
-    assert rows.of("q") == []
-    rows.aborted(None)
-    assert (rows.size_bytes, rows.of("p"), rows.exist()) == (0, [], False)
+    assert rows.get_rows("q") == []
+    rows.on_abort(None)
+    assert (rows.size_bytes, rows.get_rows("p"), rows.has_rows()) == (0, [], False)
 
 
 def test_rows_of_one_epoch_are_bounded():
@@ -283,7 +293,7 @@ def test_rows_of_one_epoch_are_bounded():
     assert rows.size_bytes == PARTICIPANT_ROWS_BYTES_MAX
 
 
-def test_rows_without_a_record_or_of_a_ghost_or_for_a_sink_that_is_not_open_are_refused():
+def test_rows_without_a_record_or_from_a_stale_attempt_or_for_a_closed_sink_are_rejected():
     rows, participant, reader = buffered(is_finished=True)
     with pytest.raises(OutsideRecord):
         rows.add(participant, 1, reader)
@@ -293,7 +303,7 @@ def test_rows_without_a_record_or_of_a_ghost_or_for_a_sink_that_is_not_open_are_
     rows, participant, reader = buffered()
     with pytest.raises(ConfigError, match="while the worker was running"):
         rows.add(SimpleNamespace(name="late"), 1, reader)
-    assert not rows.exist()
+    assert not rows.has_rows()
 
 
 def wait_for_rows(path):
@@ -303,7 +313,7 @@ def wait_for_rows(path):
 
 async def test_many_rows_end_the_epoch_before_its_interval(tmp_path, path):
     app, words = new_app()
-    runtime_of(app).context.settings = runtime_of(app).context.settings.model_copy(
+    get_runtime(app).context.settings = get_runtime(app).context.settings.model_copy(
         update={"commit_bytes": 1 << 20}
     )
 
@@ -357,7 +367,7 @@ class Refusals:
             await driver.feed_many("words", [("key", word) for word in words])
             await driver.settle()
             letters = [dict(each.headers) for each in driver.outputs("sinks-dead-letter")]
-            aborted = runtime_of(self.app).inbox.machine.stamp.attempt
+            aborted = get_runtime(self.app).inbox.machine.attempt_id.attempt
         return aborted, sorted(int(each["onceflow-offset"]) for each in letters)
 
 
@@ -388,7 +398,9 @@ async def raises(_, word):
 
 
 @pytest.mark.parametrize("made", [only_yields, yields_twice, counts_after])
-async def test_rows_that_a_sink_cannot_take_cost_nobody_an_attempt(tmp_path, path, made):
+async def test_rows_that_a_sink_cannot_accept_are_dead_lettered_without_an_abort(
+    tmp_path, path, made
+):
     program = Refusals(path, made)
     words = ["bad", "good", "bad", "bad", "good"]
     assert await program.run(tmp_path, *words) == (0, [0, 2, 3])
@@ -397,14 +409,14 @@ async def test_rows_that_a_sink_cannot_take_cost_nobody_an_attempt(tmp_path, pat
     assert program.copied == ["x"]
 
 
-async def test_what_was_written_for_a_refused_row_is_taken_back_by_one_attempt(tmp_path, path):
+async def test_table_writes_for_a_rejected_row_are_undone_with_one_abort(tmp_path, path):
     program = Refusals(path, counts_before)
     async with TopologyDriver(program.app, tmp_path, sinks="real") as driver:
         await driver.feed_many("words", [("key", word) for word in ("good", "bad", "good")])
         await driver.settle()
         assert driver.table("counts") == {"all": 2}
         assert len(driver.outputs("sinks-dead-letter")) == 1
-        assert runtime_of(program.app).inbox.machine.stamp.attempt == 1
+        assert get_runtime(program.app).inbox.machine.attempt_id.attempt == 1
     assert committed_rows(path) == rows_of(["good", "good"])
 
 
@@ -418,7 +430,9 @@ async def yields_and_sends(program, word):
 
 
 @pytest.mark.parametrize(("made", "aborted"), [(yields_plainly, 0), (yields_and_sends, 1)])
-async def test_all_rows_that_only_the_system_refuses_end_together(tmp_path, path, made, aborted):
+async def test_all_rows_that_only_the_database_rejects_are_dead_lettered_together(
+    tmp_path, path, made, aborted
+):
     program = Refusals(path, made, refuse="bad", lasting=True)
     words = ["bad", "good", "bad", "bad", "good"]
     assert await program.run(tmp_path, *words) == (aborted, [0, 2, 3])
@@ -435,7 +449,7 @@ class Overdrawn:
 
 
 @pytest.mark.parametrize("on_error", ["retry", "skip"])
-async def test_a_row_refused_for_what_a_refused_record_has_stored_is_not_given_up(
+async def test_a_row_rejected_because_of_a_rejected_records_state_is_not_dead_lettered(
     tmp_path, path, on_error
 ):
     app, _ = new_app(on_error=on_error, retry_backoff_ms=1)
@@ -458,7 +472,9 @@ async def test_a_row_refused_for_what_a_refused_record_has_stored_is_not_given_u
     assert committed_rows(path) == [{"balance": 1}, {"balance": 2}, {"balance": 3}]
 
 
-async def test_all_rows_of_a_sink_that_takes_none_end_together_after_a_while(tmp_path, path):
+async def test_rows_of_a_sink_that_rejects_all_are_eventually_dead_lettered_together(
+    tmp_path, path
+):
     async def counts_and_yields(program, word):
         program.counts["all"] += 1
         yield {"word": word}
@@ -466,10 +482,10 @@ async def test_all_rows_of_a_sink_that_takes_none_end_together_after_a_while(tmp
     program = Refusals(path, counts_and_yields, refuse="bad", lasting=True)
     aborted, letters = await program.run(tmp_path, *["bad"] * 100)
     assert letters == [*range(100)]
-    assert aborted == error_policy.EQUAL_FAILURES + 1
+    assert aborted == error_policy.PERMANENT_AFTER_FAILURES + 1
 
 
-async def test_rows_that_may_be_taken_later_are_tried_again(tmp_path, path):
+async def test_rows_rejected_with_a_transient_error_are_retried(tmp_path, path):
     program = Refusals(path, yields_plainly, refuse="bad")
     aborted, letters = await program.run(tmp_path, "good", "bad", "good")
     assert letters == [1]
@@ -477,10 +493,10 @@ async def test_rows_that_may_be_taken_later_are_tried_again(tmp_path, path):
     assert committed_rows(path) == rows_of(["good", "good"])
 
 
-async def test_an_agent_that_fails_alike_for_long_is_started_again_without_an_attempt(
+async def test_an_agent_that_keeps_failing_the_same_way_is_restarted_without_an_abort(
     tmp_path, path, monkeypatch
 ):
-    monkeypatch.setattr(error_policy, "EQUAL_FAILURES", 1)
+    monkeypatch.setattr(error_policy, "PERMANENT_AFTER_FAILURES", 1)
     program = Refusals(path, raises)
     aborted, letters = await program.run(tmp_path, "bad", "good", *["bad"] * 20, "good")
     assert letters == [0, *range(2, 22)]
@@ -491,9 +507,7 @@ async def test_an_agent_that_fails_alike_for_long_is_started_again_without_an_at
 # -- participants that fail --
 
 
-async def test_a_participant_that_does_not_answer_is_asked_again_until_all_is_committed(
-    tmp_path, path
-):
+async def test_an_unresponsive_participant_is_retried_until_all_is_committed(tmp_path, path):
     app, words = new_app()
     sink = SqliteParticipant(path)
 
@@ -568,9 +582,9 @@ async def test_a_sink_that_is_down_stops_the_partitions_that_need_it_and_no_othe
         await until(lambda: copied() == [b'"x"'])
         await driver.feed("others", "y")
         await until(lambda: copied() == [b'"x"', b'"y"'])
-        held = runtime_of(app).epochs.holding.partitions
+        held = get_runtime(app).epochs.paused.partitions
         assert [each.topic for each in held] == ["words"]
-        runtime_of(app).epochs.two_phase.measure()
+        get_runtime(app).epochs.two_phase.update_metrics()
         assert sample(app, "onceflow_partitions_held_back") == 1
         assert not settling.done()
         sink.down = False
@@ -582,34 +596,34 @@ async def test_a_sink_that_is_down_stops_the_partitions_that_need_it_and_no_othe
     }
 
 
-def test_what_is_held_back_is_read_again_after_a_wait_that_grows():
+def test_paused_records_are_read_again_after_a_growing_backoff():
     loop = asyncio.new_event_loop()
     due, timers = [], []
     place, other = Partition("words", 0), Partition("words", 1)
-    holding = HeldPartitions(Inputs(), lambda: due.append(holding.partitions))
+    holding = SinkPausedPartitions(InputPartitions(), lambda: due.append(holding.partitions))
 
     async def hold():
         asyncio.get_running_loop().call_later = lambda after_s, call: (
             timers.append((after_s, call)) or SimpleNamespace(cancel=lambda: None)
         )
-        holding.hold(frozenset())
-        holding.answered()
+        holding.pause_until_available(frozenset())
+        holding.start_backoff()
         assert not timers
         for _ in range(2):
-            holding.hold(frozenset({place, other}))
+            holding.pause_until_available(frozenset({place, other}))
             assert holding.partitions == {place, other}
-            holding.answered()
-            holding.answered()
+            holding.start_backoff()
+            holding.start_backoff()
             assert not holding.is_due
             timers[-1][1]()
             assert holding.is_due
             assert holding.release({place: 7}) == {place: 7}
             assert not holding.is_due
-        holding.prepared()
-        holding.hold(frozenset({place}))
-        holding.answered()
+        holding.reset_backoff()
+        holding.pause_until_available(frozenset({place}))
+        holding.start_backoff()
         timers[-1][1]()
-        holding.hold(frozenset({other}))
+        holding.pause_until_available(frozenset({other}))
         assert not holding.is_due, "the trouble has begun anew"
 
     loop.run_until_complete(hold())
@@ -618,7 +632,7 @@ def test_what_is_held_back_is_read_again_after_a_wait_that_grows():
     assert due == [{place, other}, {place, other}, {place}]
 
 
-async def test_a_late_failure_of_an_aborted_epoch_holds_nothing_back(tmp_path, path):
+async def test_a_late_failure_of_an_aborted_epoch_pauses_no_partition(tmp_path, path):
     app, words = new_app()
 
     copy_into(app, words, SqliteParticipant(path))
@@ -626,14 +640,14 @@ async def test_a_late_failure_of_an_aborted_epoch_holds_nothing_back(tmp_path, p
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         await feed(driver, "a")
         await driver.settle()
-        epochs = runtime_of(app).epochs
-        epochs.two_phase._hold(CommitEpoch(1), EpochState.PREPARING)
-        epochs.two_phase._hold(epochs.machine.commit_epoch, EpochState.PREPARING)
-        assert not epochs.holding.partitions
+        epochs = get_runtime(app).epochs
+        epochs.two_phase._pause_epoch_partitions(CommitEpoch(1), EpochState.PREPARING)
+        epochs.two_phase._pause_epoch_partitions(epochs.machine.commit_epoch, EpochState.PREPARING)
+        assert not epochs.paused.partitions
 
 
 async def test_a_superseded_worker_continues_as_a_new_incarnation(tmp_path, path, monkeypatch):
-    monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)
+    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
     app, words = new_app()
     sink = SqliteParticipant(path)
 
@@ -641,16 +655,19 @@ async def test_a_superseded_worker_continues_as_a_new_incarnation(tmp_path, path
 
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         sink.fail = [Superseded("raised")]
-        runtime = runtime_of(app)
+        runtime = get_runtime(app)
         first = runtime.context.incarnation
         await feed(driver, "a")
         await driver.settle()
         assert runtime.context.former_incarnations == {first}
-        assert runtime.context.board.document().worker.incarnation == runtime.context.incarnation
+        assert (
+            runtime.context.status_board.build_document().worker.incarnation
+            == runtime.context.incarnation
+        )
     assert committed_rows(path) == rows_of("a")
 
 
-async def test_a_branch_that_is_lost_after_the_decision_ends_the_worker(tmp_path, path, caplog):
+async def test_a_branch_that_is_lost_after_the_decision_stops_the_worker(tmp_path, path, caplog):
     app, words = new_app()
 
     class Forgetful(SqliteParticipant):

@@ -1,4 +1,4 @@
-"""Two-phase sinks that are replaced by an older state of themselves while a worker writes on."""
+"""Two-phase sinks that are restored to an older state while a worker keeps writing."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from harness.sinks.small_apps import copy_into, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OnceflowError
 from onceflow.testing import TopologyDriver
 
@@ -50,7 +50,7 @@ class FallsBack(SqliteParticipant):
 
 
 @pytest.mark.parametrize("when", ["prepare", "marker_row"])
-async def test_inv_2pc_2_a_committed_branch_of_a_sink_that_fell_back_is_committed_again(
+async def test_inv_2pc_2_a_committed_branch_that_reappears_in_a_sink_is_committed_again(
     tmp_path, path, when
 ):
     app, words = new_app()
@@ -69,7 +69,9 @@ async def test_inv_2pc_2_a_committed_branch_of_a_sink_that_fell_back_is_committe
     assert prepared_branches(path) == []
 
 
-async def test_a_sink_that_lost_committed_rows_ends_the_worker_before_it_takes_more(tmp_path, path):
+async def test_a_sink_that_lost_committed_rows_stops_the_worker_before_it_takes_more(
+    tmp_path, path
+):
     app, words = new_app()
     sink = FallsBack(path)
     sink.when, sink.since = "marker_row", "before"
@@ -84,5 +86,5 @@ async def test_a_sink_that_lost_committed_rows_ends_the_worker_before_it_takes_m
             await driver.settle()
     assert lost.value.exit_code == 4
     assert committed_rows(path) == []
-    text = runtime_of(app).context.metrics.exposition().decode()
+    text = get_runtime(app).context.metrics.render_prometheus().decode()
     assert "onceflow_heuristic_outcomes_total 1.0" in text

@@ -1,4 +1,4 @@
-"""How sinks are found and opened when a worker starts, and what the group is told of them."""
+"""How sinks are found and opened when a worker starts, and what is reported to the coordinator."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from harness.sinks.small_apps import copy_into, feed, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.coordinator.messages import Finding
 from onceflow.decisions.commit import branch_recovery as bs
-from onceflow.decisions.commit.marker import parse
-from onceflow.engine.delivery.participants import Participants
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.commit.marker import parse_marker
+from onceflow.engine.delivery.participants import TwoPhaseSinkSet
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, ParticipantUnavailable
 from onceflow.ids import BranchId, CommitEpoch, Partition
-from onceflow.sinks.gid import Scope, gid_of
+from onceflow.sinks.gid import Scope, format_gid
 from onceflow.testing import TopologyDriver
-from onceflow.testing.memory_clients import MemoryLog, makers
+from onceflow.testing.memory_clients import MemoryLog, create_client_factories
 
 
 @pytest.fixture
@@ -35,19 +35,19 @@ async def test_a_worker_does_not_start_where_a_sink_cannot_be_opened(path):
 
     copy_into(app, words, *sinks)
 
-    runtime = runtime_of(app)
-    runtime.clients.makers = makers(MemoryLog())
-    runtime.ledger.is_required = False
+    runtime = get_runtime(app)
+    runtime.clients.factories = create_client_factories(MemoryLog())
+    runtime.coordinator_reports.is_required = False
     with pytest.raises(ParticipantUnavailable, match="unable to open"):
         await runtime.participants.start()
     await runtime.participants.stop()
     assert [each.calls for each in sinks] == [["open"], ["open"]]
 
 
-def test_a_worker_with_sinks_and_nobody_who_keeps_a_record_is_refused():
+def test_a_worker_with_sinks_and_no_coordinator_is_rejected():
     app, _ = new_app()
     with pytest.raises(ConfigError, match="onceflow worker"):
-        runtime_of(app).ledger.require()
+        get_runtime(app).coordinator_reports.check_configured()
 
 
 # -- what the coordinator's group is told --
@@ -69,55 +69,57 @@ class Told:
         self.calls.append(("flush",))
 
 
-async def test_the_group_is_told_of_each_two_phase_epoch(tmp_path, path):
+async def test_each_two_phase_epoch_is_reported_to_the_coordinator(tmp_path, path):
     app, words = new_app()
     sink = SqliteParticipant(path)
 
     copy_into(app, words, sink)
 
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
-        runtime_of(app).ledger.records = told = Told()
+        get_runtime(app).coordinator_reports.reporter = told = Told()
         await feed(driver, "a")
         await driver.settle()
-        await until(lambda: not runtime_of(app).epochs.two_phase.in_doubt)
+        await until(lambda: not get_runtime(app).epochs.two_phase.in_doubt)
         sink.fail = [ParticipantUnavailable("down")]
         await feed(driver, "b")
         await driver.settle()
-    steps = [call for call in told.calls if call[0] not in {"offsets", "stop"}]
+    steps = [call for call in told.calls if call[0] not in {"report_offsets", "stop"}]
     assert [call[0] for call in steps] == [
-        *("begun", "prepared", "committed", "ended"),
-        *("begun", "aborted", "ended"),
-        *("begun", "prepared", "committed", "ended"),
+        *("report_begun", "report_prepared", "committed", "report_ended"),
+        *("report_begun", "report_aborted", "report_ended"),
+        *("report_begun", "report_prepared", "committed", "report_ended"),
     ]
     _, branch, partitions, gids, marker = steps[1]
     assert {Partition("words", 0), Partition("words", 1)} <= partitions
     assert [name for name, _ in gids] == ["lite"]
-    assert gids[0][1] == gid_of(Scope.of("memory", "sinks"), branch, "lite")
-    assert parse(marker).with_participants == branch.commit_epoch
+    assert gids[0][1] == format_gid(Scope.of("memory", "sinks"), branch, "lite")
+    assert parse_marker(marker).with_participants == branch.commit_epoch
     assert {call[1] for call in steps[:4]} == {branch}
-    assert [call for call in told.calls if call[0] == "offsets"]
+    assert [call for call in told.calls if call[0] == "report_offsets"]
 
 
-async def test_the_group_is_told_of_what_is_lost(tmp_path, path):
+async def test_heuristic_outcomes_are_reported_to_the_coordinator(tmp_path, path):
     app, _ = new_app()
-    runtime = runtime_of(app)
-    runtime.ledger.records = told = Told()
+    runtime = get_runtime(app)
+    runtime.coordinator_reports.reporter = told = Told()
     branch = BranchId(runtime.context.incarnation, CommitEpoch(3))
-    await runtime.ledger.missing([("lite", branch)], "it is lost")
-    lost = ("heuristic", branch, "lite", Finding.BRANCH_MISSING, "it is lost")
+    await runtime.coordinator_reports.report_missing([("lite", branch)], "it is lost")
+    lost = ("report_heuristic", branch, "lite", Finding.BRANCH_MISSING, "it is lost")
     assert told.calls == [lost, ("flush",)]
-    behind = bs.HeuristicFound("it is behind", "lite", branch, bs.Contradiction.BEHIND)
-    await runtime.ledger.contradicted(behind)
-    found = ("heuristic", branch, "lite", Finding.ROW_BEHIND, "it is behind")
+    behind = bs.HeuristicOutcomeFound("it is behind", "lite", branch, bs.SinkMismatch.BEHIND)
+    await runtime.coordinator_reports.report_contradiction(behind)
+    found = ("report_heuristic", branch, "lite", Finding.ROW_BEHIND, "it is behind")
     assert told.calls[2:] == [found, ("flush",)]
 
 
 def configured(*agents):
     app = SimpleNamespace(agents=dict(enumerate(agents)))
-    return Participants(SimpleNamespace(app=app, succession=None), None, None, None)._configured()
+    return TwoPhaseSinkSet(
+        SimpleNamespace(app=app, upgrade=None), None, None, None
+    )._collect_participants()
 
 
-def test_sinks_are_told_apart_by_name(path):
+def test_sinks_are_identified_by_name(path):
     app, words = new_app()
     one, other = SqliteParticipant(path), SqliteParticipant(path)
 

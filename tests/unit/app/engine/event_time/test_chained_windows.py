@@ -10,8 +10,8 @@ from operator import add
 import pytest
 
 import onceflow
-from harness.driver.rebalancing import Rebalancing
-from onceflow.decisions.commit.marker import parse
+from harness.driver.rebalancing import RebalanceDriver
+from onceflow.decisions.commit.marker import parse_marker
 from onceflow.engine.runtime import bounded_run
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
@@ -21,8 +21,8 @@ NOON = 1_766_232_000
 
 @pytest.fixture(autouse=True)
 def no_waits(monkeypatch):
-    monkeypatch.setattr(bounded_run, "LOOK_S", 0.001)
-    monkeypatch.setattr(bounded_run, "_FOLLOW_S_MAX", 0.0)
+    monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
+    monkeypatch.setattr(bounded_run, "_WATERMARK_WAIT_S", 0.0)
 
 
 @pytest.fixture
@@ -118,7 +118,7 @@ async def order(driver, times_s, partition=None):
 
 
 def marker_of_orders(driver, number=0):
-    return parse(driver._log.committed(Partition("orders", number)).metadata)
+    return parse_marker(driver._log.committed(Partition("orders", number)).metadata)
 
 
 def per_ten_minutes(times_s):
@@ -156,7 +156,7 @@ async def test_a_bounded_run_closes_three_stages_in_order(tmp_path):
         assert totals(driver) == {0: 3, 600: 2}
 
 
-async def test_a_bounded_run_counts_results_behind_group_by(tmp_path):
+async def test_a_bounded_run_counts_results_downstream_of_group_by(tmp_path):
     app = onceflow.App("chained", topic_partitions=2)
     minutes, regrouped = topic(app, "minutes"), topic(app, "regrouped")
     windows(app, topic(app, "orders"), minutes)
@@ -225,7 +225,7 @@ async def test_downstream_windows_wait_for_a_backlog_of_due_results(tmp_path, up
 
 
 @pytest.mark.usefixtures("one_callback_per_epoch")
-async def test_windows_behind_an_outer_join_wait_for_a_backlog_of_unmatched_records(tmp_path):
+async def test_windows_after_an_outer_join_wait_for_a_backlog_of_unmatched_records(tmp_path):
     app = onceflow.App("chained", topic_partitions=1)
     pairs = app.join(topic(app, "orders"), topic(app, "payments"), within=(0, 5), how="left")
     ten_minutes(app, pairs, grace=20)
@@ -243,10 +243,10 @@ async def test_a_takeover_keeps_the_backlog_flag_until_the_backlog_is_gone(tmp_p
     minutes, orders = topic(app, "minutes"), Partition("orders", 0)
     windows(app, topic(app, "orders"), minutes)
     ten_minutes(app, minutes, grace=0)
-    group = Rebalancing(app)
+    group = RebalanceDriver(app)
     async with TopologyDriver(app, tmp_path) as driver:
         await order(driver, range(0, 1900, 50))
-        await driver._process()
+        await driver._wait_for_processing()
         await driver._end_epoch()
         await group.revoke(orders, Partition("minutes", 0))
         released = marker_of_orders(driver)
@@ -266,7 +266,7 @@ async def test_the_backlog_flag_is_cleared_if_nothing_was_left_after_all(tmp_pat
     async with TopologyDriver(app, tmp_path) as driver:
         await order(driver, [10, 100], partition=0)
         await order(driver, [100], partition=1)
-        await driver._process()
+        await driver._wait_for_processing()
         await driver._end_epoch()  # It has no time left to search partition 1.
         assert marker_of_orders(driver, 1).clock.has_due_left
         await driver.settle()

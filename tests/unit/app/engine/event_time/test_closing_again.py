@@ -9,10 +9,10 @@ import pytest
 import onceflow
 from onceflow.engine.delivery import branch_resolution
 from onceflow.engine.stores.epoch_seal import SealedRows
-from onceflow.engine.stores.expiry import StoredGrace
-from onceflow.kafka.producer import EndOutcome, EndResult
+from onceflow.engine.stores.expiry import ClosedWindowsRecord
+from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.testing import TopologyDriver, WorkerFailed
-from onceflow.testing.memory_clients import MemoryTransactions
+from onceflow.testing.memory_clients import MemoryTransactionalProducer
 
 KEYS = "abcde"
 
@@ -36,14 +36,14 @@ async def test_windows_are_closed_after_an_abort_although_no_record_comes(tmp_pa
         async for page in stream:
             counts[page] += 1
 
-    commit = MemoryTransactions.commit_transaction
+    commit = MemoryTransactionalProducer.commit_transaction
 
     def refuse_the_last(transactions, timeout_s):
         if len(told) == len(KEYS):
-            return EndResult(EndOutcome.ABORTABLE, spent=False, elapsed_s=0.0)
+            return TxnEndResult(TxnEndOutcome.ABORTABLE, is_producer_unusable=False, elapsed_s=0.0)
         return commit(transactions, timeout_s)
 
-    monkeypatch.setattr(MemoryTransactions, "commit_transaction", refuse_the_last)
+    monkeypatch.setattr(MemoryTransactionalProducer, "commit_transaction", refuse_the_last)
     async with TopologyDriver(app, tmp_path) as driver:
         for page in KEYS:
             await driver.feed("clicks", page, timestamp=1000.0)
@@ -79,10 +79,14 @@ def totalling(refused):
     return app
 
 
-async def test_what_a_closing_left_is_counted_by_the_next_program(tmp_path, monkeypatch):
-    """Into windows of another table, of which earlier ones are told already."""
+async def test_windows_left_by_an_interrupted_closing_are_counted_after_a_restart(
+    tmp_path, monkeypatch
+):
+    """They are counted in windows of another table, whose earlier windows were already emitted."""
     monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", -1.0)
-    monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)  # the dead send nothing
+    monkeypatch.setattr(
+        branch_resolution, "fence_transactional_id", lambda *_: None
+    )  # the dead send nothing
     first = TopologyDriver(totalling(refused=1020.0), tmp_path)
     async with first:
         for at in (1000.0, 1010.0, 1020.0, 1030.0, 1100.0):
@@ -96,13 +100,13 @@ async def test_what_a_closing_left_is_counted_by_the_next_program(tmp_path, monk
         assert [each.value for each in second.outputs("told")] == [b"1"] * 5
 
 
-def test_what_an_aborted_epoch_has_closed_is_not_noted():
-    grace = StoredGrace(SimpleNamespace(get=lambda *_: None), "counts", b"key", 5)
-    grace.judging_ms(100)
+def test_windows_closed_by_an_aborted_epoch_are_not_recorded_as_closed():
+    grace = ClosedWindowsRecord(SimpleNamespace(get=lambda *_: None), "counts", b"key", 5)
+    grace.lateness_watermark_ms(100)
     for is_aborted, noted in ((True, b"[5,null]"), (False, b"[5,195]")):
-        grace.closed(200)
+        grace.record_closed(200)
         if is_aborted:
-            grace.drop()
+            grace.on_abort()
         rows = SealedRows()
         grace.add_to(rows, b"key")
         assert rows.values == [noted]

@@ -1,4 +1,6 @@
-"""Windows that close for good: one record closes its window, and what comes later is set aside."""
+"""Windows with a grace period: one record closes its window permanently, and later records are set
+aside as late.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +13,9 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.decisions.commit.marker import parse
+from onceflow.decisions.commit.marker import parse_marker
 from onceflow.engine.clients.context import wall_ms
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.observe.logs import EventLine
@@ -90,7 +92,7 @@ async def test_a_callback_finds_its_window_deleted(tmp_path):
 
 
 async def test_windows_wait_for_earlier_ones_that_an_epoch_did_not_read(tmp_path, monkeypatch):
-    for module in ("event_time.closing", "stores.by_clock"):
+    for module in ("event_time.window_closing", "stores.expiry"):
         monkeypatch.setattr(f"onceflow.engine.{module}.EXPIRED_ROWS_PER_EPOCH", 2)
     app = onceflow.App("waiting", topic_partitions=1)
     told = []
@@ -124,7 +126,7 @@ async def test_windows_wait_for_earlier_ones_that_an_epoch_did_not_read(tmp_path
         assert told == [204]
 
 
-async def test_results_and_late_topic_are_the_input(tmp_path):
+async def test_results_and_late_topic_together_account_for_all_input(tmp_path):
     app = make_app(size=60, step=30)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("orders", 1, key="a", timestamp=1000.0)
@@ -150,11 +152,11 @@ async def test_results_and_late_topic_are_the_input(tmp_path):
 
 def metrics(app):
     """Return the worker's metrics as they are scraped."""
-    runtime_of(app).measure()
-    return runtime_of(app).context.metrics.exposition().decode()
+    get_runtime(app).measure()
+    return get_runtime(app).context.metrics.render_prometheus().decode()
 
 
-async def test_a_wrong_time_closes_nothing_and_is_counted(tmp_path):
+async def test_an_implausible_timestamp_closes_nothing_and_is_counted(tmp_path):
     app = make_app(clock_ahead_ms=1000)
     async with TopologyDriver(app, tmp_path) as driver:
         now_s = wall_ms() / 1000
@@ -171,7 +173,7 @@ async def test_a_wrong_time_closes_nothing_and_is_counted(tmp_path):
         assert 'onceflow_event_clock_timestamp_seconds{partition="0",topic="orders"}' in found
 
 
-async def test_a_quiet_topic_counts_as_idle_only_after_its_time(tmp_path):
+async def test_a_topic_counts_as_idle_only_after_its_idle_timeout(tmp_path):
     async with TopologyDriver(make_app(idle_after_ms=200_000), tmp_path) as driver:
         await driver.feed("orders", 7, key="a", timestamp=1000.0)
         await driver.advance(199)
@@ -180,7 +182,7 @@ async def test_a_quiet_topic_counts_as_idle_only_after_its_time(tmp_path):
         assert told(driver) == [[960, 7]]
 
 
-async def test_records_that_are_late_because_of_a_silence_are_told_once(tmp_path, caplog):
+async def test_records_that_are_late_because_of_an_idle_timeout_are_logged_once(tmp_path, caplog):
     async with TopologyDriver(make_app(), tmp_path) as driver:
         for at in (1000.0, 2000.0, 1000.0):
             await driver.feed("orders", 7, key="a", timestamp=at)
@@ -200,7 +202,7 @@ async def test_records_that_are_late_because_of_a_silence_are_told_once(tmp_path
         assert "idle_after=" in warning["action"]
 
 
-async def test_a_partition_that_is_behind_holds_windows_back_and_is_named(tmp_path):
+async def test_a_lagging_partition_holds_windows_back_and_is_reported(tmp_path):
     app = with_refunds()
 
     @app.agent(app.topic("visits", key_type=str, value_serializer="json"))
@@ -215,8 +217,11 @@ async def test_a_partition_that_is_behind_holds_windows_back_and_is_named(tmp_pa
         await driver.feed("orders", 8, key="a", timestamp=5000.0)
         await driver.settle()
         assert told(driver) == []
-        runtime_of(app).measure()
-        rows = {row.topic: row for row in runtime_of(app).context.board.document().partitions.rows}
+        get_runtime(app).measure()
+        rows = {
+            row.topic: row
+            for row in get_runtime(app).context.status_board.build_document().partitions.rows
+        }
         assert rows["orders"].event_time_unix_s == 5000.0
         assert rows["orders"].event_time_waits_for == "refunds[0]"
         await driver.feed("refunds", 1, key="a", timestamp=4000.0)
@@ -230,7 +235,7 @@ async def lived(directory, log, *records, app=None, marker=None):
     driver._log = log or driver._log
     if marker is not None:
         committed = log.committed(ORDERS)
-        log.add([], {ORDERS: committed._replace(metadata=marker(parse(committed.metadata)))})
+        log.add([], {ORDERS: committed._replace(metadata=marker(parse_marker(committed.metadata)))})
     async with driver:
         for cents, at in records:
             await driver.feed("orders", cents, key="a", timestamp=at)
@@ -241,14 +246,14 @@ async def lived(directory, log, *records, app=None, marker=None):
 async def test_a_window_stays_closed_after_a_restart(tmp_path):
     first = await lived(tmp_path, None, (1, 1000.0), (2, 1100.0))
     assert told(first) == [[960, 1]]
-    assert parse(first._log.committed(ORDERS).metadata).clock.clock_ms == 1_100_000
+    assert parse_marker(first._log.committed(ORDERS).metadata).clock.clock_ms == 1_100_000
     second = await lived(tmp_path, first._log, (4, 1001.0))
     assert told(second) == [[960, 1]]
     assert [each.value for each in second.outputs("orders-late")] == [b"4"]
 
 
-async def test_markers_of_workers_without_a_clock_are_taken_over(tmp_path):
-    """Nothing is late until the clock is known again; windows that are stored are told once."""
+async def test_markers_without_a_watermark_are_taken_over(tmp_path):
+    """Nothing is late until the watermark is known again. Stored windows are emitted once."""
 
     def older(marker):
         return dataclasses.replace(marker, clock=None).encode()
@@ -259,7 +264,7 @@ async def test_markers_of_workers_without_a_clock_are_taken_over(tmp_path):
     assert not second.outputs("orders-late")
 
 
-async def test_times_of_partitions_without_a_clock_are_not_kept(tmp_path):
+async def test_event_times_are_not_retained_for_partitions_without_a_watermark(tmp_path):
     app = make_app()
     other = app.topic("other", partitions=2, key_type=str, value_serializer="json")
 
@@ -272,10 +277,10 @@ async def test_times_of_partitions_without_a_clock_are_not_kept(tmp_path):
         await driver.feed("orders", 1, key="a", timestamp=1000.0)
         await driver.feed("other", 1, key="a", timestamp=1000.0)
         await driver.settle()
-        assert all(at.event_times.runs == [] for at in runtime_of(app).inflow.inputs.values())
+        assert all(at.event_times.runs == [] for at in get_runtime(app).intake.inputs.values())
 
 
-async def test_an_app_without_grace_has_no_clock(tmp_path):
+async def test_an_app_without_grace_has_no_watermark(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     counts = app.Table("minute", default=int).tumbling(60, expires=10)
 
@@ -285,8 +290,8 @@ async def test_an_app_without_grace_has_no_clock(tmp_path):
             counts[shop] += cents
 
     driver = await lived(tmp_path, None, (1, 1000.0), (2, 2000.0), app=app)
-    assert parse(driver._log.committed(ORDERS).metadata).clock is None
-    assert runtime_of(app).tasks.clocks.timed() == []
+    assert parse_marker(driver._log.committed(ORDERS).metadata).clock is None
+    assert get_runtime(app).tasks.watermarks.tasks_with_watermarks() == []
 
 
 @pytest.mark.parametrize(
@@ -311,12 +316,12 @@ async def test_an_app_without_grace_has_no_clock(tmp_path):
         (lambda app: app.Table("t", late=app.topic("a", "b")), "is not a single topic"),
     ],
 )
-def test_what_cannot_close_for_good_is_refused(declare, why):
+def test_windows_that_cannot_close_permanently_are_rejected(declare, why):
     with pytest.raises(ConfigError, match=why):
         declare(onceflow.App("refused"))
 
 
-async def test_records_whose_times_say_nothing_are_refused(tmp_path):
+async def test_windows_with_grace_reject_a_write_from_a_list_without_one_event_time(tmp_path):
     app = faust.App("refused", broker="onceflow://localhost:1", topic_partitions=1)
     minute = app.Table("minute", default=int).tumbling(60, grace=5)
 
@@ -332,7 +337,7 @@ async def test_records_whose_times_say_nothing_are_refused(tmp_path):
 
 
 @pytest.mark.parametrize("grace", [0, None])
-async def test_topics_that_lead_back_to_themselves_are_refused_where_windows_wait(tmp_path, grace):
+async def test_topic_cycles_that_feed_windows_with_grace_are_rejected(tmp_path, grace):
     app = onceflow.App("circle", topic_partitions=1)
     orders, prices = app.topic("orders"), app.topic("prices")
     app.Table("minute", default=int).tumbling(60, grace=grace)
@@ -353,7 +358,7 @@ async def test_topics_that_lead_back_to_themselves_are_refused_where_windows_wai
             pass
 
 
-async def test_a_late_topic_is_refused_for_a_table_without_windows(tmp_path):
+async def test_a_late_topic_is_rejected_for_a_table_without_windows(tmp_path):
     app = onceflow.App("refused", topic_partitions=1)
     counts = app.Table("counts", default=int, late="late")
 
@@ -367,7 +372,7 @@ async def test_a_late_topic_is_refused_for_a_table_without_windows(tmp_path):
             await driver.settle()
 
 
-async def test_time_that_was_advanced_is_that_of_new_records(tmp_path):
+async def test_new_records_get_the_time_to_which_the_driver_was_advanced(tmp_path):
     app = onceflow.App("ahead", topic_partitions=1)
 
     @app.agent(app.topic("orders"))
@@ -407,7 +412,7 @@ async def test_windows_stay_closed_after_a_topic_was_added_that_is_empty(tmp_pat
     assert [each.value for each in third.outputs("orders-late")] == [b"4"]
 
 
-async def test_a_topic_whose_older_records_would_be_late_at_each_start_is_refused(tmp_path):
+async def test_a_topic_whose_older_records_would_be_late_at_each_start_is_rejected(tmp_path):
     app = with_refunds()
     hour = app.Table("hour", default=int).tumbling(3600, grace=10)
     sales = app.topic("sales", key_type=str, value_serializer="json")
@@ -447,7 +452,7 @@ async def test_a_late_record_deletes_nothing(tmp_path):
         assert [each.value for each in driver.outputs("orders-late")] == [b"0"]
 
 
-async def test_a_callback_may_write_a_table_beside_group_by(tmp_path):
+async def test_a_callback_may_write_a_table_in_an_app_with_group_by(tmp_path):
     app = onceflow.App("a", topic_partitions=2)
     visits = app.topic("visits", key_type=str, value_serializer="json")
 
@@ -473,7 +478,7 @@ async def test_a_callback_may_write_a_table_beside_group_by(tmp_path):
         assert driver.table("hour") == {("a", (0.0, 3599.9)): 1}
 
 
-async def test_windows_stay_closed_after_a_topic_was_away_for_a_while(tmp_path):
+async def test_windows_stay_closed_after_a_topic_was_temporarily_removed(tmp_path):
     app = with_refunds()
     async with TopologyDriver(app, tmp_path) as first:
         await first.feed("orders", 1, key="a", timestamp=1000.0)
@@ -484,7 +489,7 @@ async def test_windows_stay_closed_after_a_topic_was_away_for_a_while(tmp_path):
     assert [each.value for each in third.outputs("orders-late")] == [b"4"]
 
 
-async def test_a_partition_that_is_behind_makes_nothing_late_after_a_restart(tmp_path):
+async def test_a_lagging_partition_makes_nothing_late_after_a_restart(tmp_path):
     app = with_refunds()
     async with TopologyDriver(app, tmp_path) as first:
         await first.feed("refunds", 1, key="a", timestamp=1000.0)
@@ -494,13 +499,13 @@ async def test_a_partition_that_is_behind_makes_nothing_late_after_a_restart(tmp
     assert not second.outputs("orders-late")
 
 
-async def test_the_time_for_slow_callbacks_is_that_of_all_partitions(tmp_path, monkeypatch):
+async def test_all_partitions_share_one_time_budget_for_slow_callbacks(tmp_path, monkeypatch):
     monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", 0)
     app = onceflow.App("slow", topic_partitions=3)
     epochs = []
 
     async def tell(key, _):
-        epochs.append((runtime_of(app).inbox.machine.commit_epoch, key[0]))
+        epochs.append((get_runtime(app).inbox.machine.commit_epoch, key[0]))
 
     minute = app.Table("minute", default=int, on_window_close=tell).tumbling(60, grace=0)
 
@@ -518,10 +523,10 @@ async def test_the_time_for_slow_callbacks_is_that_of_all_partitions(tmp_path, m
     assert len({epoch for epoch, _ in epochs}) == len(epochs) == 8
 
 
-async def test_an_idle_app_commits_its_clock_only_for_windows_that_it_can_reach(tmp_path):
+async def test_an_idle_app_commits_its_watermark_only_for_windows_that_it_can_reach(tmp_path):
     app = make_app(size=3600)
     async with TopologyDriver(app, tmp_path) as driver:
-        inbox = runtime_of(app).inbox
+        inbox = get_runtime(app).inbox
         await driver.feed("orders", 1, key="a", timestamp=0.0)
         await driver.feed("orders", 2, key="a", timestamp=4e9)  # a wrong time, in 2096
         await driver.advance(10)

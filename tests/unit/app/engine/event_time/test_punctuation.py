@@ -11,10 +11,10 @@ import pytest
 import onceflow
 from harness.awaiting import until
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.pacing import CommitPace
+from onceflow.decisions.commit.pacing import CommitPacer
 from onceflow.engine.commit import epoch_driver
 from onceflow.engine.event_time import due_queues, window_closing
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores import expiry
 from onceflow.testing import TopologyDriver, WorkerFailed
 
@@ -156,8 +156,8 @@ async def test_timers_that_fired_in_an_aborted_attempt_fire_once(tmp_path):
     async def abort_once(order):
         if order == "o20" and not aborted:
             aborted.append(order)
-            inbox = runtime_of(app).inbox
-            inbox.post(ev.RecordFailed(inbox.machine.stamp))
+            inbox = get_runtime(app).inbox
+            inbox.post(ev.RecordFailed(inbox.machine.attempt_id))
             await asyncio.sleep(0.01)
 
     app = reminder_app(abort_once)
@@ -170,7 +170,7 @@ async def test_timers_that_fired_in_an_aborted_attempt_fire_once(tmp_path):
 async def test_a_commit_waits_for_a_callback_between_records(tmp_path):
     async def commit_meanwhile(order):
         if order == "o20":
-            runtime_of(app).inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
+            get_runtime(app).inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
             await asyncio.sleep(0.05)
             await app.send("reminders", value=b'"after the wait"')
 
@@ -219,7 +219,7 @@ async def test_each_skipped_callback_is_committed_before_the_next_one_can_fail(t
     commits = []
 
     async def fail(order):
-        commits.append(runtime_of(app).inbox.commits)
+        commits.append(get_runtime(app).inbox.commits)
         raise ValueError(order)
 
     app = reminder_app(
@@ -319,7 +319,7 @@ async def test_a_slow_agent_does_not_limit_another_to_one_timer_per_call(
         await driver.feed_many("clicks", [(None, click) for click in range(ORDERS)])
         await until(lambda: calls)
         await feed_backlog(driver)
-        await until(lambda: runtime_of(app).sender.sent == ORDERS)
+        await until(lambda: get_runtime(app).sender.sent == ORDERS)
         assert len(calls) < ORDERS / 2
 
 
@@ -327,8 +327,8 @@ async def test_windows_that_are_due_close_without_waiting_for_an_interval(tmp_pa
     for module in (window_closing, expiry):
         monkeypatch.setattr(module, "EXPIRED_ROWS_PER_EPOCH", 2)
     monkeypatch.setattr(epoch_driver, "_IDLE_S", 3600)
-    pace = CommitPace(interval_s=3600, interval_s_max=3600, early_s=0.005)
-    monkeypatch.setattr(epoch_driver, "CommitPace", lambda *_: pace)
+    pace = CommitPacer(interval_s=3600, interval_s_max=3600, early_s=0.005)
+    monkeypatch.setattr(epoch_driver, "CommitPacer", lambda *_: pace)
     app, closed = onceflow.App("shop", topic_partitions=1), []
     counts = app.Table("counts", default=int, on_window_close=lambda key, _: closed.append(key))
     counts = counts.tumbling(10, grace=0)
@@ -351,7 +351,7 @@ async def test_a_table_with_expires_that_an_abort_has_emptied_causes_no_commits(
 
     async def fail(key, _):
         del key
-        runtime_of(app).inbox.post(ev.RecordFailed(runtime_of(app).inbox.machine.stamp))
+        get_runtime(app).inbox.post(ev.RecordFailed(get_runtime(app).inbox.machine.attempt_id))
         is_first.clear()
         await asyncio.sleep(0.01)
 

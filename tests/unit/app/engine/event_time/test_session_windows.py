@@ -47,7 +47,7 @@ def told(driver):
     return [json.loads(each.value) for each in driver.outputs("ended")]
 
 
-async def test_a_record_extends_connects_or_begins(tmp_path):
+async def test_a_record_extends_merges_or_starts_a_session(tmp_path):
     async with TopologyDriver(make_app(count, grace=20), tmp_path) as driver:
         await clicked(driver, 1000.0, 1018.0, 1030.0)
         assert len(driver.table("visits")) == 3
@@ -159,12 +159,12 @@ async def test_a_session_is_read_set_and_deleted(tmp_path):
         (lambda app: app.GlobalTable("t"), "global tables"),
     ],
 )
-def test_tables_without_sessions_refuse_them(declare, why):
+def test_tables_without_sessions_reject_them(declare, why):
     with pytest.raises(ConfigError, match=why):
         declare(onceflow.App("refused")).session(5, merge=operator.add)
 
 
-def test_wrong_arguments_and_other_times_are_refused():
+def test_invalid_arguments_and_other_times_are_rejected():
     table = onceflow.App("refused").Table("t", default=int)
     with pytest.raises(ConfigError, match="merge=None is not a function"):
         table.session(5, merge=None)
@@ -174,7 +174,7 @@ def test_wrong_arguments_and_other_times_are_refused():
         table.session(5, merge=operator.add).relative_to_now()
 
 
-async def test_a_table_that_had_sessions_has_no_other_windows(tmp_path):
+async def test_a_table_that_stored_sessions_cannot_switch_to_other_windows(tmp_path):
     async with TopologyDriver(make_app(count), tmp_path) as first:
         await clicked(first, 1000.0)
     app = onceflow.App("site", topic_partitions=1)

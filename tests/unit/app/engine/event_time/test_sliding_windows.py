@@ -11,7 +11,7 @@ import pytest
 
 import onceflow
 from harness.driver.table_driver import TableDriver, make_app
-from onceflow.engine.event_time.sliding_table import SlidingWrapper
+from onceflow.engine.event_time.sliding_table import SlidingWindowWrapper
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver
 
@@ -37,7 +37,7 @@ def told(driver):
     return [json.loads(each.value) for each in driver.outputs("told")]
 
 
-async def test_a_window_has_both_of_its_ends_and_those_of_equal_times(tmp_path):
+async def test_a_window_includes_both_bounds_and_records_with_equal_timestamps(tmp_path):
     async with TopologyDriver(sliding_app(size=10, grace=100), tmp_path) as driver:
         for cents, at in ((1, 0.0), (2, 5.0), (4, 10.0), (8, 10.001), (16, 10.0), (32, 4.0)):
             await driver.feed("payments", cents, key="a", timestamp=at)
@@ -60,7 +60,7 @@ async def test_a_late_record_changes_nothing_and_is_set_aside(tmp_path):
         }
 
 
-async def test_values_go_when_no_record_can_reach_them(tmp_path):
+async def test_values_are_deleted_when_no_record_can_reach_them(tmp_path):
     async with TopologyDriver(sliding_app(size=10, grace=5), tmp_path) as driver:
         await driver.feed("payments", 1, key="a", timestamp=1009.0)
         await driver.advance(15.999)
@@ -69,7 +69,7 @@ async def test_values_go_when_no_record_can_reach_them(tmp_path):
         assert driver.table("spent") == {}
 
 
-async def test_windows_of_another_kind_under_the_same_name_go_with_time(tmp_path):
+async def test_stored_windows_of_another_kind_under_the_same_name_expire(tmp_path):
     def tumbling():
         app = onceflow.App("shop", topic_partitions=1)
         spent = app.Table("spent", default=int).tumbling(10)
@@ -149,7 +149,7 @@ async def test_merging_may_change_its_arguments(tmp_path):
         assert carts["a"].value() == {"apples": [0, 0, 1, 1, 2, 2]}
 
 
-async def test_values_come_back_as_they_were_given(tmp_path):
+async def test_values_round_trip_unchanged(tmp_path):
     app = make_app()
     seen = app.Table("seen").sliding(10, merge=lambda first, _: first)
     driver = TableDriver(app, tmp_path).open()
@@ -201,7 +201,7 @@ async def test_outside_of_records_the_committed_values_are_read(tmp_path):
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("payments", 3, key="a")
         await driver.settle()
-        spent = SlidingWrapper(app.tables["spent"])
+        spent = SlidingWindowWrapper(app.tables["spent"])
         assert spent["a"].now() == 3
         assert spent["b"].now() == 0
 
@@ -243,6 +243,6 @@ async def test_a_value_is_set_but_not_deleted(tmp_path):
         ),
     ],
 )
-def test_what_cannot_slide_is_refused(declare, why):
+def test_unsupported_sliding_windows_are_rejected(declare, why):
     with pytest.raises(ConfigError, match=why):
         declare(onceflow.App("refused"))

@@ -1,4 +1,4 @@
-"""Windows whose callbacks are slow: told over several epochs, and never in the way of a revoke."""
+"""Windows with slow callbacks close over several epochs and never delay a revoke."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 
 import onceflow
 from harness.driver.table_driver import TableDriver, make_app
-from onceflow.engine.event_time.timer_partition import TimedPartition
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.event_time.timer_partition import TimerOrSessionPartition
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.limits import CLOSING_S_MAX
 from onceflow.testing import TopologyDriver
@@ -46,7 +46,7 @@ def rows(counts):
     return {int(window[0]): n for (_, window), n in counts.table.parts[0].items()}
 
 
-async def test_windows_are_told_oldest_first_over_as_many_epochs_as_it_takes(no_time, tmp_path):
+async def test_windows_close_oldest_first_over_as_many_epochs_as_needed(no_time, tmp_path):
     driver, counts, told = open_windows(tmp_path)
     write(driver, counts, -5, 5, 15)
     await driver.commit()
@@ -66,7 +66,7 @@ async def test_windows_are_told_oldest_first_over_as_many_epochs_as_it_takes(no_
 @pytest.mark.parametrize(
     ("changed", "waiting", "closed"), [(1, 1, 2), (5, 1, 5), (20, 1, 10), (1, 0, 10)]
 )
-async def test_an_epoch_closes_for_longer_if_it_has_made_as_many_windows_or_no_record_waits(
+async def test_an_epoch_closes_more_windows_if_it_created_as_many_or_no_record_waits(
     changed, waiting, closed, monkeypatch, tmp_path
 ):
     now_s = [100.0]
@@ -92,7 +92,9 @@ async def test_an_epoch_closes_for_longer_if_it_has_made_as_many_windows_or_no_r
     assert 30 + changed - len(list(counts.table.parts[0].items())) == closed
 
 
-async def test_late_records_below_what_is_closed_are_told_although_time_is_up(no_time, tmp_path):
+async def test_late_records_before_the_closed_range_are_emitted_despite_the_time_budget(
+    no_time, tmp_path
+):
     driver, counts, told = open_windows(tmp_path)
     write(driver, counts, 100)
     await driver.commit()
@@ -103,7 +105,7 @@ async def test_late_records_below_what_is_closed_are_told_although_time_is_up(no
     assert rows(counts) == {100: 1}
 
 
-async def test_a_cut_closing_that_is_aborted_is_told_again(no_time, tmp_path):
+async def test_a_partial_closing_that_is_aborted_is_repeated(no_time, tmp_path):
     driver, counts, told = open_windows(tmp_path)
     write(driver, counts, 5, 15)
     await driver.commit()
@@ -122,7 +124,7 @@ async def test_a_cut_closing_that_is_aborted_is_told_again(no_time, tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(5))
-async def test_each_window_is_told_with_its_last_value_and_store_and_changelog_agree(
+async def test_each_window_is_emitted_with_its_last_value_and_store_and_changelog_agree(
     no_time, tmp_path, seed
 ):
     driver, counts, told = open_windows(tmp_path)
@@ -174,15 +176,15 @@ async def test_a_revoke_does_not_wait_for_a_callback(tmp_path):
         await driver.feed("clicks", "page", key="page", timestamp=200.0)
         settling = asyncio.ensure_future(driver.settle())
         await inside.wait()
-        epochs = runtime_of(app).epochs
-        await epochs.work.membership.revoke(frozenset({Partition("clicks", 0)}), bound_s=0.2)
+        epochs = get_runtime(app).epochs
+        await epochs.work.membership.revoke(frozenset({Partition("clicks", 0)}), timeout_s=0.2)
         assert left == ["page"]
         assert Partition("clicks", 0) not in epochs.machine.committed_offsets
         settling.cancel()
         await asyncio.wait({settling})
 
 
-async def test_a_callback_may_wait_within_its_bound_and_end_its_own_waits(tmp_path):
+async def test_a_callback_may_await_within_the_timeout_and_use_its_own_timeouts(tmp_path):
     app = onceflow.App("closing", topic_partitions=1, record_bound_s=0.2, on_error="skip")
     clicks, told = app.topic("clicks", key_type=str, value_type=str), []
 
@@ -210,11 +212,15 @@ async def test_a_callback_may_wait_within_its_bound_and_end_its_own_waits(tmp_pa
         assert driver.table("counts") == {}
 
 
-async def test_an_epoch_looks_only_at_what_it_has_time_to_tell(no_time, tmp_path, monkeypatch):
+async def test_an_epoch_reads_only_the_windows_that_it_has_time_to_close(
+    no_time, tmp_path, monkeypatch
+):
     looked, fired = [], []
-    put_off = TimedPartition.put_off
+    put_off = TimerOrSessionPartition.postpone_index_entry
     monkeypatch.setattr(
-        TimedPartition, "put_off", lambda self, key: looked.append(key) or put_off(self, key)
+        TimerOrSessionPartition,
+        "postpone_index_entry",
+        lambda self, key: looked.append(key) or put_off(self, key),
     )
     app = onceflow.App("many", topic_partitions=2)
 
@@ -238,7 +244,9 @@ async def test_an_epoch_looks_only_at_what_it_has_time_to_tell(no_time, tmp_path
 
 
 async def test_advance_closes_the_windows_of_all_partitions(no_time, tmp_path):
-    """Also those of a task that an epoch leaves out, because another one's took all its time."""
+    """This includes the windows of a task that an epoch skips because another task used up its time
+    budget.
+    """
     app, told = onceflow.App("slow-closing", topic_partitions=2), []
     clicks = app.topic("clicks", key_type=str, value_type=str)
     table = app.Table("counts", default=int, on_window_close=lambda key, _: told.append(key[0]))

@@ -21,7 +21,7 @@ def windows_of(table, number=0):
     return {(key, int(window[0])): value for (key, window), value in part.items()}
 
 
-async def test_windows_are_deleted_when_event_time_leaves_them_by_expires(app, tmp_path):
+async def test_windows_are_deleted_when_event_time_passes_their_expiry(app, tmp_path):
     counts = app.Table("counts", default=int).tumbling(10, expires=20)
     driver = TableDriver(app, tmp_path).open()
     for timestamp in (1, 12, 25, 39.9):
@@ -36,7 +36,7 @@ async def test_windows_are_deleted_when_event_time_leaves_them_by_expires(app, t
     assert (b'["a",[10.0,19.9]]', None) in produced[("counts", 0)]
 
 
-async def test_windows_without_expires_stay_for_ever(app, tmp_path):
+async def test_windows_without_expires_stay_forever(app, tmp_path):
     counts = app.Table("counts", default=int).tumbling(10)
     driver = TableDriver(app, tmp_path).open()
     for timestamp in (1, 1_000_000):
@@ -60,7 +60,7 @@ async def test_partitions_expire_by_their_own_event_time(app, tmp_path):
     assert windows_of(counts, 1) == {("a", 1000): 1}
 
 
-async def test_closed_windows_are_told_once_and_in_the_epoch_that_deletes_them(app, tmp_path):
+async def test_closed_windows_are_emitted_once_in_the_epoch_that_deletes_them(app, tmp_path):
     told = []
 
     async def closed(key, value):
@@ -85,7 +85,7 @@ async def test_closed_windows_are_told_once_and_in_the_epoch_that_deletes_them(a
     assert told == []
 
 
-async def test_an_abort_keeps_windows_and_their_replay_closes_them_again(app, tmp_path):
+async def test_an_abort_keeps_windows_and_reprocessing_closes_them_again(app, tmp_path):
     told = []
     counts = app.Table("counts", default=int, on_window_close=lambda k, v: told.append((k, v)))
     counts = counts.tumbling(10, expires=10)
@@ -129,7 +129,7 @@ async def test_a_late_record_reopens_its_window_until_the_end_of_the_epoch(app, 
     assert windows_of(counts) == {("a", 100): 1}
 
 
-async def test_expiry_goes_on_after_a_restart_without_new_records(app, tmp_path, monkeypatch):
+async def test_expiry_continues_after_a_restart_without_new_records(app, tmp_path, monkeypatch):
     monkeypatch.setattr("onceflow.engine.stores.expiry.EXPIRED_ROWS_PER_EPOCH", 30)
     told = []
     counts = app.Table("counts", default=int, on_window_close=lambda k, v: told.append(k[0]))
@@ -167,10 +167,10 @@ async def test_a_window_close_may_write_other_tables(app, tmp_path):
         with driver.record(timestamp=timestamp):
             counts["a"] += 1
         await driver.commit()
-    assert totals.parts[0].value("a") == 2
+    assert totals.parts[0].get_value("a") == 2
     driver.close()
     driver.open()
-    assert totals.parts[0].value("a") == 2
+    assert totals.parts[0].get_value("a") == 2
 
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit])
@@ -232,7 +232,7 @@ async def test_values_are_found_relative_to_the_record(app, tmp_path):
         assert "a" not in counts
 
 
-async def test_tables_may_be_relative_to_a_field_a_moment_or_the_clock(app, tmp_path):
+async def test_tables_may_be_relative_to_a_field_a_timestamp_or_the_wall_clock(app, tmp_path):
     import faust  # noqa: PLC0415 - a model of this test only
 
     class Sale(faust.Record):
@@ -268,14 +268,14 @@ async def test_a_part_of_a_value_is_not_looked_for_among_the_windows(app, tmp_pa
         assert spent["a"][0.0, 9.9] == spent["a"].value() == {"total": 1}
 
 
-def test_windows_in_fractions_of_a_second_are_refused(app):
+def test_windows_in_fractions_of_a_second_are_rejected(app):
     with pytest.raises(ConfigError, match="whole seconds"):
         app.Table("counts", default=int).tumbling(0.5)
     with pytest.raises(ConfigError, match="whole seconds"):
         app.Table("others", default=int).hopping(3, 1.5)
 
 
-async def test_windows_of_bytes_are_found_as_stock_faust_and_earlier_versions_wrote_them(tmp_path):
+async def test_windows_with_bytes_keys_from_stock_faust_and_earlier_versions_are_found(tmp_path):
     """Stock Faust writes ["b'ann'",[0.0,9.9]], earlier versions wrote [ann,[0.0,9.9]]."""
     app = make_app()
     closed = []

@@ -1,4 +1,6 @@
-"""Windows that close for good behind ``group_by`` and ``through``, by the clocks of the sources."""
+"""Windows with a grace period downstream of ``group_by`` and ``through`` close by the watermarks of
+the sources.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +8,8 @@ import asyncio
 import json
 
 import onceflow
-from onceflow.decisions.commit.marker import parse
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.commit.marker import parse_marker
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.topology.dataflow_graph import graph_of
 from onceflow.errors import Unreachable
 from onceflow.ids import Partition
@@ -45,14 +47,14 @@ def told(driver):
     return [json.loads(each.value) for each in driver.outputs("totals")]
 
 
-async def test_a_source_that_is_behind_makes_nothing_late_and_is_named(tmp_path):
+async def test_a_lagging_source_makes_nothing_late_and_is_reported(tmp_path):
     app = make_app()
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, (0, 1000.0), (1, 1000.0))
         await feed(driver, (0, 5000.0), (1, 1001.0))
         assert told(driver) == []
-        runtime_of(app).measure()
-        rows = runtime_of(app).context.board.document().partitions.rows
+        get_runtime(app).measure()
+        rows = get_runtime(app).context.status_board.build_document().partitions.rows
         waits_for = {row.event_time_waits_for for row in rows if row.topic.endswith("repartition")}
         assert waits_for == {"orders[1]"}
         await feed(driver, (1, 1070.0))
@@ -62,7 +64,7 @@ async def test_a_source_that_is_behind_makes_nothing_late_and_is_named(tmp_path)
         assert not driver.outputs("late")
 
 
-async def test_a_quiet_topic_closes_its_windows_behind_two_groupings(tmp_path):
+async def test_an_idle_topic_closes_its_windows_after_two_repartitions(tmp_path):
     def regroup(stream):
         return stream.group_by(lambda _: "all", name="all").group_by(lambda shop: shop, name="shop")
 
@@ -74,7 +76,7 @@ async def test_a_quiet_topic_closes_its_windows_behind_two_groupings(tmp_path):
         assert told(driver) == [[960, 1]]
 
 
-async def test_windows_wait_for_every_topic_of_two_groupings(tmp_path):
+async def test_windows_wait_for_every_topic_of_two_repartitions(tmp_path):
     def regroup(stream):
         return stream.group_by(lambda _: "all", name="all").group_by(lambda shop: shop, name="shop")
 
@@ -83,10 +85,10 @@ async def test_windows_wait_for_every_topic_of_two_groupings(tmp_path):
         await feed(driver, (0, 1000.0))
         graph = graph_of(app)
         assert len(graph.origins) == 2
-        assert graph.feeds(app.tables["minute"]) == {"orders", *graph.origins}
+        assert graph.get_feeding_topics(app.tables["minute"]) == {"orders", *graph.origins}
 
 
-async def test_windows_behind_a_topic_stay_closed_after_a_restart(tmp_path):
+async def test_downstream_windows_stay_closed_after_a_restart(tmp_path):
     def regroup(stream):
         return stream.through("orders-again")
 
@@ -94,7 +96,7 @@ async def test_windows_behind_a_topic_stay_closed_after_a_restart(tmp_path):
         await feed(first, (0, 1000.0), (1, 1000.0))
         await feed(first, (0, 1100.0), (1, 1100.0))
         assert told(first) == [[960, 1], [960, 1]]  # one of each partition
-    clock = parse(first._log.committed(Partition("orders-again", 0)).metadata).clock
+    clock = parse_marker(first._log.committed(Partition("orders-again", 0)).metadata).clock
     assert clock.clock_ms == 1_100_000
     second = TopologyDriver(make_app(regroup), tmp_path)
     second._log = first._log
@@ -104,7 +106,7 @@ async def test_windows_behind_a_topic_stay_closed_after_a_restart(tmp_path):
         assert len(second.outputs("late")) == 1
 
 
-async def test_nothing_closes_while_nobody_can_look_at_the_sources(tmp_path, monkeypatch):
+async def test_nothing_closes_while_the_source_watermarks_are_unavailable(tmp_path, monkeypatch):
     async def look_in_vain(_):
         raise Unreachable("the leader of orders[1] does not answer")
 
@@ -113,7 +115,7 @@ async def test_nothing_closes_while_nobody_can_look_at_the_sources(tmp_path, mon
         await feed(driver, (0, 1000.0), (1, 1000.0))
         await driver.advance(10)
         with monkeypatch.context() as broken:
-            broken.setattr(runtime_of(app).clients.admin, "end_offsets", look_in_vain)
+            broken.setattr(get_runtime(app).clients.admin, "fetch_end_offsets", look_in_vain)
             await feed(driver, (1, 1011.0))
             await driver.advance(600)
             assert told(driver) == []
@@ -145,7 +147,7 @@ async def test_an_agent_that_begins_later_adds_sources(tmp_path):
         assert told(driver) == [[960, 1], [960, 1]]
 
 
-async def test_a_topic_without_any_record_holds_nobody_back_behind_two_groupings(tmp_path):
+async def test_an_empty_topic_holds_back_no_window_after_two_repartitions(tmp_path):
     app = make_app()
 
     @app.agent(app.topic("returns", value_serializer="json"))
@@ -160,8 +162,8 @@ async def test_a_topic_without_any_record_holds_nobody_back_behind_two_groupings
         assert told(driver) == [[960, 1]]
 
 
-async def test_windows_wait_for_an_agent_that_will_regroup(tmp_path):
-    """Until it has, nobody knows that the topic of the windows follows another one."""
+async def test_windows_wait_for_an_agent_that_will_repartition(tmp_path):
+    """Until it does, the engine does not know that the windows' topic has an upstream topic."""
     app, is_loaded = make_app(lambda stream: stream), asyncio.Event()
 
     @app.agent("raw-orders")
@@ -174,8 +176,8 @@ async def test_windows_wait_for_an_agent_that_will_regroup(tmp_path):
         await feed(driver, (0, 1000.0), (1, 1000.0))
         await driver.advance(600)
         assert told(driver) == []
-        runtime_of(app).measure()
-        rows = runtime_of(app).context.board.document().partitions.rows
+        get_runtime(app).measure()
+        rows = get_runtime(app).context.status_board.build_document().partitions.rows
         assert {row.event_time_waits_for for row in rows} >= {f"agent {pass_on.name}"}
         await driver.feed("raw-orders", "a", partition=1, timestamp=1001.0)
         is_loaded.set()
@@ -203,7 +205,7 @@ async def test_windows_do_not_wait_for_an_agent_that_has_ended(tmp_path):
         assert told(driver) == [[960, 1]]
 
 
-async def test_times_before_an_agent_began_count_also_if_the_next_epoch_is_repeated(tmp_path):
+async def test_time_before_an_agent_started_counts_even_if_the_next_epoch_is_aborted(tmp_path):
     app = make_app(lambda stream: stream, on_error="skip")
     is_loaded, failures = asyncio.Event(), [ValueError()]
 
@@ -235,8 +237,8 @@ async def test_times_before_an_agent_began_count_also_if_the_next_epoch_is_repea
         assert told(driver) == [[960, 1]]
 
 
-async def test_nobody_waits_for_a_topic_that_only_its_agent_reads(tmp_path):
-    """Else times would be forgotten if the worker ends before that agent has begun."""
+async def test_windows_do_not_wait_for_an_unstarted_agent_with_an_unrelated_topic(tmp_path):
+    """Otherwise event times would be lost if the worker exits before that agent has started."""
     app = make_app(lambda stream: stream)
 
     @app.agent("returns")
@@ -251,7 +253,7 @@ async def test_nobody_waits_for_a_topic_that_only_its_agent_reads(tmp_path):
         assert told(driver) == [[960, 1]]
 
 
-async def test_a_look_before_all_topics_are_known_hides_none(tmp_path):
+async def test_inspecting_the_graph_before_all_topics_are_known_hides_none_later(tmp_path):
     app = onceflow.App("rides", topic_partitions=2)
     priced = app.topic("priced", key_type=str, value_serializer="json")
     minute = app.Table("minute", default=int).tumbling(60, grace=10)
@@ -267,8 +269,8 @@ async def test_a_look_before_all_topics_are_known_hides_none(tmp_path):
             minute[ride] += 1
 
     graph = graph_of(app)
-    assert not graph.find_causes()
+    assert not graph.find_internal_topic_sources()
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.settle()
-        assert graph.find_causes()["priced"].topics == {"rides"}
-        assert graph.feeds(app.tables["minute"]) == {"priced"}
+        assert graph.find_internal_topic_sources()["priced"].topics == {"rides"}
+        assert graph.get_feeding_topics(app.tables["minute"]) == {"priced"}

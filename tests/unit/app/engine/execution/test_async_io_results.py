@@ -1,4 +1,4 @@
-"""Results of calls ahead of an agent: after an abort, and how much memory they take."""
+"""Results of async calls: their reuse after an abort, and their memory use."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from onceflow.engine.execution.async_io_results import Returned, memory_of
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.execution.async_io_results import AsyncCallResult, estimate_memory_bytes
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
 MIB = 1024 * 1024
@@ -55,8 +55,8 @@ def an_app(function, agent=None, **settings):
 
 def lacking(app):
     """The partitions whose calls wait for room."""
-    [agent] = runtime_of(app).inflow.calls.agents.values()
-    return agent.turns.lacking
+    [agent] = get_runtime(app).intake.calls.agents.values()
+    return agent.scheduler.blocked_partitions
 
 
 def values(driver):
@@ -92,10 +92,10 @@ async def test_an_agent_gets_a_result_again_as_the_call_returned_it(tmp_path, ki
 
 
 def test_an_object_that_was_not_changed_stays_the_same_one():
-    result = Returned(NOBODY, 0)
-    assert result.give() is result.give() is NOBODY
+    result = AsyncCallResult(NOBODY, 0)
+    assert result.get_original() is result.get_original() is NOBODY
     NOBODY.discounts.append(5)
-    assert result.give() == Account([10])
+    assert result.get_original() == Account([10])
     NOBODY.discounts.pop()
 
 
@@ -115,7 +115,7 @@ async def test_results_behind_a_slow_call_take_a_bounded_share_of_memory(tmp_pat
         async for order, (number, _) in stream:
             seen.append((order, number))
 
-    calls = runtime_of(app).inflow.calls
+    calls = get_runtime(app).intake.calls
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed_many(orders, [(None, n) for n in range(100)])
         await until(lambda: lacking(app))
@@ -124,10 +124,10 @@ async def test_results_behind_a_slow_call_take_a_bounded_share_of_memory(tmp_pat
         await driver.settle()
         assert called == [*range(100)]
         assert seen == [(n, n) for n in range(100)]
-        assert calls.room.free_bytes == 2 * MIB
+        assert calls.budget.free_bytes == 2 * MIB
 
 
-async def test_an_agent_that_needs_more_results_than_there_is_room_for_gets_them(tmp_path):
+async def test_an_agent_that_needs_more_results_than_the_memory_limit_allows_gets_them(tmp_path):
     """A list of results has to be complete before the agent can finish any of them."""
 
     async def page(_):
@@ -141,17 +141,17 @@ async def test_an_agent_that_needs_more_results_than_there_is_room_for_gets_them
         async for pages in stream.take(10, within=3600):
             sizes[:] = [len(pages)]
 
-    calls = runtime_of(app).inflow.calls
+    calls = get_runtime(app).intake.calls
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed_many(orders, [(None, n) for n in range(10)])
         await until(lambda: sizes)
         assert sizes == [10]
-        assert calls.room.free_bytes < 0
+        assert calls.budget.free_bytes < 0
         await driver.settle()
-        assert calls.room.free_bytes == 2 * MIB
+        assert calls.budget.free_bytes == 2 * MIB
 
 
-async def test_a_slow_agent_holds_its_calls_back(tmp_path):
+async def test_a_slow_agent_applies_backpressure_to_its_calls(tmp_path):
     turn, called = asyncio.Event(), []
 
     async def page(order):
@@ -177,12 +177,12 @@ async def test_a_slow_agent_holds_its_calls_back(tmp_path):
         assert called == [*range(50)]
 
 
-def test_memory_is_what_only_the_values_hold():
+def test_memory_estimate_excludes_shared_objects():
     lock = threading.Lock()
     shared = [bytes(MIB)]
     pages = [{"number": n, "page": bytes(MIB)} for n in range(3)]
-    assert 3 * MIB < memory_of(pages) < 3.1 * MIB
-    assert memory_of([{"shared": shared, "lock": lock}]) < 1000
-    assert memory_of([None, 1, "text"]) < 1000
+    assert 3 * MIB < estimate_memory_bytes(pages) < 3.1 * MIB
+    assert estimate_memory_bytes([{"shared": shared, "lock": lock}]) < 1000
+    assert estimate_memory_bytes([None, 1, "text"]) < 1000
     many = deque({"key": str(n), "values": [float(n)] * 3} for n in range(100_000))
-    assert 25 * MIB < memory_of([many]) < 60 * MIB
+    assert 25 * MIB < estimate_memory_bytes([many]) < 60 * MIB

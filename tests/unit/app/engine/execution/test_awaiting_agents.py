@@ -14,15 +14,15 @@ import onceflow
 from harness.awaiting import until
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.state_machine import EpochState
+from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.engine.commit import epoch_driver
 from onceflow.engine.output import sender
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import TransactionAborted
 from onceflow.ids import Partition
 from onceflow.kafka.errors import ProducerFull
 from onceflow.testing import TopologyDriver, WorkerFailed
-from onceflow.testing.memory_clients import MemoryTransactions
+from onceflow.testing.memory_clients import MemoryTransactionalProducer
 
 ORDERS = Partition("orders", 0)
 SLOW_S = 0.15
@@ -45,7 +45,10 @@ async def process(driver, *orders):
 @pytest.fixture
 def slow_commits(monkeypatch):
     """Make each commit long enough for a timeout to fire in it; reject sends meanwhile."""
-    commit, produce = MemoryTransactions.commit_transaction, MemoryTransactions.produce
+    commit, produce = (
+        MemoryTransactionalProducer.commit_transaction,
+        MemoryTransactionalProducer.produce,
+    )
     committing = set()
 
     def commit_slowly(self, timeout_s):
@@ -59,14 +62,14 @@ def slow_commits(monkeypatch):
             raise TransactionAborted("produce: _STATE: Erroneous state")
         produce(self, *arguments, **options)
 
-    monkeypatch.setattr(MemoryTransactions, "commit_transaction", commit_slowly)
-    monkeypatch.setattr(MemoryTransactions, "produce", produce_unless_committing)
+    monkeypatch.setattr(MemoryTransactionalProducer, "commit_transaction", commit_slowly)
+    monkeypatch.setattr(MemoryTransactionalProducer, "produce", produce_unless_committing)
 
 
 async def commit_beside(app, driver, order):
     """Start a commit with other work in it while an agent processes ``order``."""
     await driver.feed("orders", order, key="ann")
-    await until(lambda: any(each.in_progress for each in runtime_of(app).gate.cursors))
+    await until(lambda: any(each.in_progress for each in get_runtime(app).gate.cursors))
     tick = asyncio.ensure_future(app.send("ticks", value=b"tick"))
     await asyncio.sleep(0)
     await driver.settle()
@@ -84,11 +87,11 @@ async def test_a_commit_waits_for_a_record_that_has_had_no_effects(tmp_path):
             await out.send(value=order)
 
     async with TopologyDriver(app, tmp_path) as driver:
-        machine = runtime_of(app).inbox.machine
+        machine = get_runtime(app).inbox.machine
         committing = asyncio.ensure_future(commit_beside(app, driver, 7))
         await until(lambda: machine.state is EpochState.DRAINING)
         await asyncio.sleep(SLOW_S)
-        assert runtime_of(app).inbox.commits == 0
+        assert get_runtime(app).inbox.commits == 0
         answer.set()
         await committing
         assert values(driver, "out") == [7]
@@ -140,7 +143,7 @@ async def test_no_code_of_an_agent_runs_during_a_commit(tmp_path, place):
 
     async def slow(value):
         await asyncio.sleep(SLOW_S)
-        states.append(runtime_of(app).inbox.machine.state)
+        states.append(get_runtime(app).inbox.machine.state)
         return value
 
     @app.agent(orders)
@@ -219,21 +222,26 @@ async def test_a_commit_waits_for_the_next_record_after_an_agent_called_ack(tmp_
         for order in range(2):
             await commit_beside(app, driver, order)
         assert values(driver, "out") == [0, 1]
-        assert [cursor.in_progress for cursor in runtime_of(app).gate.cursors] == [0]
+        assert [cursor.in_progress for cursor in get_runtime(app).gate.cursors] == [0]
 
 
 def reject_once(monkeypatch, topic, error):
     """Let the transaction reject the first record for a topic, and commit all the same."""
-    produce, left = MemoryTransactions.produce, [error] * (2 if error is ProducerFull else 1)
+    produce, left = (
+        MemoryTransactionalProducer.produce,
+        [error] * (2 if error is ProducerFull else 1),
+    )
 
     def produce_or_reject(self, to, *arguments, **options):
         if to == topic and left:
             raise left.pop()("rejected")
         produce(self, to, *arguments, **options)
 
-    monkeypatch.setattr(MemoryTransactions, "produce", produce_or_reject)
-    monkeypatch.setattr(MemoryTransactions, "explain", lambda _: error("rejected"), raising=False)
-    monkeypatch.setattr(sender, "_ROOM_POLLS", 1)
+    monkeypatch.setattr(MemoryTransactionalProducer, "produce", produce_or_reject)
+    monkeypatch.setattr(
+        MemoryTransactionalProducer, "diagnose_failure", lambda _: error("rejected"), raising=False
+    )
+    monkeypatch.setattr(sender, "_QUEUE_POLLS_MAX", 1)
 
 
 @pytest.mark.parametrize("error", [TransactionAborted, ProducerFull])
@@ -277,7 +285,7 @@ async def test_inv_epoch_8_stops_a_commit_that_lacks_an_effect(tmp_path, monkeyp
     async with TopologyDriver(app, tmp_path) as driver:
         with pytest.raises(WorkerFailed, match="INV-EPOCH-8"):
             await process(driver, 7)
-        assert runtime_of(app).inbox.machine.committed_offsets[ORDERS] == 0
+        assert get_runtime(app).inbox.machine.committed_offsets[ORDERS] == 0
 
 
 async def test_inv_epoch_9_stops_a_commit_with_a_record_in_flight(tmp_path):
@@ -290,7 +298,7 @@ async def test_inv_epoch_9_stops_a_commit_with_a_record_in_flight(tmp_path):
             await asyncio.Event().wait()
 
     async with TopologyDriver(app, tmp_path) as driver:
-        runtime = runtime_of(app)
+        runtime = get_runtime(app)
         await driver.feed("orders", 7)
         await until(lambda: runtime.gate.cursors[0].in_progress)
         runtime.gate.is_drained = lambda: True
@@ -390,11 +398,11 @@ async def test_a_record_that_began_just_before_a_drain_timed_out_is_not_blamed(t
             await out.send(value=order)
 
     async with TopologyDriver(app, tmp_path) as driver:
-        runtime = runtime_of(app)
+        runtime = get_runtime(app)
         await driver.feed("orders", 7)
         await until(lambda: runtime.gate.cursors[0].in_progress)
-        runtime.failures.watch()
-        runtime.failures.overdue(runtime.inbox.machine.commit_epoch)
+        runtime.failures.check_timeouts()
+        runtime.failures.on_drain_timeout(runtime.inbox.machine.commit_epoch)
         released.set()
         await driver.settle()
         assert values(driver, "out") == [7]
@@ -410,13 +418,13 @@ async def test_a_record_that_hangs_from_just_after_the_gate_closed_is_blamed(tmp
             await out.send(value=order)
 
     async with TopologyDriver(app, tmp_path) as driver:
-        failures = runtime_of(app).failures
+        failures = get_runtime(app).failures
         await driver.feed("orders", 1)
-        await until(lambda: runtime_of(app).gate.cursors[0].in_progress)
-        failures.draining()
+        await until(lambda: get_runtime(app).gate.cursors[0].in_progress)
+        failures.on_drain_started()
         failures.at_closing.clear()  # as if the record had begun only now
         await until(lambda: failures.at_closing)
-        failures.overdue(runtime_of(app).inbox.machine.commit_epoch)
-        assert failures.policy.given_up(ORDERS) == {0: {forward.name}}
+        failures.on_drain_timeout(get_runtime(app).inbox.machine.commit_epoch)
+        assert failures.policy.get_exhausted_records(ORDERS) == {0: {forward.name}}
         await process(driver, 2)
         assert values(driver, "out") == [2]

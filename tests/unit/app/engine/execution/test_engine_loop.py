@@ -208,7 +208,7 @@ async def test_a_thread_that_works_for_a_record_has_its_effects_in_the_transacti
         assert values(driver) == [b"1", b"2", b"3"]
 
 
-async def test_a_thread_acknowledges_records_and_is_refused_direct_access(tmp_path):
+async def test_a_thread_acknowledges_records_and_is_rejected_direct_access(tmp_path):
     app, orders, _ = an_app()
     table, refused = app.Table("t"), []
 

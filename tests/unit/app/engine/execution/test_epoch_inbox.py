@@ -1,27 +1,28 @@
-"""The events that wait for the commit protocol, and what others read of its state."""
+"""The commit protocol's event queue, and the protocol state that other components read."""
 
 from __future__ import annotations
 
 import pytest
 
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.state_machine import CommitEpochs, EpochState
-from onceflow.engine.execution.epoch_inbox import Inbox
+from onceflow.decisions.commit.epoch_states import EpochState
+from onceflow.decisions.commit.state_machine import CommitStateMachine
+from onceflow.engine.execution.epoch_inbox import EpochInbox
 from onceflow.engine.execution.gate import Gate
-from onceflow.ids import Incarnation, Stamp
+from onceflow.ids import AttemptId, Incarnation
 
 
 def test_a_process_without_the_protocol_has_no_state_to_show():
-    inbox = Inbox(Gate(Stamp(0, 0)), print, print)
+    inbox = EpochInbox(Gate(AttemptId(0, 0)), print, print)
     assert not inbox.is_running
     with pytest.raises(RuntimeError, match="start the worker first"):
         _ = inbox.machine
-    inbox.start(CommitEpochs(Incarnation("own")))
+    inbox.start(CommitStateMachine(Incarnation("own")))
     assert inbox.is_running
 
 
-def test_events_are_kept_in_order_and_unsettle_the_epoch():
-    inbox = Inbox(Gate(Stamp(0, 0)), print, print)
+def test_posted_events_are_queued_in_order_and_wake_the_commit_loop():
+    inbox = EpochInbox(Gate(AttemptId(0, 0)), print, print)
     inbox.settled.set()
     events = [ev.CommitDue(ev.CommitReason.RECORDS), ev.StopRequested()]
     for event in events:
@@ -32,9 +33,9 @@ def test_events_are_kept_in_order_and_unsettle_the_epoch():
 
 
 def test_records_are_processed_while_the_epoch_and_the_gate_are_open():
-    gate = Gate(Stamp(0, 0))
-    inbox = Inbox(gate, print, print)
-    machine = CommitEpochs(Incarnation("own"))
+    gate = Gate(AttemptId(0, 0))
+    inbox = EpochInbox(gate, print, print)
+    machine = CommitStateMachine(Incarnation("own"))
     inbox.start(machine)
     gate.open()
     assert not inbox.is_open

@@ -28,13 +28,13 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 
 import onceflow
-from onceflow.decisions.upgrade.cutover import Role, Stage
-from onceflow.engine.runtime.query_lookup import look_up
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
+from onceflow.engine.runtime.query_lookup import look_up_key
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.observe.log_events import LogEvent
-from onceflow.schemas.registry import Registry
+from onceflow.schemas.registry import RegistryClient
 from onceflow.testing import TopologyDriver
 
 HOST = "127.0.0.1"
@@ -73,15 +73,15 @@ def shop(**options):
 
 def assume(app, stage):
     """Give a running application a role, without another version."""
-    succession = runtime_of(app).context.succession
-    succession.heard = Role(stage, "", succession.heard.number + 1)
-    succession.adopt()
+    succession = get_runtime(app).context.upgrade
+    succession.latest_role = UpgradeRole(stage, "", succession.latest_role.number + 1)
+    succession.adopt_latest_role()
 
 
 @asynccontextmanager
 async def standby(app, directory):
     async with TopologyDriver(app, directory) as driver:
-        assume(app, Stage.FOLLOWS)
+        assume(app, UpgradeStage.SHADOW)
         yield driver
 
 
@@ -221,7 +221,7 @@ async def test_all_code_that_works_for_a_record_is_guarded(place, service, tmp_p
             helper.cancel()
 
     async with TopologyDriver(app, tmp_path) as driver:
-        guard = runtime_of(app).call_guard
+        guard = get_runtime(app).call_guard
         guard.is_replay = True
         guard.apply_role()
         assert app.is_silent
@@ -229,7 +229,7 @@ async def test_all_code_that_works_for_a_record_is_guarded(place, service, tmp_p
     assert service.paths == []
 
 
-async def test_calls_that_are_no_effects_of_a_record_are_made(service, tmp_path):
+async def test_calls_that_are_not_effects_of_a_record_are_allowed(service, tmp_path):
     app, orders = shop()
     logger = logging.Logger("charges")  # noqa: LOG001
     handler = logging.Handler()
@@ -268,11 +268,11 @@ async def test_lookups_and_the_schema_registry_are_not_blocked(service, tmp_path
     @app.agent(orders, ahead=balance)
     async def charge(stream):
         async for _ in stream:
-            with closing(Registry(service.url)) as registry, suppress(Exception):
-                await asyncio.to_thread(registry.latest, "orders")
+            with closing(RegistryClient(service.url)) as registry, suppress(Exception):
+                await asyncio.to_thread(registry.fetch_latest, "orders")
 
     async with standby(app, tmp_path) as driver:
-        runtime_of(app).lookup_client.look_up = partial(look_up, ask_owner)
+        get_runtime(app).lookup_client.look_up = partial(look_up_key, ask_owner)
         await driver.feed("orders", 1)
         await driver.settle()
     assert service.paths[0] == "/"
@@ -289,10 +289,10 @@ async def test_calls_can_be_permitted(permission, service, tmp_path):
             await with_aiohttp(service)
 
     async with standby(app, tmp_path) as driver:
-        runtime_of(app).context.succession.allows_calls = permission == "upgrade"
+        get_runtime(app).context.upgrade.allows_calls = permission == "upgrade"
         if permission == "cutover":
             assert "send" in vars(socket.socket)
-            assume(app, Stage.SPEAKS)
+            assume(app, UpgradeStage.ACTIVE)
             assert "send" not in vars(socket.socket)
         await driver.feed("orders", 1)
         await driver.settle()
@@ -323,7 +323,7 @@ async def test_a_driver_that_cannot_be_guarded_is_reported(tmp_path, monkeypatch
         assert LogEvent.CALLS_NOT_BLOCKED in caplog.text
 
 
-async def test_ahead_is_called_only_for_records_that_this_version_processes(tmp_path):
+async def test_async_calls_are_made_only_for_records_that_this_version_processes(tmp_path):
     app, orders = shop()
     called, seen = [], asyncio.Queue()
 
@@ -337,11 +337,11 @@ async def test_ahead_is_called_only_for_records_that_this_version_processes(tmp_
             seen.put_nowait(pair)
 
     async with standby(app, tmp_path) as driver:
-        runtime_of(app).context.succession.limits = {Partition("orders", 0): 2}
+        get_runtime(app).context.upgrade.limits = {Partition("orders", 0): 2}
         await driver.feed_many("orders", [(None, number) for number in range(4)])
         assert [await seen.get(), await seen.get()] == [(0, True), (1, True)]
         assert called == [0, 1]
-        assume(app, Stage.SPEAKS)
+        assume(app, UpgradeStage.ACTIVE)
         await driver.feed("orders", 4)
         await driver.settle()
     assert [seen.get_nowait() for _ in range(3)] == [(2, False), (3, False), (4, False)]
@@ -364,10 +364,10 @@ async def test_a_version_that_becomes_inactive_drops_its_waiting_calls(tmp_path)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed_many("orders", [(None, 0), (None, 1)])
         assert await called.get() == 0
-        assume(app, Stage.RESTS)
-        assert not runtime_of(app).inflow.calls.are_busy
+        assume(app, UpgradeStage.INACTIVE)
+        assert not get_runtime(app).intake.calls.is_busy
         may_return.set()
-        assume(app, Stage.SPEAKS)
+        assume(app, UpgradeStage.ACTIVE)
         await driver.feed("orders", 2)
         await driver.settle()
     assert seen == [0, 1, 2]

@@ -1,4 +1,4 @@
-"""An agent with an actor per partition reads every record, whatever became of its actors."""
+"""An agent with an actor per partition reads every record, even if actors fail or are replaced."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import json
 import pytest
 
 import onceflow
-from harness.driver.rebalancing import Rebalancing
+from harness.driver.rebalancing import RebalanceDriver
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
 
@@ -21,7 +21,7 @@ def values(driver, topic):
 
 @pytest.mark.parametrize("rebalances", [0, 2])
 @pytest.mark.parametrize("others", [0, 1])
-async def test_it_misses_nothing_after_one_has_failed(tmp_path, others, rebalances):
+async def test_no_record_is_missed_after_an_actor_fails(tmp_path, others, rebalances):
     app = onceflow.App("isolated", topic_partitions=1, retry_backoff_ms=1)
     numbers = app.topic("numbers", value_type=int)
     copies, first = app.topic("copies", value_type=int), app.topic("first", value_type=int)
@@ -42,7 +42,7 @@ async def test_it_misses_nothing_after_one_has_failed(tmp_path, others, rebalanc
             async for number in stream:
                 await first.send(value=number)
 
-    group = Rebalancing(app)
+    group = RebalanceDriver(app)
     async with TopologyDriver(app, tmp_path) as driver:
         for begun in range(0, 30, 10):
             for number in range(begun, begun + 10):
@@ -69,7 +69,7 @@ async def test_partitions_that_go_and_come_back_during_an_abort_keep_their_reade
         finally:
             await asyncio.sleep(0.02)  # so that the partitions move while actors are ended
 
-    group = Rebalancing(app)
+    group = RebalanceDriver(app)
     moved = [Partition("numbers", number) for number in (1, 2)]
     async with TopologyDriver(app, tmp_path) as driver:
         replacing = asyncio.create_task(copy.replace_actors())

@@ -10,10 +10,10 @@ import pytest
 import onceflow
 from harness.awaiting import until
 from onceflow.decisions.commit import events as ev
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import StaleAttempt
 from onceflow.ids import Partition
-from onceflow.kafka.membership import Assignment
+from onceflow.kafka.membership import PartitionAssignment
 from onceflow.testing import TopologyDriver
 from onceflow.testing.driver import WorkerFailed
 
@@ -46,12 +46,12 @@ class Shop:
                 raise ValueError(order)
 
     def end_epoch(self):
-        runtime_of(self.app).inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
+        get_runtime(self.app).inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
 
     async def busy(self, driver):
         """Let the task be busy with one order while another one, charged already, is queued."""
-        inflow = runtime_of(self.app).inflow
-        await until(lambda: len(inflow.cursors(Partition("orders", 0))) == 2)
+        inflow = get_runtime(self.app).intake
+        await until(lambda: len(inflow.get_cursors(Partition("orders", 0))) == 2)
         for number in range(2):
             await driver.feed("orders", number, partition=number)
         await until(lambda: len(self.charged) == 2 and self.audits)
@@ -61,7 +61,7 @@ def audited(driver):
     return sorted(int(record.value) for record in driver.outputs("audited"))
 
 
-async def test_what_a_late_reader_has_not_read_is_not_committed(tmp_path):
+async def test_records_that_a_late_reader_has_not_read_are_not_committed(tmp_path):
     shop = Shop()
 
     @shop.app.task
@@ -89,7 +89,7 @@ async def test_what_a_late_reader_has_not_read_is_not_committed(tmp_path):
         assert audited(driver) == [0, 1, FAILING]
 
 
-async def test_an_epoch_that_ends_waits_for_what_a_late_reader_has_queued(tmp_path):
+async def test_an_ending_epoch_waits_for_the_queued_records_of_a_late_reader(tmp_path):
     shop = Shop()
 
     @shop.app.task
@@ -102,7 +102,7 @@ async def test_an_epoch_that_ends_waits_for_what_a_late_reader_has_queued(tmp_pa
     async with TopologyDriver(shop.app, tmp_path) as driver:
         await shop.busy(driver)
         shop.end_epoch()
-        await until(lambda: runtime_of(shop.app).gate.closed)
+        await until(lambda: get_runtime(shop.app).gate.closed)
         shop.go.set()
         await driver.settle()
         assert audited(driver) == [0, 1]
@@ -122,12 +122,12 @@ async def test_an_agent_that_begins_late_to_read_another_topic_misses_nothing_af
             await copies.send(value=order)
             copied.append(order)
             if copied == [0, 1, 2]:
-                epochs = runtime_of(app).epochs
-                epochs.inbox.post(ev.RecordFailed(epochs.machine.stamp, 0.0, None))
+                epochs = get_runtime(app).epochs
+                epochs.inbox.post(ev.RecordFailed(epochs.machine.attempt_id, 0.0, None))
 
     async with TopologyDriver(app, tmp_path) as driver:
-        inflow = runtime_of(app).inflow
-        await until(lambda: inflow.cursors(Partition("orders", 0)))
+        inflow = get_runtime(app).intake
+        await until(lambda: inflow.get_cursors(Partition("orders", 0)))
         for number in range(3):
             await driver.feed("orders", number)
         await until(lambda: len(copied) >= 6)
@@ -135,7 +135,7 @@ async def test_an_agent_that_begins_late_to_read_another_topic_misses_nothing_af
         assert [int(record.value) for record in driver.outputs("copies")] == [0, 1, 2]
 
 
-async def test_an_assignment_that_splits_the_topics_of_agents_ends_the_worker(tmp_path):
+async def test_an_assignment_that_splits_the_topics_of_agents_stops_the_worker(tmp_path):
     shop = Shop()
 
     @shop.app.agent(shop.app.topic("refunds", value_type=int))
@@ -144,8 +144,8 @@ async def test_an_assignment_that_splits_the_topics_of_agents_ends_the_worker(tm
             pass
 
     async with TopologyDriver(shop.app, tmp_path) as driver:
-        membership = runtime_of(shop.app).membership
+        membership = get_runtime(shop.app).membership
         torn = membership.assigned - {Partition("refunds", 0)}
-        membership.on_assigned(Assignment(9, torn, frozenset(), "member", "member"))
+        membership.on_assigned(PartitionAssignment(9, torn, frozenset(), "member", "member"))
         with pytest.raises(WorkerFailed, match=r"refunds.* is split between workers"):
             await driver.settle()

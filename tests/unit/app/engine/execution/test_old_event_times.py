@@ -15,11 +15,11 @@ import onceflow
 from onceflow.engine.clients.context import wall_ms
 from onceflow.engine.execution.timestamp_propagation import (
     EVENT_TIME,
-    HeaderTime,
-    header_time,
-    resent,
+    EventTimeHeader,
+    parse_time_header,
+    prepare_resend_time,
 )
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
 DAY_S = 86_400
@@ -63,7 +63,7 @@ async def passed(tmp_path, way, at_s, *, time="at", is_read=False):
     if is_read and way not in {"through", "group_by"}:
         app.agent(out)(note)
     async with TopologyDriver(app, tmp_path) as driver:
-        runtime_of(app).declarations.note_bounds({"out": WEEK})
+        get_runtime(app).topic_creator.cache_topic_limits({"out": WEEK})
         await driver.feed("in", {"at": at_s}, timestamp=days_ago(0) if time else at_s)
         await driver.settle()
         [sent] = driver.outputs("out")
@@ -71,12 +71,14 @@ async def passed(tmp_path, way, at_s, *, time="at", is_read=False):
 
 
 def has_header(record, at_s):
-    return header_time("out", record.headers) == HeaderTime(at_s * 1000)
+    return parse_time_header("out", record.headers) == EventTimeHeader(at_s * 1000)
 
 
 @pytest.mark.parametrize("way", IMPLICIT)
 @pytest.mark.parametrize(("time", "days"), [("at", 4), ("at", -2), (None, 365)])
-async def test_an_unfit_event_time_travels_in_the_header(tmp_path, way, time, days):
+async def test_an_event_time_that_the_topic_does_not_allow_is_sent_in_a_header(
+    tmp_path, way, time, days
+):
     at_s = days_ago(days)
     sent, seen = await passed(tmp_path, way, at_s, time=time, is_read=True)
     assert has_header(sent, at_s)
@@ -86,7 +88,7 @@ async def test_an_unfit_event_time_travels_in_the_header(tmp_path, way, time, da
 
 @pytest.mark.parametrize("way", IMPLICIT)
 @pytest.mark.parametrize(("time", "days"), [("at", 1), (None, 6)])
-async def test_a_fit_event_time_is_the_timestamp(tmp_path, way, time, days):
+async def test_an_event_time_that_the_topic_allows_becomes_the_timestamp(tmp_path, way, time, days):
     at_s = days_ago(days)
     sent, _ = await passed(tmp_path, way, at_s, time=time)
     assert (sent.timestamp, sent.headers or None) == (at_s, None)
@@ -94,7 +96,7 @@ async def test_a_fit_event_time_is_the_timestamp(tmp_path, way, time, days):
 
 @pytest.mark.parametrize("way", EXPLICIT)
 @pytest.mark.parametrize(("days", "is_read"), [(6.9, True), (365, False)])
-async def test_a_given_timestamp_stays_with_a_warning(tmp_path, caplog, way, days, is_read):
+async def test_an_explicit_timestamp_is_kept_with_a_warning(tmp_path, caplog, way, days, is_read):
     at_s = days_ago(days)
     sent, _ = await passed(tmp_path, way, at_s, is_read=is_read)
     assert (sent.timestamp, sent.headers or None) == (at_s, None)
@@ -102,7 +104,9 @@ async def test_a_given_timestamp_stays_with_a_warning(tmp_path, caplog, way, day
 
 
 @pytest.mark.parametrize("way", EXPLICIT)
-async def test_a_given_timestamp_does_not_cost_the_application_its_record(tmp_path, caplog, way):
+async def test_an_explicit_timestamp_does_not_make_the_application_lose_its_record(
+    tmp_path, caplog, way
+):
     at_s = days_ago(365)
     sent, seen = await passed(tmp_path, way, at_s, is_read=True)
     assert has_header(sent, at_s)
@@ -122,12 +126,12 @@ async def test_a_record_that_returns_to_its_topic_has_its_new_time(tmp_path):
                 await event.forward(jobs, timestamp=now_s)
 
     async with TopologyDriver(app, tmp_path) as driver:
-        await driver.feed("jobs", 1, headers=dict([HeaderTime(5_000).header("jobs")]))
+        await driver.feed("jobs", 1, headers=dict([EventTimeHeader(5_000).to_header("jobs")]))
         await driver.settle()
     assert seen == [5, now_s]
 
 
-async def test_a_channel_in_memory_gets_a_plain_timestamp(tmp_path):
+async def test_an_in_memory_channel_gets_a_plain_timestamp(tmp_path):
     app, seen = onceflow.App("memory", topic_partitions=1), []
     channel = app.channel()
 
@@ -150,13 +154,13 @@ async def test_a_channel_in_memory_gets_a_plain_timestamp(tmp_path):
 @pytest.mark.parametrize(
     ("header", "at_s"),
     [
-        (HeaderTime(7_000, is_override=True).header("in")[1], 7),
-        (HeaderTime(7_000, is_override=True).header("other")[1], 1_700_000_000),
-        (HeaderTime(7_000).header("in")[1], 1_700_000_000),
+        (EventTimeHeader(7_000, is_override=True).to_header("in")[1], 7),
+        (EventTimeHeader(7_000, is_override=True).to_header("other")[1], 1_700_000_000),
+        (EventTimeHeader(7_000).to_header("in")[1], 1_700_000_000),
         (b'["in", "soon", "override"]', 1_700_000_000),
     ],
 )
-async def test_only_the_time_of_a_replay_overrides_the_value(tmp_path, header, at_s):
+async def test_only_a_replay_time_header_overrides_the_time_in_the_value(tmp_path, header, at_s):
     app, seen = onceflow.App("rides", topic_partitions=1), []
 
     @app.agent(app.topic("in", time="at"))
@@ -172,11 +176,14 @@ async def test_only_the_time_of_a_replay_overrides_the_value(tmp_path, header, a
 
 
 def test_a_record_that_is_written_again_outlives_retention_with_its_time():
-    old_ms, earlier = days_ago(10) * 1000, [HeaderTime(5).header("t")]
-    assert resent("t", old_ms, [], None) == (old_ms, [])
-    assert resent("t", old_ms, [], 11 * DAY_S * 1000) == (old_ms, [])
-    assert resent("t", old_ms, [], DAY_S * 1000) == (None, [HeaderTime(old_ms).header("t")])
-    assert resent("t", old_ms, earlier, DAY_S * 1000) == (None, earlier)
+    old_ms, earlier = days_ago(10) * 1000, [EventTimeHeader(5).to_header("t")]
+    assert prepare_resend_time("t", old_ms, [], None) == (old_ms, [])
+    assert prepare_resend_time("t", old_ms, [], 11 * DAY_S * 1000) == (old_ms, [])
+    assert prepare_resend_time("t", old_ms, [], DAY_S * 1000) == (
+        None,
+        [EventTimeHeader(old_ms).to_header("t")],
+    )
+    assert prepare_resend_time("t", old_ms, earlier, DAY_S * 1000) == (None, earlier)
 
 
 class Party(faust.Record, namespace="old_times.Party"):
@@ -190,7 +197,7 @@ class Deal(faust.Record, namespace="old_times.Deal"):
     at: int
 
 
-async def test_a_field_within_another_is_taken_by_its_whole_path(tmp_path):
+async def test_a_nested_time_field_is_resolved_by_its_full_path(tmp_path):
     app, seen = onceflow.App("deals", topic_partitions=1), []
     deals = app.topic("deals", value_type=Deal, time=Deal.buyer.at)
     minute = app.Table("minute", default=int).tumbling(60).relative_to_field(Deal.seller.at)
@@ -258,12 +265,12 @@ async def test_results_and_late_records_of_an_aggregate_outlive_retention(tmp_pa
 
     begin_s = days_ago(365) // 60 * 60
     async with TopologyDriver(app, tmp_path) as driver:
-        runtime_of(app).declarations.note_bounds({"final": WEEK, "late": WEEK})
+        get_runtime(app).topic_creator.cache_topic_limits({"final": WEEK, "late": WEEK})
         for second in (1, 200, 2):
             await driver.feed("in", {"k": "a", "n": 1, "at": begin_s + second})
             await driver.settle()
             await driver.advance(6)
         [result], [late] = driver.outputs("final"), driver.outputs("late")
-    assert header_time("final", result.headers) == HeaderTime(begin_s * 1000 + 59_999)
-    assert header_time("late", late.headers) == HeaderTime(begin_s * 1000 + 2_000)
+    assert parse_time_header("final", result.headers) == EventTimeHeader(begin_s * 1000 + 59_999)
+    assert parse_time_header("late", late.headers) == EventTimeHeader(begin_s * 1000 + 2_000)
     assert min(result.timestamp, late.timestamp) > begin_s + DAY_S

@@ -1,4 +1,6 @@
-"""A record that later ones have overtaken is not left to the next epoch: these would be doubled."""
+"""A record that later records have overtaken is not deferred to the next epoch, which would
+duplicate them.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,7 @@ from collections import Counter
 import pytest
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
 
@@ -17,19 +19,19 @@ CLICKS = Partition("clicks", 0)
 
 def watch_commits(app, driver, topic):
     """Return a list that gets the committed offset, and the outputs, after each commit."""
-    runtime, seen = runtime_of(app), []
-    ended = runtime.context.board.ended
+    runtime, seen = get_runtime(app), []
+    ended = runtime.context.status_board.record_epoch
 
     def watch(epoch):
         seen.append((runtime.inbox.machine.committed_offsets[CLICKS], len(driver.outputs(topic))))
         ended(epoch)
 
-    runtime.context.board.ended = watch
+    runtime.context.status_board.record_epoch = watch
     return seen
 
 
 @pytest.mark.parametrize("then", ["raises", "sends and raises", "waits"])
-async def test_another_actor_has_finished_later_records(tmp_path, then):
+async def test_a_record_is_not_deferred_if_another_actor_finished_later_records(tmp_path, then):
     app = onceflow.App("shop", topic_partitions=1, retry_backoff_ms=200)
     clicks, copies = app.topic("clicks", value_type=int), app.topic("copies", value_type=int)
     tried, overtaken = Counter(), asyncio.Event()
@@ -59,7 +61,7 @@ async def test_another_actor_has_finished_later_records(tmp_path, then):
     assert all(offset == outputs for offset, outputs in seen)
 
 
-async def test_a_list_fails_behind_which_a_record_was_given_up(tmp_path):
+async def test_a_failing_list_is_committed_together_with_a_later_dead_letter(tmp_path):
     app = onceflow.App("shop", topic_partitions=1, retry_backoff_ms=200)
     clicks, tried = app.topic("clicks", value_type=int), Counter()
 
@@ -78,7 +80,7 @@ async def test_a_list_fails_behind_which_a_record_was_given_up(tmp_path):
     assert all(letters == (offset == 2) for offset, letters in seen)
 
 
-async def test_a_record_is_given_up_behind_one_that_a_list_has_only_collected(tmp_path):
+async def test_a_dead_letter_is_committed_together_with_records_that_take_has_collected(tmp_path):
     app = onceflow.App("shop", topic_partitions=1, on_error="dead_letter")
     clicks, counts = app.topic("clicks", value_type=int), app.Table("counts", default=int)
 

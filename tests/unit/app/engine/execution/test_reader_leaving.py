@@ -1,4 +1,6 @@
-"""Records whose reader leaves: finished if it left on purpose, given up if it failed."""
+"""When a reader exits, its records count as finished if it left deliberately, and as failed if it
+raised.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +10,14 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from harness.driver.stream_world import PARTITION, Reading
+from harness.driver.stream_world import PARTITION, StreamWorld
 from onceflow.decisions.commit import events as ev
 from onceflow.testing import TopologyDriver
 
 
 @pytest.fixture
 async def world():
-    made = Reading()
+    made = StreamWorld()
     yield made
     await made.stop()
 
@@ -59,7 +61,7 @@ async def aborted(world):
 
 
 @WAYS
-async def test_a_task_that_raises_does_not_acknowledge_what_it_was_handed(world, way):
+async def test_a_task_that_raises_does_not_acknowledge_its_record(world, way):
     async def reader():
         async for _ in way(world.streams[0]):
             raise ValueError("not done")
@@ -69,11 +71,11 @@ async def test_a_task_that_raises_does_not_acknowledge_what_it_was_handed(world,
     await asyncio.wait([task])
     assert isinstance(task.exception(), ValueError)
     await aborted(world)
-    assert aborts(world) == [ev.RecordFailed(world.gate.stamp, 0.0, None)]
+    assert aborts(world) == [ev.RecordFailed(world.gate.attempt_id, 0.0, None)]
 
 
 @WAYS
-async def test_a_cancelled_reader_does_not_acknowledge_what_it_was_handed(world, way):
+async def test_a_cancelled_reader_does_not_acknowledge_its_record(world, way):
     handed = asyncio.Event()
 
     async def reader():
@@ -86,10 +88,10 @@ async def test_a_cancelled_reader_does_not_acknowledge_what_it_was_handed(world,
     await handed.wait()
     task.cancel()
     await aborted(world)
-    assert aborts(world) == [ev.RecordFailed(world.gate.stamp, 0.0, None)]
+    assert aborts(world) == [ev.RecordFailed(world.gate.attempt_id, 0.0, None)]
 
 
-async def test_a_processor_that_raises_in_a_list_of_take_gives_the_whole_list_up(world):
+async def test_a_processor_that_raises_in_a_list_of_take_fails_the_whole_list(world):
     def double(value):
         if value == 1:
             raise ValueError("no")
@@ -108,7 +110,7 @@ async def test_a_processor_that_raises_in_a_list_of_take_gives_the_whole_list_up
 
 
 @WAYS
-async def test_what_a_task_read_before_it_broke_off_is_committed_with_its_effects(world, way):
+async def test_records_read_before_a_task_breaks_are_committed_with_their_effects(world, way):
     broke_off = asyncio.Event()
 
     async def reader():
@@ -125,7 +127,7 @@ async def test_what_a_task_read_before_it_broke_off_is_committed_with_its_effect
     assert await world.drained() == (1 if way is records else 2)
 
 
-async def test_an_epoch_after_that_commits_nothing_more_for_it(world):
+async def test_the_epoch_after_a_reader_left_commits_nothing_more_for_it(world):
     async def reader():
         async for _ in world.streams[0]:
             break
@@ -136,7 +138,7 @@ async def test_an_epoch_after_that_commits_nothing_more_for_it(world):
     await world.turns()
     world.gate.open()
     world.gate.close([PARTITION])
-    assert world.gate.committable() == {}
+    assert world.gate.get_commit_offsets() == {}
 
 
 async def test_a_crash_of_the_app_counts_no_record_as_done(world):
@@ -156,7 +158,7 @@ async def test_a_crash_of_the_app_counts_no_record_as_done(world):
     assert isinstance(task.exception(), ValueError)
 
 
-async def test_readers_that_end_after_the_epochs_abort_nothing(world):
+async def test_readers_that_end_after_the_commit_loop_abort_nothing(world):
     handed = asyncio.Event()
 
     async def reader():
@@ -188,15 +190,15 @@ def noack(world, acknowledge):
     return reader
 
 
-async def test_a_record_never_acknowledged_is_blamed_when_the_drain_runs_out(world, caplog):
+async def test_an_unacknowledged_record_is_blamed_when_the_drain_times_out(world, caplog):
     world.streams[0].reader.agent = "careless"
     start(world, noack(world, lambda value: value != 1))
     await opened(world, 0, 1, 2)
     world.gate.close([PARTITION])
     assert not world.gate.is_drained()
-    world.runtime.failures.overdue(1)
+    world.runtime.failures.on_drain_timeout(1)
     assert aborts(world), "the policy decides, as for any failing record"
-    plan = world.runtime.failures.policy.plan({PARTITION: 0}, {PARTITION: 0})
+    plan = world.runtime.failures.policy.plan_isolation({PARTITION: 0}, {PARTITION: 0})
     assert plan.offset == 1
     line = caplog.records[-1].msg.keys
     assert (line["topic"], line["partition"], line["offset"]) == (*PARTITION, 1)
@@ -228,17 +230,17 @@ async def test_a_late_acknowledgement_lets_the_gate_drain(world):
     await opened(world, 0, 1)
     world.gate.close([PARTITION])
     assert not world.gate.is_drained()
-    assert world.gate.unacknowledged().blamed.offset == kept[0].offset
+    assert world.gate.find_unacknowledged_record().culprits.offset == kept[0].offset
     for event in kept:
         event.ack()
-    assert world.gate.unacknowledged() is None
+    assert world.gate.find_unacknowledged_record() is None
     assert await world.drained() == 2
 
 
-async def test_a_drain_that_runs_out_for_no_single_record_says_what_it_waited_for(world, caplog):
+async def test_a_drain_timeout_without_a_culprit_reports_what_it_waited_for(world, caplog):
     world.gate.targets[PARTITION] = 9
     world.gate.close([PARTITION])
-    world.runtime.failures.overdue(1)
+    world.runtime.failures.on_drain_timeout(1)
     assert world.posted == [ev.DrainTimedOut(1)]
     [line] = [r.msg.keys for r in caplog.records if r.msg.event == "epoch_aborted"]
     assert line["positions"] == {"source-0": {"read_up_to": 0, "wanted": 9}}

@@ -1,32 +1,34 @@
-"""Readers of one partition stay together: pieces, their sizes, and nothing out of order."""
+"""Readers of one partition advance in lockstep: chunk delivery, chunk sizes and ordering."""
 
 from __future__ import annotations
 
 import pytest
 
 from onceflow.engine.execution import reader_lockstep as room
-from onceflow.engine.execution.batch_slicing import split
+from onceflow.engine.execution.batch_slicing import split_run
 from onceflow.engine.execution.gate import Cursor, Gate
-from onceflow.engine.execution.input_partition import Input
-from onceflow.ids import Partition, Stamp
-from onceflow.kafka.records import Run
+from onceflow.engine.execution.input_partition import InputPartition
+from onceflow.ids import AttemptId, Partition
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import PIECE_RECORDS_FIRST, PIECE_RECORDS_MAX
 
 
 def run_of(start, count):
     values = [b"v"] * count
     offsets = list(range(start, start + count))
-    return Run(Partition("in", 0), offsets, [None] * count, values, [0] * count, None, count, 1)
+    return RecordRun(
+        Partition("in", 0), offsets, [None] * count, values, [0] * count, None, count, 1
+    )
 
 
 class Reading:
-    """Readers of one partition, whose records wait as in the queue of `Intake`."""
+    """Readers of one partition, whose records wait as in the queue of `RecordIntake`."""
 
     def __init__(self, monkeypatch):
         self.now_s = 0.0
         self.pieces = []
         monkeypatch.setattr(room.env, "monotonic", lambda: self.now_s)
-        self.at = Input(Partition("in", 0))
+        self.at = InputPartition(Partition("in", 0))
 
     def arrived(self, run):
         self.left = run
@@ -34,13 +36,13 @@ class Reading:
 
     def read_on(self):
         while self.left and self.at.piece is None:
-            piece, self.left = split(self.left, self.at.piece_records)
-            room.began(self.at, piece)
+            piece, self.left = split_run(self.left, self.at.piece_records)
+            room.start_lockstep_slice(self.at, piece)
             self.pieces.append(piece)
 
     def finish(self, seconds):
         self.now_s += seconds
-        if room.finished(self.at, self.pieces[-1], 0.0):
+        if room.finish_lockstep_slice(self.at, self.pieces[-1], 0.0):
             self.read_on()
 
     def sizes(self):
@@ -52,7 +54,7 @@ def reading(monkeypatch):
     return Reading(monkeypatch)
 
 
-def test_the_next_piece_follows_when_all_have_read_the_one_before(reading):
+def test_the_next_chunk_follows_when_all_readers_finished_the_previous_one(reading):
     reading.arrived(run_of(0, 300))
     assert reading.sizes() == [128]
     reading.finish(0.5)
@@ -63,7 +65,7 @@ def test_the_next_piece_follows_when_all_have_read_the_one_before(reading):
     assert reading.at.piece is None
 
 
-def test_quick_readers_get_larger_pieces_up_to_a_bound(reading):
+def test_fast_readers_get_larger_chunks_up_to_a_limit(reading):
     reading.arrived(run_of(0, 100_000))
     for _ in range(8):
         reading.finish(0.01)
@@ -71,14 +73,14 @@ def test_quick_readers_get_larger_pieces_up_to_a_bound(reading):
     assert max(reading.sizes()) == PIECE_RECORDS_MAX
 
 
-def test_slow_readers_get_smaller_pieces_down_to_one_record(reading):
+def test_slow_readers_get_smaller_chunks_down_to_one_record(reading):
     reading.arrived(run_of(0, 1_000))
     for _ in range(5):
         reading.finish(2 * len(reading.pieces[-1]))
     assert reading.sizes() == [128, 64, 16, 4, 1, 1]
 
 
-def test_single_records_that_waited_for_something_else_become_more_again(reading):
+def test_chunks_grow_again_after_an_unrelated_delay_shrank_them_to_one_record(reading):
     reading.arrived(run_of(0, 10_000))
     for _ in range(5):
         reading.finish(2 * len(reading.pieces[-1]))
@@ -89,8 +91,8 @@ def test_single_records_that_waited_for_something_else_become_more_again(reading
 
 
 @pytest.mark.parametrize("record_s", [0, 0.001, 0.02])
-def test_pieces_that_take_long_whatever_their_size_do_not_shrink_for_it(reading, record_s):
-    """On a busy machine a piece waits for its turn, not for its records."""
+def test_chunks_do_not_shrink_if_they_are_slow_regardless_of_size(reading, record_s):
+    """On a busy machine the time goes into scheduling, not into the chunk's records."""
     reading.arrived(run_of(0, 20_000))
     for _ in range(100):
         reading.finish(1.5 + record_s * len(reading.pieces[-1]))
@@ -98,16 +100,16 @@ def test_pieces_that_take_long_whatever_their_size_do_not_shrink_for_it(reading,
     assert reading.now_s / sum(reading.sizes()) < 5 * seconds_at_best + 0.05
 
 
-def test_a_drain_out_of_time_makes_what_comes_again_smaller(reading):
+def test_a_drain_timeout_shrinks_the_chunks_that_are_reprocessed(reading):
     reading.arrived(run_of(0, 1_000))
-    room.too_long([reading.at])
+    room.shrink_lockstep_slices([reading.at])
     reading.at.piece = None  # as an abort does
-    assert not room.finished(reading.at, reading.pieces[0], 0.0)
+    assert not room.finish_lockstep_slice(reading.at, reading.pieces[0], 0.0)
     reading.arrived(run_of(0, 1_000))
     assert reading.sizes() == [128, 32]
 
 
-def test_a_batch_that_always_takes_a_second_is_large_again_after_three(reading):
+def test_a_batch_with_a_fixed_one_second_cost_is_large_again_after_three(reading):
     """As a bulk insert or an upload does."""
     reading.arrived(run_of(0, 20_000))
     for _ in range(6):
@@ -115,26 +117,26 @@ def test_a_batch_that_always_takes_a_second_is_large_again_after_three(reading):
     assert reading.sizes() == [128, 64, 512, 2048, 2048, 2048, 2048]
 
 
-def test_one_partition_is_not_measured_by_another():
-    busy, quick = Input(Partition("in", 0)), Input(Partition("in", 1))
+def test_chunk_size_is_measured_per_partition():
+    busy, quick = InputPartition(Partition("in", 0)), InputPartition(Partition("in", 1))
     run = run_of(0, 100)
-    room.began(busy, run)
-    room.too_long([busy, quick])
+    room.start_lockstep_slice(busy, run)
+    room.shrink_lockstep_slices([busy, quick])
     assert (busy.piece_records, quick.piece_records) == (32, 128)
 
 
-def test_a_piece_is_not_measured_while_its_readers_are_with_another_partition(reading):
+def test_time_spent_on_another_partition_does_not_count_for_a_chunk(reading):
     reading.arrived(run_of(0, 200))
     reading.now_s = 10.0
-    assert room.finished(reading.at, reading.pieces[0], 9.95)
+    assert room.finish_lockstep_slice(reading.at, reading.pieces[0], 9.95)
     assert reading.at.piece_records == 2 * PIECE_RECORDS_FIRST
 
 
-def test_a_reader_that_goes_first_no_longer_waits_for_the_one_that_did_before():
-    gate, partition = Gate(Stamp(0, 0)), Partition("in", 0)
+def test_a_reader_that_is_moved_first_no_longer_waits_for_the_previous_first():
+    gate, partition = Gate(AttemptId(0, 0)), Partition("in", 0)
     one, other = readers = [Cursor(gate, print), Cursor(gate, print)]
     for first in readers:
         first.first_until_s = max(one.first_until_s, room.env.monotonic()) + 60
-        room.order(partition, readers)
-    assert (one.resting, one.followers) == ({partition}, {})
-    assert (other.resting, other.followers) == (set(), {partition: [one]})
+        room.make_readers_wait_for_priority(partition, readers)
+    assert (one.paused, one.followers) == ({partition}, {})
+    assert (other.paused, other.followers) == (set(), {partition: [one]})

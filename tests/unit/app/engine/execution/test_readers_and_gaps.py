@@ -1,4 +1,4 @@
-"""Readers over changes of the assignment, gaps between batches, and several takers at once."""
+"""Readers across assignment changes, gaps between batches, and concurrent ``take()`` calls."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from harness.driver.stream_world import PARTITION, Reading
-from onceflow.engine.execution.gate import restamp
-from onceflow.ids import Stamp
+from harness.driver.stream_world import PARTITION, StreamWorld
+from onceflow.engine.execution.gate import set_attempt_id
+from onceflow.ids import AttemptId
 
 
 @pytest.fixture
@@ -16,14 +16,14 @@ async def reading():
     made = []
 
     def make(readers=1):
-        made.append(Reading(readers))
+        made.append(StreamWorld(readers))
         return made[0]
 
     yield make
     await made[0].stop()
 
 
-async def test_a_half_read_batch_is_read_on_under_another_assignment(reading):
+async def test_a_half_read_batch_is_continued_under_a_new_assignment(reading):
     """With KIP-848 a rebalance leaves partitions here, in the middle of their batches."""
     world = reading()
     world.read(world.streams[0], stop_at=1)
@@ -31,7 +31,7 @@ async def test_a_half_read_batch_is_read_on_under_another_assignment(reading):
     await asyncio.sleep(0)
     await world.arrive(0, 1, 2, 3, 4)
     assert await world.drained() == 2
-    restamp(world.runtime.gate, Stamp(7, 0))
+    set_attempt_id(world.runtime.gate, AttemptId(7, 0))
     world.gate.open()
     await world.turns()
     assert await world.drained() == 5
@@ -45,7 +45,7 @@ async def test_records_held_by_take_stay_held_under_another_assignment(reading):
     await asyncio.sleep(0)
     await world.arrive(0, 1, 2)
     assert await world.drained() == 0
-    restamp(world.runtime.gate, Stamp(7, 0))
+    set_attempt_id(world.runtime.gate, AttemptId(7, 0))
     world.gate.open()
     await world.arrive(3, 4, 5, 6, 7, 8, 9)
     assert await world.drained() == 10
@@ -58,7 +58,7 @@ async def test_an_abort_empties_the_lists_of_take(reading):
     world.gate.open()
     await asyncio.sleep(0)
     await world.arrive(0, 1, 2)
-    world.gate.stamp = Stamp(0, 1)
+    world.gate.attempt_id = AttemptId(0, 1)
     world.cursors[0].reset()
     world.cursors[0].done[PARTITION] = 0
     world.gate.close([PARTITION])

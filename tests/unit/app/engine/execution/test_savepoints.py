@@ -12,7 +12,7 @@ import pytest
 import onceflow
 from harness.sinks.small_apps import sample
 from onceflow.engine.failures import failure_handler
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
 CLICKS = 60
@@ -101,7 +101,7 @@ async def test_the_time_of_an_undone_record_lets_no_window_expire(tmp_path):
 
 
 @pytest.mark.parametrize("cause", ["pause", "last pause", "session", "batch", "long ago"])
-async def test_what_cannot_be_undone_is_aborted(tmp_path, monkeypatch, cause):
+async def test_effects_that_cannot_be_undone_abort_the_epoch(tmp_path, monkeypatch, cause):
     monkeypatch.setattr(failure_handler, "_UNDO_S", -1.0 if cause == "long ago" else 1_000.0)
     app = onceflow.App("shop", topic_partitions=1, on_error="skip")
     copies = app.topic("copies", value_type=int)
@@ -169,10 +169,10 @@ async def test_agents_that_share_a_table_and_fail_at_any_step_count_each_record_
         await driver.settle()
         assert set(driver.table("counts").values()) == {100}
         assert sent(driver, "totals") == sorted([*range(1, 101)] * 3)
-        assert runtime_of(app).gate.undo is None
+        assert get_runtime(app).gate.undo is None
 
 
-async def test_attempts_of_a_suspect_alone_do_not_shorten_the_epochs_of_others(tmp_path):
+async def test_isolated_retries_of_a_suspect_do_not_shorten_later_epochs(tmp_path):
     app, shortened = onceflow.App("shop", topic_partitions=1, retry_backoff_ms=1), []
     counts = app.Table("counts", default=int)
 
@@ -183,7 +183,7 @@ async def test_attempts_of_a_suspect_alone_do_not_shorten_the_epochs_of_others(t
             raise OSError("away")
 
     async with TopologyDriver(app, tmp_path) as driver:
-        runtime_of(app).epochs.pace.lost = shortened.append
+        get_runtime(app).epochs.pacer.record_abort = shortened.append
         assert await fail_once(driver, app) == 4
     assert len(shortened) == 1
 

@@ -1,4 +1,4 @@
-"""Several agents on one topic, as different in speed as they come."""
+"""Several agents of very different speeds on one topic."""
 
 from __future__ import annotations
 
@@ -7,15 +7,17 @@ import asyncio
 import onceflow
 from harness.awaiting import until
 from harness.sinks.small_apps import sample
-from onceflow.decisions.commit.state_machine import EpochState
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.commit.epoch_states import EpochState
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
 WORDS = [f"w{n}" for n in range(60)]
 
 
 async def test_a_slow_agent_beside_a_quick_one_blames_no_record_and_both_are_exact(tmp_path):
-    """The slow one needs longer than the record bound for what the quick one read at once."""
+    """The slow agent needs longer than the processing timeout for the records that the fast one
+    read in one go.
+    """
     app = onceflow.App("shared", topic_partitions=1, record_bound_s=400)
     words = app.topic("words", value_type=str)
     quick_out, slow_out = app.topic("quick", value_type=str), app.topic("slow", value_type=str)
@@ -37,7 +39,7 @@ async def test_a_slow_agent_beside_a_quick_one_blames_no_record_and_both_are_exa
         return [record.value.decode().strip('"') for record in driver.outputs(topic)]
 
     async with TopologyDriver(app, tmp_path, settle_s=500) as driver:
-        runtime = runtime_of(app)
+        runtime = get_runtime(app)
         await driver.feed_many("words", [(None, word) for word in WORDS])
         settling = asyncio.ensure_future(driver.settle())
         await until(lambda: begun)
@@ -45,7 +47,7 @@ async def test_a_slow_agent_beside_a_quick_one_blames_no_record_and_both_are_exa
         turns.release()
         await until(lambda: len(begun) == 2)
         # As the timer of the bound does.
-        runtime.failures.overdue(runtime.inbox.machine.commit_epoch)
+        runtime.failures.on_drain_timeout(runtime.inbox.machine.commit_epoch)
         for _ in range(10 * len(WORDS)):
             turns.release()
         await settling
@@ -55,7 +57,7 @@ async def test_a_slow_agent_beside_a_quick_one_blames_no_record_and_both_are_exa
         assert sample(app, "onceflow_record_failures_total", topic="words") == 0
 
 
-async def test_what_an_agent_changes_in_its_records_is_seen_by_nobody_else(tmp_path):
+async def test_an_agents_changes_to_its_records_are_invisible_to_others(tmp_path):
     """Neither by another agent of the topic, nor by readers of its dead letters."""
     app = onceflow.App("own", topic_partitions=1)
     words, seen = app.topic("words", value_serializer="json"), {}
@@ -129,12 +131,12 @@ async def test_a_reader_that_fails_costs_one_abort_and_then_goes_first(tmp_path)
 
     app, driving = shared_by_two(tmp_path, work)
     async with driving as driver:
-        machine = runtime_of(app).inbox.machine
+        machine = get_runtime(app).inbox.machine
         for number in range(20):
             await driver.feed("numbers", number)
             await driver.settle()
         await driver.feed_many("numbers", [(None, number) for number in range(20, 60)])
         await driver.settle()
         assert copied(driver, "copies") == copied(driver, "quick-copies") == [*range(60)]
-        assert machine.stamp.attempt <= 2
+        assert machine.attempt_id.attempt <= 2
     assert all(tried.count(number) >= 3 for number in range(60))

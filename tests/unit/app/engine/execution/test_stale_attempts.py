@@ -1,4 +1,4 @@
-"""Work that is refused as that of an aborted attempt: what becomes of the agent that raised it."""
+"""What happens to an agent whose work is rejected as belonging to an aborted attempt."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 import onceflow
 from onceflow.decisions.commit import events as ev
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import StaleAttempt
 from onceflow.testing import TopologyDriver
 from onceflow.testing.driver import WorkerFailed
@@ -20,7 +20,7 @@ def new_app():
     return app, *topics
 
 
-async def test_a_refusal_of_the_present_attempt_ends_the_worker(tmp_path):
+async def test_a_stale_attempt_error_in_the_current_attempt_stops_the_worker(tmp_path):
     app, words, _ = new_app()
 
     @app.agent(words)
@@ -34,7 +34,7 @@ async def test_a_refusal_of_the_present_attempt_ends_the_worker(tmp_path):
             await driver.settle()
 
 
-async def test_a_refusal_of_an_aborted_attempt_ends_only_its_ghost(tmp_path):
+async def test_a_stale_attempt_error_in_an_aborted_attempt_ends_only_the_stale_actor(tmp_path):
     app, words, copies = new_app()
     works, refused = asyncio.Event(), []
 
@@ -54,8 +54,8 @@ async def test_a_refusal_of_an_aborted_attempt_ends_only_its_ghost(tmp_path):
         await driver.feed("words", "a")
         settling = asyncio.ensure_future(driver.settle())
         await works.wait()
-        epochs = runtime_of(app).epochs
-        epochs.inbox.post(ev.RecordFailed(epochs.machine.stamp))
+        epochs = get_runtime(app).epochs
+        epochs.inbox.post(ev.RecordFailed(epochs.machine.attempt_id))
         await settling
         assert [record.value for record in driver.outputs("copies")] == [b'"a"']
     assert refused == ["a"]

@@ -1,4 +1,4 @@
-"""Event time out of the records counts for all who read them, as Kafka's timestamps would."""
+"""Event time extracted from records applies to all their readers, as Kafka's timestamps would."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import pytest
 
 import onceflow
 from onceflow.decisions.error_policy import FailureOptions, without_retries
-from onceflow.engine.clients.context import context_of
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.clients.context import get_context
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver, WorkerFailed
@@ -268,7 +268,7 @@ async def test_values_with_schemas_have_their_times(serializer, tmp_path):
     app = onceflow.App(
         "read", topic_partitions=1, schema_registry="mock://times", schema_registration="allow"
     )
-    context_of(app).schemas.registry.register("readings-value", "PROTOBUF", PROTO)
+    get_context(app).schemas.registry.register("readings-value", "PROTOBUF", PROTO)
     kind = None if serializer == "protobuf" else Reading
     readings = app.topic("readings", value_type=kind, value_serializer=serializer, time="at")
     seen = {}
@@ -311,7 +311,7 @@ UNTIMED = {
 
 @pytest.mark.parametrize("kind", UNTIMED)
 @pytest.mark.parametrize("before", [0, 3])
-async def test_a_record_without_a_time_is_given_up_with_the_reason(kind, before, tmp_path):
+async def test_a_record_without_event_time_is_dead_lettered_with_the_reason(kind, before, tmp_path):
     value, why = UNTIMED[kind]
     app, seen = reading({"value_serializer": "json", "time": "at"})
     good = [{"at": NOON + n} for n in range(6)]
@@ -321,7 +321,7 @@ async def test_a_record_without_a_time_is_given_up_with_the_reason(kind, before,
         await driver.settle()
         letters = driver.outputs("odd-dead-letter")
         assert [*seen.values()] == [NOON + n for n in range(6)]
-        assert runtime_of(app).epochs.machine.stamp.attempt == 0
+        assert get_runtime(app).epochs.machine.attempt_id.attempt == 0
     assert [each.value for each in letters] == [
         value if isinstance(value, bytes) else json.dumps(value, separators=(",", ":")).encode()
     ] * 2
@@ -331,7 +331,7 @@ async def test_a_record_without_a_time_is_given_up_with_the_reason(kind, before,
 
 
 @pytest.mark.parametrize("on_error", ["skip", "stop"])
-async def test_a_record_without_a_time_ends_as_the_agent_says(on_error, tmp_path):
+async def test_a_record_without_event_time_follows_the_agents_error_policy(on_error, tmp_path):
     app, seen = reading({"value_serializer": "json", "time": "at"}, on_error)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed_many("in", [(None, {"at": NOON}), (None, {}), (None, {"at": NOON})])
@@ -364,8 +364,8 @@ async def in_pairs(stream):
         yield ["pairs", left["n"], right["n"]]
 
 
-async def test_nobody_gets_a_record_without_a_time(tmp_path):
-    """Not in lists, columns, joins or tables, nor does a call ahead of an agent."""
+async def test_a_record_without_event_time_is_never_delivered(tmp_path):
+    """This covers lists, columns, joins, tables and async calls."""
     app = onceflow.App("odd", topic_partitions=1)
     rides = app.topic("rides", key_type=str, value_serializer="json", time="at")
     out = app.topic("out", key_type=str, value_serializer="json")
@@ -396,7 +396,7 @@ async def test_nobody_gets_a_record_without_a_time(tmp_path):
         assert len(driver.outputs("odd-dead-letter")) == 3 * 5
 
 
-async def test_a_deletion_has_kafkas_time_and_moves_no_clock(tmp_path):
+async def test_a_tombstone_has_the_kafka_timestamp_and_does_not_advance_the_watermark(tmp_path):
     app = onceflow.App("odd", topic_partitions=1)
     rides = app.topic("rides", key_type=str, value_serializer="json", time="at", allow_empty=True)
     closed, seen = [], {}
@@ -420,7 +420,7 @@ async def test_a_deletion_has_kafkas_time_and_moves_no_clock(tmp_path):
         await driver.feed(rides, {"at": NOON + 1}, key="a")
         await driver.settle()
         assert (closed, [*seen.values()]) == ([], [NOON, NOON + 5_000, NOON + 1])
-        last_s = runtime_of(app).inflow.progress.last_timestamp_s
+        last_s = get_runtime(app).intake.progress.get_last_event_time_s
         assert last_s(Partition("in", 0)) is None
         assert last_s(Partition("rides", 0)) == NOON + 1
         await driver.feed(rides, {"at": NOON + 60}, key="a")
@@ -428,7 +428,7 @@ async def test_a_deletion_has_kafkas_time_and_moves_no_clock(tmp_path):
         assert closed == [2]
 
 
-async def test_records_keep_kafkas_time_where_they_go_back(tmp_path):
+async def test_a_dead_letter_keeps_the_original_kafka_timestamp(tmp_path):
     app, seen = reading({"value_serializer": "json", "time": "at"})
 
     @app.agent(app.topic("in"))
@@ -437,7 +437,7 @@ async def test_records_keep_kafkas_time_where_they_go_back(tmp_path):
             raise ValueError
 
     async with TopologyDriver(app, tmp_path) as driver:
-        runtime_of(app).failures.policy.default = without_retries(FailureOptions())
+        get_runtime(app).failures.policy.default = without_retries(FailureOptions())
         await driver.feed("in", {"at": NOON}, timestamp=NOON + 7)
         await driver.settle()
         (letter,) = driver.outputs("odd-dead-letter")
@@ -445,7 +445,7 @@ async def test_records_keep_kafkas_time_where_they_go_back(tmp_path):
     assert seen == {0: NOON}
 
 
-async def test_a_function_may_take_the_time_out_of_key_and_headers(tmp_path):
+async def test_a_function_may_extract_the_time_from_key_and_headers(tmp_path):
     def at(_):
         event = faust.current_event()
         return f"{event.key.decode()}T{event.headers['time'].decode()}"
@@ -458,7 +458,7 @@ async def test_a_function_may_take_the_time_out_of_key_and_headers(tmp_path):
 
 
 @pytest.mark.parametrize("does", ["reads", "writes"])
-async def test_a_function_that_uses_tables_ends_the_worker(does, tmp_path):
+async def test_a_function_that_uses_tables_stops_the_worker(does, tmp_path):
     def at(value):
         counts = app.tables["counts"]
         if does == "reads":
@@ -489,14 +489,14 @@ WRONG = {
 
 
 @pytest.mark.parametrize("kind", WRONG)
-def test_a_wrong_declaration_is_refused_at_once(kind):
+def test_an_invalid_declaration_is_rejected_immediately(kind):
     first, second, why = WRONG[kind]
     app = onceflow.App("wrong")
     with pytest.raises(ConfigError, match=why):
         [app.topic("in", **options) for options in (first, second)]
 
 
-async def test_one_declaration_counts_for_all_who_read(tmp_path):
+async def test_one_declaration_applies_to_all_readers(tmp_path):
     app, seen = reading({})
     app.topic("in", value_serializer="json", time="at")
     async with TopologyDriver(app, tmp_path) as driver:

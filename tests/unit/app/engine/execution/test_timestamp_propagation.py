@@ -1,4 +1,6 @@
-"""What an application sends to itself is as old as its cause, and as far as its sources."""
+"""Records that an application sends to itself inherit the event time of their input and the
+watermark of their sources.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,7 @@ import pytest
 
 import onceflow
 from onceflow.engine.clients.context import wall_ms
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
 NOON = 1_766_232_000.0
@@ -59,7 +61,9 @@ async def test_windows_of_results_have_the_time_of_the_results(tmp_path, by, is_
     app = make_app(by)
     async with TopologyDriver(app, tmp_path) as driver:
         if not is_kept:
-            runtime_of(app).declarations.note_bounds({"minutes": {"retention.ms": "7200000"}})
+            get_runtime(app).topic_creator.cache_topic_limits(
+                {"minutes": {"retention.ms": "7200000"}}
+            )
         for minute in (1, 30, 59, 61, 119, 121, 185):
             await driver.feed("orders", 1, key="a", timestamp=NOON + 60 * minute)
             await driver.settle()
@@ -73,7 +77,7 @@ async def test_windows_of_results_have_the_time_of_the_results(tmp_path, by, is_
         assert not driver.outputs("late")
 
 
-async def test_a_cause_with_a_wrong_clock_fails_no_agent(tmp_path):
+async def test_an_input_with_a_far_future_timestamp_fails_no_agent(tmp_path):
     """Kafka takes no timestamp that is hours ahead, so the time goes into the header."""
     app = make_app("send")
     async with TopologyDriver(app, tmp_path) as driver:

@@ -1,21 +1,21 @@
-"""A list fails once, and another agent fails for good on a record in the middle of it."""
+"""A list fails once, and another agent fails permanently on a record in the middle of it."""
 
 from __future__ import annotations
 
 import pytest
 
 import onceflow
-from harness.driver.gapped_log import stretch
+from harness.driver.gapped_log import add_offset_gaps
 from onceflow.testing import TopologyDriver
 
 RECORDS, BAD = 12, 4
 
 
 @pytest.mark.parametrize("step", [1, 2, 3])
-async def test_the_bad_record_comes_to_its_end_although_what_is_before_it_is_suspect(
+async def test_the_bad_record_gets_its_failure_action_although_earlier_ones_are_suspect(
     tmp_path, monkeypatch, step
 ):
-    stretch(monkeypatch, "numbers", step)
+    add_offset_gaps(monkeypatch, "numbers", step)
     app = onceflow.App("nested", topic_partitions=1, retry_backoff_ms=0, retries_max=1)
     numbers = app.topic("numbers", value_type=int)
     copies, listed = app.topic("copies", value_type=int), app.topic("listed", value_type=int)

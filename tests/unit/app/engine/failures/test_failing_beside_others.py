@@ -1,4 +1,4 @@
-"""A record that fails before it has sent or written anything costs the others nothing."""
+"""A record that fails before it has sent or written anything does not affect other records."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 import onceflow
 from harness.awaiting import until
 from onceflow.engine.failures import poison_pill_search
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
@@ -60,7 +60,7 @@ async def test_an_agent_that_always_fails_aborts_no_epoch(tmp_path, lasts):
         copies = sorted(int(record.value) for record in driver.outputs("copies"))
         assert len(letters) == (CLICKS if lasts else 0)
         assert copies == ([] if lasts else list(range(CLICKS)))
-        assert runtime_of(app).inflow.poll.flight.records == 0
+        assert get_runtime(app).intake.poll.flight.records == 0
 
 
 async def test_a_failure_ends_no_epoch(tmp_path):
@@ -72,10 +72,10 @@ async def test_a_failure_ends_no_epoch(tmp_path):
         await driver.feed("orders", 7, key="ann")
         await driver.feed("clicks", 1)
         await until(lambda: app.added and len(app.tried) > 5)
-        assert runtime_of(app).inbox.commits == 0, "the others would wait for each of them"
+        assert get_runtime(app).inbox.commits == 0, "the others would wait for each of them"
 
 
-async def test_an_agent_waits_for_its_service_as_long_as_it_is_away(tmp_path):
+async def test_an_agent_waits_as_long_as_its_service_is_unavailable(tmp_path):
     away = [True]
 
     def failing(_, __):
@@ -83,7 +83,7 @@ async def test_an_agent_waits_for_its_service_as_long_as_it_is_away(tmp_path):
             raise OSError("no route to the price service")
 
     app = an_app(failing, agent={"on_error": "wait"}, retries_max=0)
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     async with TopologyDriver(app, tmp_path) as driver:
         for number in range(CLICKS):
             await driver.feed("clicks", number, partition=0)
@@ -92,7 +92,9 @@ async def test_an_agent_waits_for_its_service_as_long_as_it_is_away(tmp_path):
         await driver.feed("orders", 7, key="ann", partition=0)
         await until(lambda: app.added == [7])
         runtime.measure()
-        [why] = [row.why for row in runtime.status._partitions() if "retrying since" in row.why]
+        [why] = [
+            row.why for row in runtime.status._build_partition_rows() if "retrying since" in row.why
+        ]
         assert "fail has been retrying since" in why
         away[0] = False
         await driver.settle()
@@ -102,7 +104,7 @@ async def test_an_agent_waits_for_its_service_as_long_as_it_is_away(tmp_path):
 
 
 @pytest.mark.parametrize("wrong", [{"retries_max": -1}, {"retry_backoff_ms": "1s"}])
-def test_what_is_no_number_of_retries_is_refused(wrong):
+def test_an_invalid_retry_count_is_rejected(wrong):
     with pytest.raises(ConfigError, match=next(iter(wrong))):
         an_app(print, agent=wrong)
 
@@ -144,7 +146,7 @@ def an_app_with_aborts():
     return app
 
 
-async def test_suspects_that_have_held_up_others_wait_until_these_have_had_their_time(
+async def test_suspects_that_delayed_other_partitions_wait_until_those_have_caught_up(
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(poison_pill_search, "_LOST_S_MAX", -1)
@@ -152,7 +154,7 @@ async def test_suspects_that_have_held_up_others_wait_until_these_have_had_their
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("orders", 7)
         await driver.feed("clicks", 1)
-        await until(lambda: runtime_of(app).inflow.isolation.plan)
+        await until(lambda: get_runtime(app).intake.isolation.plan)
         for _ in range(5):
             await driver._end_epoch()
         assert app.tried == [1], "the order has not had its time yet"
@@ -163,7 +165,7 @@ async def test_suspects_that_have_held_up_others_wait_until_these_have_had_their
         assert len(driver.outputs("shop-dead-letter")) == 1
 
 
-async def test_the_retry_of_a_single_record_waits_until_others_have_had_their_time(
+async def test_the_retry_of_a_single_record_waits_until_other_partitions_have_caught_up(
     tmp_path, monkeypatch
 ):
     monkeypatch.setattr(poison_pill_search, "_LOST_S_MAX", -1)
@@ -177,7 +179,7 @@ async def test_the_retry_of_a_single_record_waits_until_others_have_had_their_ti
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("bulk", 1)
         await driver.feed("clicks", 1)
-        await until(lambda: runtime_of(app).inflow.isolation.plan)
+        await until(lambda: get_runtime(app).intake.isolation.plan)
         for _ in range(5):
             await asyncio.sleep(0.02)
             await driver._end_epoch()
@@ -187,11 +189,11 @@ async def test_the_retry_of_a_single_record_waits_until_others_have_had_their_ti
         assert app.tried == [1] * 4
 
 
-async def test_an_abort_reads_nothing_again_that_is_at_hand(tmp_path):
+async def test_an_abort_does_not_fetch_buffered_records_again(tmp_path):
     app = an_app_with_aborts()
     orders, clicks = Partition("orders", 0), Partition("clicks", 0)
     async with TopologyDriver(app, tmp_path) as driver:
-        poll = runtime_of(app).inflow.poll
+        poll = get_runtime(app).intake.poll
         begun = {each: poll._started[each][1] for each in (orders, clicks)}
         app.answers.set()
         await driver.feed("orders", 7)
@@ -217,7 +219,7 @@ async def test_a_record_that_fails_while_the_epoch_ends_waits_for_its_next_attem
             await answers.wait()
             raise OSError("away")
 
-    gate = runtime_of(app).gate
+    gate = get_runtime(app).gate
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("clicks", 1)
         await until(lambda: tried)

@@ -6,35 +6,46 @@ import orjson
 import pytest
 
 import onceflow
-from onceflow.decisions.upgrade.cutover import Role, Stage
+from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
 from onceflow.engine.clients.upgrade_lineage import (
-    Failure,
-    Lineage,
-    ObsoleteLetters,
-    failure_notes,
-    failures_in,
-    obsolete_notes,
-    repair_id_in,
-    standby_reset_note,
+    DeadLetterLocation,
+    ObsoleteDeadLetters,
+    VersionLineage,
+    build_dead_letter_records,
+    build_obsolete_dead_letter_records,
+    build_standby_reset_record,
+    get_shadow_replay_id,
+    iter_retired_dead_letters,
 )
-from onceflow.engine.clients.upgrade_role import Begun, Succession, begun_note
-from onceflow.engine.failures.dead_letters import NOBODY, READERS, addressed, recipients
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.upgrade_dead_letters import lineage_of
+from onceflow.engine.clients.upgrade_role import (
+    AppVersionInfo,
+    UpgradeState,
+    build_version_info_record,
+)
+from onceflow.engine.failures.dead_letters import (
+    NOBODY,
+    READERS,
+    add_readers_header,
+    resolve_recipients,
+)
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.upgrade_dead_letters import read_version_lineage
 from onceflow.ids import Partition
-from onceflow.kafka.records import Run
+from onceflow.kafka.records import RecordRun
 from onceflow.testing import TopologyDriver
 
 ORDERS = Partition("orders", 0)
 
 
 def replayed(agent, version):
-    headers = addressed("v3", "orders", [(READERS, orjson.dumps(["orders", agent]))], version)
-    return Run(ORDERS, [0], [None], [None], [0], [headers], 0, 0)
+    headers = add_readers_header(
+        "v3", "orders", [(READERS, orjson.dumps(["orders", agent]))], version
+    )
+    return RecordRun(ORDERS, [0], [None], [None], [0], [headers], 0, 0)
 
 
 def failure(offset, queue_id="id"):
-    return Failure("v1", queue_id, (0, offset), ORDERS, offset, ("book",))
+    return DeadLetterLocation("v1", queue_id, (0, offset), ORDERS, offset, ("book",))
 
 
 @pytest.mark.parametrize(
@@ -50,35 +61,35 @@ def failure(offset, queue_id="id"):
 def test_a_replayed_record_goes_only_to_agents_that_have_not_had_it(
     agent, version, subscribers, wanted
 ):
-    lineage = Lineage()
-    lineage.identify("v3", ["book", "enter", "mail"], {})
-    lineage.learn({"v1": {"book": "enter", "mail": "mail", "removed": "removed"}})
-    assert recipients(replayed(agent, version), 0, subscribers, lineage) == wanted
+    lineage = VersionLineage()
+    lineage.set_identity("v3", ["book", "enter", "mail"], {})
+    lineage.add_former_versions({"v1": {"book": "enter", "mail": "mail", "removed": "removed"}})
+    assert resolve_recipients(replayed(agent, version), 0, subscribers, lineage) == wanted
 
 
 def test_a_repair_is_processed_only_in_shadow_mode_and_until_a_reset():
-    succession, repair = Succession(()), repair_id_in("v2", {})
-    succession.lineage.identify("v2", [], {})
-    succession.lineage.learn({"v1": {}})
+    succession, repair = UpgradeState(()), get_shadow_replay_id("v2", {})
+    succession.lineage.set_identity("v2", [], {})
+    succession.lineage.add_former_versions({"v1": {}})
     assert "v1" in succession.predecessors
     assert repair not in succession.predecessors
-    succession.role = Role(Stage.FOLLOWS, "v1")
+    succession.role = UpgradeRole(UpgradeStage.SHADOW, "v1")
     assert repair in succession.predecessors
-    succession.lineage.identify("v2", [], dict([standby_reset_note({})]))
+    succession.lineage.set_identity("v2", [], dict([build_standby_reset_record({})]))
     assert repair not in succession.predecessors
 
 
 async def test_a_lineage_without_records_of_its_own_follows_the_predecessors():
     begun = {
-        "v3": Begun("v2", renamed={"c": "b"}),
-        "v2": Begun("v1", renamed={"b": "a"}),
-        "v1": Begun(),
+        "v3": AppVersionInfo("v2", renamed={"c": "b"}),
+        "v2": AppVersionInfo("v1", renamed={"b": "a"}),
+        "v1": AppVersionInfo(),
     }
 
     async def read(version):
-        return dict([begun_note(begun[version])])
+        return dict([build_version_info_record(begun[version])])
 
-    found = await lineage_of(read, "v3", await read("v3"), {})
+    found = await read_version_lineage(read, "v3", await read("v3"), {})
     assert [*found] == ["v3", "v2", "v1"]
     assert found["v1"].agents["a"] == "c"
 
@@ -86,18 +97,18 @@ async def test_a_lineage_without_records_of_its_own_follows_the_predecessors():
 def test_only_the_listed_dead_letters_of_one_queue_are_obsolete():
     failures = [failure(offset) for offset in (0, 2, 3, 5, 8, 9)]
     chosen = {failures[1], failures[2], failures[5]}
-    notes = dict(obsolete_notes(failures, chosen))
+    notes = dict(build_obsolete_dead_letter_records(failures, chosen))
     assert len(notes) == 2
-    obsolete = ObsoleteLetters(notes)
+    obsolete = ObsoleteDeadLetters(notes)
     assert {each for each in failures if each in obsolete} == chosen
     assert failure(2, "recreated") not in obsolete
 
 
-def test_the_dead_letters_of_a_retired_version_are_kept_in_notes_of_limited_size():
+def test_dead_letters_of_a_retired_version_are_listed_in_size_limited_metadata_records():
     failures = [failure(offset) for offset in range(2_500)]
-    notes = dict(failure_notes("v1", failures))
+    notes = dict(build_dead_letter_records("v1", failures))
     assert len(notes) == 3
-    assert [*failures_in(notes)] == failures
+    assert [*iter_retired_dead_letters(notes)] == failures
 
 
 @pytest.mark.parametrize(("on_error", "attempts"), [("retry", 3), ("dead_letter", 1)])
@@ -114,7 +125,7 @@ async def test_a_record_that_the_other_version_dead_lettered_is_not_dead_lettere
             seen.append(number)
             await out.send(value=number)
             if len(seen) == attempts:
-                runtime_of(app).context.succession.left_out[ORDERS] = {0: {"book"}}
+                get_runtime(app).context.upgrade.left_out[ORDERS] = {0: {"book"}}
             raise ValueError(len(seen))
 
     async with TopologyDriver(app, tmp_path) as driver:

@@ -10,8 +10,8 @@ import pytest
 
 import onceflow
 from onceflow.engine.execution.gate import Gate
-from onceflow.engine.failures.failure_handler import working
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.failures.failure_handler import list_in_flight_records
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
 
@@ -35,7 +35,7 @@ def pass_bound(monkeypatch, holds_up):
 
     async def wait_drained(gate):
         while not gate.is_drained():
-            if holds_up([held.blamed.offset for _, held in working(gate.cursors)]):
+            if holds_up([held.culprits.offset for _, held in list_in_flight_records(gate.cursors)]):
                 raise TimeoutError
             await asyncio.sleep(0.001)
 
@@ -46,8 +46,8 @@ def pass_bound_of_the_lost(monkeypatch, app):
     """Let it pass when nobody works any more and the oldest that is missing is the lost one."""
 
     def is_lost(at_work):
-        oldest = runtime_of(app).gate.unacknowledged()
-        return not at_work and oldest is not None and oldest.blamed.offset == 1
+        oldest = get_runtime(app).gate.find_unacknowledged_record()
+        return not at_work and oldest is not None and oldest.culprits.offset == 1
 
     pass_bound(monkeypatch, is_lost)
 
@@ -93,7 +93,7 @@ async def test_replaced_actors_are_not_kept_in_memory(tmp_path):
         assert streams() <= before + 1  # the last may still end
 
 
-async def test_an_agent_restarted_while_it_waits_reads_on(tmp_path):
+async def test_an_agent_restarted_while_it_waits_continues_reading(tmp_path):
     app, words, copies = new_app()
 
     @app.agent(words)
@@ -170,14 +170,14 @@ async def test_a_task_that_is_too_slow_for_a_record_does_not_hold_up_the_worker(
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, "a")
         await driver.until(read.wait())
-        failures = runtime_of(app).failures
-        overdue = failures.overdue
+        failures = get_runtime(app).failures
+        overdue = failures.on_drain_timeout
 
         def blame(commit_epoch):
             overdue(commit_epoch)
             is_blamed.set()
 
-        monkeypatch.setattr(failures, "overdue", blame)
+        monkeypatch.setattr(failures, "on_drain_timeout", blame)
         pass_bound(monkeypatch, lambda at_work: at_work == [1])
         await feed(driver, "slow", "b")
         await driver.settle()
@@ -207,7 +207,7 @@ async def test_a_processor_that_raises_in_a_later_list_of_take_blames_its_own_re
         assert values(driver, "replaced-dead-letter") == ["bad"]
 
 
-async def test_a_cancelled_agent_finishes_what_it_has_and_a_restart_reads_on(tmp_path):
+async def test_a_cancelled_agent_finishes_its_record_and_a_restart_continues_reading(tmp_path):
     app, words, copies = new_app()
     inside, finish = asyncio.Event(), asyncio.Event()
 

@@ -1,4 +1,4 @@
-"""The wait before a retry: the failing record's partition keeps it, the others go on."""
+"""Retry backoff: the failing record's partition waits while the other partitions continue."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from harness.awaiting import until
 from harness.sinks.small_apps import new_app
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows
 from onceflow.decisions.error_policy import (
-    Failure,
     FailureKind,
     FailureOptions,
     FailurePolicy,
-    Hold,
-    ReadUpTo,
-    TryAlone,
+    PauseSuspectPartitions,
+    ProcessInIsolation,
+    ReadUntilSuspectRecord,
+    RecordFailure,
 )
 from onceflow.engine.failures import failure_handler
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ParticipantUnavailable
 from onceflow.ids import Offset, Partition
 from onceflow.testing import TopologyDriver
@@ -39,21 +39,23 @@ def long_waits(monkeypatch):
 
 def end_wait(app, partition):
     """End a partition's wait as its timer would; returns when that was due."""
-    inflow = runtime_of(app).inflow
+    inflow = get_runtime(app).intake
     at = inflow.inputs[partition]
     due_s = at.retry.when()
-    inflow.isolation._waited(at)
+    inflow.isolation._on_delay_ended(at)
     return due_s
 
 
 def test_a_waiting_suspect_is_read_up_to_but_not_tried():
     policy = FailurePolicy({}, FailureOptions())
-    policy.record_failed(Failure(P, Offset(7), Offset(8), 1, "a", FailureKind.RAISED, "no"))
+    policy.handle_failure(RecordFailure(P, Offset(7), Offset(8), 1, "a", FailureKind.RAISED, "no"))
     waiting = frozenset({P})
     behind, there = {P: Offset(3), Q: Offset(0)}, {P: Offset(7), Q: Offset(0)}
-    assert policy.plan(behind, behind, waiting) == ReadUpTo(P, Offset(7), frozenset())
-    assert policy.plan(there, there, waiting) == Hold(waiting, waiting)
-    assert policy.plan(there, there) == TryAlone(P, 1)
+    assert policy.plan_isolation(behind, behind, waiting) == ReadUntilSuspectRecord(
+        P, Offset(7), frozenset()
+    )
+    assert policy.plan_isolation(there, there, waiting) == PauseSuspectPartitions(waiting, waiting)
+    assert policy.plan_isolation(there, there) == ProcessInIsolation(P, 1)
 
 
 async def test_other_partitions_are_committed_while_one_waits_for_its_retry(tmp_path, long_waits):
@@ -111,12 +113,12 @@ async def test_a_waiting_record_is_not_tried_while_another_partition_is_read_up_
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         await driver.feed("words", "p", partition=0)
         settling = asyncio.ensure_future(driver.settle())
-        isolation = runtime_of(app).inflow.isolation
-        await until(lambda: FIRST in isolation.waiting)
+        isolation = get_runtime(app).intake.isolation
+        await until(lambda: FIRST in isolation.delayed_partitions)
         for word in ("x", "q", "y"):
             await driver.feed("words", word, partition=1)
-        await until(lambda: SECOND in isolation.waiting)
-        await until(lambda: isinstance(isolation.plan, Hold))
+        await until(lambda: SECOND in isolation.delayed_partitions)
+        await until(lambda: isinstance(isolation.plan, PauseSuspectPartitions))
         assert tried == ["p", "q"]
         end_wait(app, FIRST)
         await until(lambda: len(tried) == 3)
@@ -138,7 +140,7 @@ class AwayOnce(SqliteParticipant):
 
 
 async def test_a_suspect_that_is_missing_does_not_keep_the_worker_busy_for_another(tmp_path):
-    """The partition of "a" is held back for its sink while "b", suspect too, is there."""
+    """The partition of "a" is paused for its sink, while "b", also a suspect, is available."""
     app, words = new_app()
     failed = set()
 

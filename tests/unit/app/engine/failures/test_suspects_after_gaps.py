@@ -1,4 +1,4 @@
-"""A failing record is reached although nothing has the offsets before it, or nothing came yet."""
+"""A failing record is reached even after an offset gap, or before any record has been fetched."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ import asyncio
 import pytest
 
 import onceflow
-from harness.driver.gapped_log import stretch
+from harness.driver.gapped_log import add_offset_gaps
 from onceflow.decisions.commit import events as ev
 from onceflow.decisions.error_policy import (
-    Failure,
     FailureKind,
     FailureOptions,
     FailurePolicy,
-    ReadUpTo,
+    ReadUntilSuspectRecord,
+    RecordFailure,
 )
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
 from onceflow.testing.memory_clients import MemoryPoll
@@ -35,8 +35,8 @@ async def outcome(app, tmp_path):
 
 
 @pytest.mark.parametrize("step", [1, 2, 5])
-async def test_a_record_that_fails_after_a_gap_stops_nobody(tmp_path, monkeypatch, step):
-    stretch(monkeypatch, "numbers", step)
+async def test_a_record_that_fails_after_a_gap_blocks_no_other(tmp_path, monkeypatch, step):
+    add_offset_gaps(monkeypatch, "numbers", step)
     app = onceflow.App("gaps", topic_partitions=1, retry_backoff_ms=1)
     copies = app.topic("copies", value_type=int)
 
@@ -53,7 +53,7 @@ async def test_a_record_that_fails_after_a_gap_stops_nobody(tmp_path, monkeypatc
 async def test_a_suspect_whose_run_has_not_come_yet_is_waited_for(tmp_path, monkeypatch):
     app = onceflow.App("late", topic_partitions=1, retry_backoff_ms=1, run_records=5)
     copies = app.topic("copies", value_type=int)
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     deliver = MemoryPoll._deliver
     held_s = []
 
@@ -64,7 +64,7 @@ async def test_a_suspect_whose_run_has_not_come_yet_is_waited_for(tmp_path, monk
             poll._is_due = False
             return
         deliver(poll)
-        if isinstance(runtime.inflow.isolation.plan, ReadUpTo) and not held_s:
+        if isinstance(runtime.intake.isolation.plan, ReadUntilSuspectRecord) and not held_s:
             held_s.append(loop.time() + 0.05)
             loop.call_later(0.01, runtime.inbox.post, ev.CommitDue(ev.CommitReason.INTERVAL))
             loop.call_later(0.06, poll._deliver_soon)
@@ -88,6 +88,8 @@ def test_a_range_whose_count_includes_gaps_shrinks_to_one_record():
     """An agent that reads in several tasks is blamed for a range of offsets, gaps included."""
     policy, orders, tried = FailurePolicy({}, FailureOptions()), Partition("orders", 0), []
     for _ in range(4):
-        policy.record_failed(Failure(orders, 0, 16, 16, "agent", FailureKind.TOO_SLOW, "hangs"))
-        tried.append(policy.plan({orders: 0}, {orders: 0}).records)
+        policy.handle_failure(
+            RecordFailure(orders, 0, 16, 16, "agent", FailureKind.TOO_SLOW, "hangs")
+        )
+        tried.append(policy.plan_isolation({orders: 0}, {orders: 0}).records)
     assert tried == [8, 4, 2, 1]

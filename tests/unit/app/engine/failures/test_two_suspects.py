@@ -1,4 +1,6 @@
-"""Several agents fail, on records of two partitions or on the same one: all come to an end."""
+"""Several agents fail on records of two partitions or on the same record, and each gets its failure
+action.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +9,14 @@ import json
 import pytest
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
 RECORDS = 10
 BAD_ALONE, BAD_IN_A_BATCH = 105, 3
 
 
-async def test_a_bad_record_does_not_keep_a_bad_batch_of_another_partition_from_its_end(tmp_path):
+async def test_a_bad_record_does_not_block_resolving_a_bad_batch_of_another_partition(tmp_path):
     app = onceflow.App("suspects", topic_partitions=2, retry_backoff_ms=1)
     numbers = app.topic("numbers", value_type=int)
     copies, batched = app.topic("copies", value_type=int), app.topic("batched", value_type=int)
@@ -48,7 +50,7 @@ async def test_a_bad_record_does_not_keep_a_bad_batch_of_another_partition_from_
         assert len(driver.outputs("suspects-dead-letter")) == 2
 
 
-async def test_what_one_of_two_agents_gives_up_after_a_write_keeps_nobody_from_going_on(tmp_path):
+async def test_one_of_two_agents_failing_after_a_write_blocks_neither(tmp_path):
     app = onceflow.App("given", topic_partitions=1, retries_max=0)
     numbers = app.topic("numbers", value_type=int)
     copies = app.topic("copies", value_type=int)
@@ -75,7 +77,7 @@ async def test_what_one_of_two_agents_gives_up_after_a_write_keeps_nobody_from_g
         assert len(driver.outputs("given-dead-letter")) == 1
 
 
-async def test_the_letter_of_a_record_says_what_each_agent_failed_with(tmp_path):
+async def test_a_dead_letter_lists_the_error_of_each_agent(tmp_path):
     app = onceflow.App("both", topic_partitions=1, retries_max=1, retry_backoff_ms=1)
     numbers = app.topic("numbers", value_type=int)
 
@@ -103,7 +105,7 @@ async def test_the_letter_of_a_record_says_what_each_agent_failed_with(tmp_path)
 
 
 @pytest.mark.parametrize("on_error", ["dead_letter", "skip"])
-async def test_records_that_have_no_new_key_cost_other_agents_no_attempt(on_error, tmp_path):
+async def test_a_group_by_key_failure_causes_no_abort_for_other_agents(on_error, tmp_path):
     app = onceflow.App("grouped", topic_partitions=1)
     orders = app.topic("orders", value_serializer="json")
     grouped, read = app.topic("grouped", value_type=int), app.topic("read", value_type=int)
@@ -119,11 +121,11 @@ async def test_records_that_have_no_new_key_cost_other_agents_no_attempt(on_erro
             await read.send(value=order["n"])
 
     async with TopologyDriver(app, tmp_path) as driver:
-        before = runtime_of(app).epochs.machine.stamp
+        before = get_runtime(app).epochs.machine.attempt_id
         for n in range(RECORDS):
             await driver.feed("orders", {"n": n} if n % 3 else {"n": n, "of": "tea"})
         await driver.settle()
-        assert runtime_of(app).epochs.machine.stamp == before, "an epoch was aborted"
+        assert get_runtime(app).epochs.machine.attempt_id == before, "an epoch was aborted"
         assert [int(each.value) for each in driver.outputs("read")] == [*range(RECORDS)]
         assert [int(each.value) for each in driver.outputs("grouped")] == [*range(0, RECORDS, 3)]
         letters = len(driver.outputs("grouped-dead-letter"))

@@ -1,4 +1,4 @@
-"""What becomes of records of which a broker refuses something after it was produced."""
+"""What happens to input records when a broker rejects their output after it was produced."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from confluent_kafka import KafkaError
 
 import onceflow
 from onceflow.engine.failures import txn_error_attribution
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, SerializationError, TransactionAborted
 from onceflow.kafka.broker_probe import TopicFacts
-from onceflow.kafka.errors import classify
-from onceflow.kafka.producer import EndOutcome, EndResult
+from onceflow.kafka.errors import classify_error
+from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.testing import TopologyDriver
 from onceflow.testing.driver import WorkerFailed
-from onceflow.testing.memory_clients import MemoryTransactions, makers
+from onceflow.testing.memory_clients import MemoryTransactionalProducer, create_client_factories
 
 WORDS = ["one", "two", "three", "large", "five", "six", "seven"]
 
 
-class Refusing(MemoryTransactions):
+class Refusing(MemoryTransactionalProducer):
     """Refuses batches as a broker does: one record too many spoils all that stand beside it."""
 
     code = KafkaError.MSG_SIZE_TOO_LARGE
@@ -36,17 +36,17 @@ class Refusing(MemoryTransactions):
         if bad:
             reason = f"ProduceRequest for {min(bad)} [0] with 7 message(s) failed"
             error = KafkaError(self.code, reason, False, False, True)
-            self.error = classify(error, "transaction")
+            self.error = classify_error(error, "transaction")
 
     def refuses(self, entry):
         return len(entry.value or b"") > 100 and not entry.topic.endswith("in")
 
-    def explain(self):
+    def diagnose_failure(self):
         return self.error
 
     def commit_transaction(self, timeout_s):
         if self.error is not None:
-            return EndResult(EndOutcome.ABORTABLE, False, 0.0, self.error)
+            return TxnEndResult(TxnEndOutcome.ABORTABLE, False, 0.0, self.error)
         return super().commit_transaction(timeout_s)
 
     def abort_transaction(self, timeout_s):
@@ -86,7 +86,7 @@ class Small(Refusing):
     def produce(self, topic, value, *rest, **options):
         if len(value or b"") > 100:
             error = KafkaError(KafkaError.MSG_SIZE_TOO_LARGE)
-            raise classify(error, f"produce to {topic}")
+            raise classify_error(error, f"produce to {topic}")
         super().produce(topic, value, *rest, **options)
 
     def produce_many(self, topic, partition, keys, values):
@@ -103,13 +103,13 @@ class Forbidding(Refusing):
 
 async def refuse(driver, app, kind=Refusing):
     """Let both producers of a driven app be of a kind."""
-    plain, clients = makers(driver._log), runtime_of(app).clients
-    clients.makers = plain._replace(transactional=lambda *_: kind(driver._log))
+    plain, clients = create_client_factories(driver._log), get_runtime(app).clients
+    clients.factories = plain._replace(transactional=lambda *_: kind(driver._log))
     for _ in range(2):
-        clients.take_turns()
+        clients.alternate_producer()
         await clients.replace_producer()
     clients.transaction.begin()
-    runtime_of(app).sender.begin(clients.transaction)
+    get_runtime(app).sender.attach_transaction(clients.transaction)
 
 
 def shop(**settings):
@@ -161,7 +161,7 @@ def values(driver, topic):
 
 @pytest.mark.parametrize("kind", [Refusing, Small])
 @pytest.mark.parametrize("large_rows", [False, True], ids=["send", "changelog"])
-async def test_the_record_to_blame_is_found_and_only_its_agent_gives_it_up(
+async def test_the_culprit_is_found_and_dead_lettered_only_for_its_agent(
     tmp_path, large_rows, kind
 ):
     app = shop(on_error="dead_letter")
@@ -177,8 +177,8 @@ async def test_the_record_to_blame_is_found_and_only_its_agent_gives_it_up(
         assert b"MSG_SIZE_TOO_LARGE" in dict(letter.headers)["onceflow-error"]
 
 
-async def test_the_first_record_of_a_partition_is_given_up_like_any_other(tmp_path):
-    """Its epoch also notes that the partition moves on, into a transaction that takes no more."""
+async def test_the_first_record_of_a_partition_is_dead_lettered_like_any_other(tmp_path):
+    """Its epoch also writes the offset backup, into a transaction that accepts no more records."""
     app = onceflow.App("first", topic_partitions=1, on_error="dead_letter", retry_backoff_ms=1)
 
     @app.agent(app.topic("in", key_type=str, value_type=str))
@@ -194,7 +194,7 @@ async def test_the_first_record_of_a_partition_is_given_up_like_any_other(tmp_pa
         assert letter.value == b'"large"'
 
 
-async def test_a_row_that_nobody_is_known_to_have_written_holds_nobody_up(tmp_path):
+async def test_a_rejected_table_entry_without_a_known_writer_blocks_no_other_record(tmp_path):
     app = onceflow.App("hidden", topic_partitions=1, on_error="dead_letter", retry_backoff_ms=1)
     words = app.topic("in", key_type=str, value_type=str)
     state = {"of": app.Table("state", default=str)}
@@ -216,7 +216,7 @@ async def test_a_row_that_nobody_is_known_to_have_written_holds_nobody_up(tmp_pa
         assert driver.table("state") == {word: word for word in WORDS if word != "large"}
 
 
-async def test_a_policy_of_stop_leaves_with_the_record(tmp_path):
+async def test_the_stop_policy_stops_the_worker_and_names_the_record(tmp_path):
     app = shop(on_error="stop")
     async with TopologyDriver(app, tmp_path) as driver:
         await refuse(driver, app)
@@ -225,7 +225,7 @@ async def test_a_policy_of_stop_leaves_with_the_record(tmp_path):
             await driver.settle()
 
 
-async def test_a_dead_letter_that_is_refused_goes_without_its_content(tmp_path):
+async def test_a_rejected_dead_letter_is_resent_without_its_content(tmp_path):
     app = shop(on_error="dead_letter")
     async with TopologyDriver(app, tmp_path) as driver:
         await refuse(driver, app, Sparing)
@@ -244,12 +244,14 @@ class Spoilt(Refusing):
     def produce(self, topic, *record, **options):
         if topic.endswith("dead-letter") and Spoilt.timers:
             Spoilt.timers -= 1
-            self.error = classify(KafkaError(self.code, "", False, False, True), "transaction")
+            self.error = classify_error(
+                KafkaError(self.code, "", False, False, True), "transaction"
+            )
             raise TransactionAborted("the transaction takes nothing more")
         super().produce(topic, *record, **options)
 
 
-async def test_a_dead_letter_waits_for_the_next_epoch_if_this_one_takes_nothing_more(tmp_path):
+async def test_a_dead_letter_waits_for_the_next_epoch_if_this_transaction_is_broken(tmp_path):
     app = onceflow.App("late", topic_partitions=1, on_error="dead_letter", retry_backoff_ms=1)
 
     @app.agent(app.topic("in", key_type=str, value_type=str))
@@ -262,10 +264,10 @@ async def test_a_dead_letter_waits_for_the_next_epoch_if_this_one_takes_nothing_
         await driver.feed("in", "bad")
         await driver.settle()
         assert values(driver, "late-dead-letter") == ["bad"]
-        assert runtime_of(app).inflow.poll.flight.records == 0
+        assert get_runtime(app).intake.poll.flight.records == 0
 
 
-async def test_a_topic_that_takes_no_dead_letter_ends_the_worker(tmp_path):
+async def test_a_topic_that_accepts_no_dead_letter_stops_the_worker(tmp_path):
     app = shop(on_error="dead_letter")
     async with TopologyDriver(app, tmp_path) as driver:
         await refuse(driver, app, Closed)
@@ -274,7 +276,7 @@ async def test_a_topic_that_takes_no_dead_letter_ends_the_worker(tmp_path):
             await driver.settle()
 
 
-async def test_a_missing_right_ends_the_worker_and_is_named(tmp_path, monkeypatch):
+async def test_a_missing_acl_stops_the_worker_and_is_reported(tmp_path, monkeypatch):
     app = shop()
 
     async def examined(_admin, names):
@@ -290,12 +292,12 @@ async def test_a_missing_right_ends_the_worker_and_is_named(tmp_path, monkeypatc
         assert failed.value.exit_code == ConfigError.exit_code
 
 
-async def test_who_sends_without_a_record_is_told_and_nobody_is_blamed(tmp_path):
+async def test_a_rejected_send_without_a_record_fails_its_caller_and_blames_no_record(tmp_path):
     app = shop(on_error="dead_letter")
     async with TopologyDriver(app, tmp_path) as driver:
         await refuse(driver, app)
         await driver.feed("in", "one")
-        sent = runtime_of(app).sender.send("copies", None, b"x" * 200)
+        sent = get_runtime(app).sender.send("copies", None, b"x" * 200)
         with pytest.raises(SerializationError, match="send to copies"):
             await driver.until(sent)
         await driver.settle()
@@ -303,20 +305,20 @@ async def test_who_sends_without_a_record_is_told_and_nobody_is_blamed(tmp_path)
         assert not driver.outputs("shop-dead-letter")
 
 
-async def test_timers_that_go_on_sending_protect_no_record(tmp_path, monkeypatch):
-    """Each attempt has a send of theirs in the batch that is refused for the record."""
+async def test_sends_from_timers_do_not_hide_the_culprit(tmp_path, monkeypatch):
+    """In each attempt, the rejected producer batch also contains a timer's send."""
     app = shop(on_error="dead_letter")
     async with TopologyDriver(app, tmp_path) as driver:
         await refuse(driver, app)
-        sender = runtime_of(app).sender
-        begin = sender.begin
+        sender = get_runtime(app).sender
+        begin = sender.attach_transaction
 
         def begin_with_a_tick(transaction):
             begin(transaction)
             if not driver.outputs("shop-dead-letter"):
                 sender.send("copies", None, b"tick")
 
-        monkeypatch.setattr(sender, "begin", begin_with_a_tick)
+        monkeypatch.setattr(sender, "attach_transaction", begin_with_a_tick)
         await driver.feed("in", "large")
         await driver.settle()
         [letter] = driver.outputs("shop-dead-letter")
@@ -336,23 +338,23 @@ class Crowded(Refusing):
         return entry.topic == "copies" and Crowded.flushes == 1
 
 
-async def test_what_is_refused_beside_others_is_sent_again_in_batches_that_fit(tmp_path):
+async def test_records_rejected_together_are_resent_in_batches_that_fit(tmp_path):
     app = shop(on_error="stop")
     async with TopologyDriver(app, tmp_path) as driver:
         await refuse(driver, app, Crowded)
         Crowded.flushes = 0
         driver._log._configs["copies"]["max.message.bytes"] = "50000"
         await driver.feed("in", "one")
-        sent = runtime_of(app).sender.send("copies", None, b"tick")
+        sent = get_runtime(app).sender.send("copies", None, b"tick")
         await driver.until(sent)
         await driver.settle()
         assert sorted(values(driver, "copies")) == ["one", "tick"]
-        assert runtime_of(app).clients.batch_bytes < 50_000
+        assert get_runtime(app).clients.batch_bytes < 50_000
 
 
 @pytest.mark.parametrize("kind", [Refusing, Quick])
 @pytest.mark.parametrize("timers", [0, 3])
-async def test_of_many_records_those_to_blame_are_given_up_and_no_other(tmp_path, kind, timers):
+async def test_only_the_culprits_among_many_records_are_dead_lettered(tmp_path, kind, timers):
     class OfCopies(kind):
         def refuses(self, entry):
             return entry.topic == "copies" and super().refuses(entry)
@@ -369,7 +371,7 @@ async def test_of_many_records_those_to_blame_are_given_up_and_no_other(tmp_path
     async with TopologyDriver(app, tmp_path) as driver:
         await refuse(driver, app, OfCopies)
         await driver.feed_many("in", [(f"k{n % 5}", word) for n, word in enumerate(words)])
-        sender = runtime_of(app).sender
+        sender = get_runtime(app).sender
         sent = [sender.send("copies", None, b"x" * 200) for _ in range(timers)]
         await driver.settle()
         for each in sent:
@@ -381,7 +383,7 @@ async def test_of_many_records_those_to_blame_are_given_up_and_no_other(tmp_path
         )
 
 
-async def test_a_window_callback_that_sends_too_much_ends_the_worker(tmp_path):
+async def test_a_window_callback_that_sends_too_much_stops_the_worker(tmp_path):
     app = onceflow.App("windows", topic_partitions=1)
     copies = app.topic("copies", value_type=str)
 

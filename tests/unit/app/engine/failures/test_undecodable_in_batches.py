@@ -10,7 +10,7 @@ import pytest
 import onceflow
 from harness.awaiting import until
 from onceflow.decisions.commit import events as ev
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
 NUMBERS = pa.schema([("n", pa.int64())])
@@ -38,7 +38,7 @@ async def aggregate(batch, done, revenue):
 
 @pytest.mark.parametrize("process", [decode_first, send_first, aggregate])
 @pytest.mark.parametrize("seed", range(3))
-async def test_only_the_record_that_is_not_decoded_is_given_up(process, seed, tmp_path):
+async def test_only_the_undecodable_record_is_dead_lettered(process, seed, tmp_path):
     draw = Random(seed)
     app, records, done = application(value_serializer="json")
     revenue = app.windowed_aggregate(
@@ -57,14 +57,14 @@ async def test_only_the_record_that_is_not_decoded_is_given_up(process, seed, tm
 
     bad = {0, 39} if seed == 0 else set(draw.sample(range(40), 6))
     async with TopologyDriver(app, tmp_path) as driver:
-        aborts = runtime_of(app).epochs.machine.stamp.attempt
+        aborts = get_runtime(app).epochs.machine.attempt_id.attempt
         for number in range(40):
             value = {"n": "odd" if number in bad else number}
             await driver.feed("in", value, key="k", timestamp=5)
             if draw.random() < 0.1:
                 await driver.settle()
         await driver.settle()
-        aborts = runtime_of(app).epochs.machine.stamp.attempt - aborts
+        aborts = get_runtime(app).epochs.machine.attempt_id.attempt - aborts
         found = [int(each.value) for each in driver.outputs("done") if each.key is None]
         read_beside = [int(each.value) for each in driver.outputs("done") if each.key]
         letters = [
@@ -76,7 +76,7 @@ async def test_only_the_record_that_is_not_decoded_is_given_up(process, seed, tm
         assert aborts == (len(bad) if process is send_first else 0)
 
 
-async def test_an_epoch_that_ends_before_the_record_does_not_have_its_letter(tmp_path):
+async def test_an_epoch_that_ends_before_the_record_does_not_contain_its_dead_letter(tmp_path):
     app, records, done = application(value_serializer="json")
     handed_out = []
 
@@ -86,7 +86,7 @@ async def test_an_epoch_that_ends_before_the_record_does_not_have_its_letter(tmp
             handed_out.append(batch.offsets)
             if len(handed_out) == 2:
                 raise ConnectionError  # and all that is not committed comes again
-            runtime_of(app).inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
+            get_runtime(app).inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
             await decode_first(batch, done, None)
 
     async with TopologyDriver(app, tmp_path) as driver:
@@ -97,9 +97,9 @@ async def test_an_epoch_that_ends_before_the_record_does_not_have_its_letter(tmp
         assert [int(each.value) for each in driver.outputs("done")] == [0, 1, 2, *range(4, 10)]
 
 
-async def test_a_batch_is_not_given_back_if_later_records_were_processed(tmp_path):
+async def test_a_batch_is_not_redelivered_if_later_records_were_processed(tmp_path):
     app, records, done = application(value_serializer="json")
-    begun, later, gate = [], [], runtime_of(app).gate
+    begun, later, gate = [], [], get_runtime(app).gate
 
     @app.agent(records, concurrency=2)
     async def read(stream):
@@ -107,7 +107,7 @@ async def test_a_batch_is_not_given_back_if_later_records_were_processed(tmp_pat
             begun.append(batch.offsets)
             if len(begun) == 1:
                 await until(lambda: later and sum(each.in_progress for each in gate.cursors) == 1)
-                runtime_of(app).inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
+                get_runtime(app).inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
             if len(begun) == 3:
                 raise ConnectionError  # and all that is not committed comes again
             await decode_first(batch, done, None)
@@ -123,7 +123,7 @@ async def test_a_batch_is_not_given_back_if_later_records_were_processed(tmp_pat
         assert found == [0, 1, 2, *range(4, 10)]
 
 
-async def test_a_key_that_is_not_decoded_is_not_tried_again(tmp_path):
+async def test_an_undecodable_key_is_not_retried(tmp_path):
     app, records, done = application(key_type=int, key_serializer="json", value_type=int)
 
     @app.agent(records)

@@ -1,4 +1,4 @@
-"""Functions that are called for records before their agent gets them."""
+"""Async I/O: functions that are called for records before their agent receives them."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from harness.driver.rebalancing import Rebalancing
-from onceflow.engine.execution.input_partition import HeldBy
-from onceflow.engine.runtime.runtime import runtime_of
+from harness.driver.rebalancing import RebalanceDriver
+from onceflow.engine.execution.input_partition import HoldReason
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver, WorkerFailed
@@ -60,10 +60,10 @@ async def test_results_come_in_order_though_the_first_call_ends_last(tmp_path):
         await driver.settle()
         assert returned == [*range(1, 10), 0]
         assert values(driver) == [[n, n * 10] for n in range(10)]
-        assert runtime_of(app).inflow.inputs[FIRST].calls["decide"].results == {}
+        assert get_runtime(app).intake.inputs[FIRST].calls["decide"].results == {}
 
 
-async def test_a_call_holds_only_its_partition_and_no_epoch(tmp_path):
+async def test_a_call_blocks_only_its_partition_and_no_epoch(tmp_path):
     turn = asyncio.Event()
 
     async def rate(order):
@@ -71,26 +71,31 @@ async def test_a_call_holds_only_its_partition_and_no_epoch(tmp_path):
         return 1
 
     app, orders, _ = an_app(rate, partitions=2)
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     async with TopologyDriver(app, tmp_path) as driver:
         for order, partition in (("slow", 0), ("behind", 0), ("other", 1)):
             await driver.feed(orders, order, partition=partition)
-        await until(lambda: [at.waiting for at in runtime.inflow.held(HeldBy.CALLS)] == [2])
+        await until(
+            lambda: (
+                [at.queued_records for at in runtime.intake.get_held_partitions(HoldReason.CALLS)]
+                == [2]
+            )
+        )
         await until(lambda: runtime.gate.cursors[0].done.get(SECOND) == 1)
         await driver._end_epoch()
         assert values(driver) == [["other", 1]]
         runtime.measure()
-        metrics = runtime.context.metrics.exposition().decode()
+        metrics = runtime.context.metrics.render_prometheus().decode()
         assert 'onceflow_calls_running{agent="decide"} 1.0' in metrics
         assert f'{"onceflow_call_duration_seconds"}_count{{agent="decide"}} 2.0' in metrics
-        why = {row.partition: row.why for row in runtime.status._partitions()}
+        why = {row.partition: row.why for row in runtime.status._build_partition_rows()}
         assert why == {0: "its next record is waiting for an async I/O call (ahead=)", 1: ""}
         turn.set()
         await driver.settle()
         assert sorted(values(driver)) == [["behind", 1], ["other", 1], ["slow", 1]]
 
 
-async def test_an_abort_uses_the_results_again(tmp_path):
+async def test_results_are_reused_after_an_abort(tmp_path):
     called, failing = [], {3}
 
     async def rate(order):
@@ -113,7 +118,7 @@ async def test_an_abort_uses_the_results_again(tmp_path):
 
 
 @pytest.mark.parametrize("on_error", ["retry", "dead_letter", "skip"])
-async def test_a_failing_call_ends_its_record_by_the_policy_of_the_agent(tmp_path, on_error):
+async def test_a_failing_call_follows_the_error_policy_of_the_agent(tmp_path, on_error):
     called = []
 
     async def rate(order):
@@ -135,11 +140,11 @@ async def test_a_failing_call_ends_its_record_by_the_policy_of_the_agent(tmp_pat
             headers = dict(letters[0].headers)
             assert b"the service is away" in headers["onceflow-error"]
             assert headers["onceflow-agent"] == b"decide"
-        metrics = runtime_of(app).context.metrics.exposition().decode()
+        metrics = get_runtime(app).context.metrics.render_prometheus().decode()
         assert f'onceflow_call_failures_total{{agent="decide"}} {called.count(1)}.0' in metrics
 
 
-async def test_a_call_that_heals_is_no_failure_of_its_record(tmp_path):
+async def test_a_call_that_succeeds_on_retry_does_not_fail_its_record(tmp_path):
     failing = {1, 2}
 
     async def rate(order):
@@ -156,7 +161,7 @@ async def test_a_call_that_heals_is_no_failure_of_its_record(tmp_path):
         assert driver.outputs("rated-dead-letter") == []
 
 
-async def test_a_call_beyond_its_bound_fails(tmp_path):
+async def test_a_call_that_exceeds_its_timeout_fails(tmp_path):
     async def rate(order):
         await (asyncio.Event().wait() if order else asyncio.sleep(0))
 
@@ -169,7 +174,7 @@ async def test_a_call_beyond_its_bound_fails(tmp_path):
         assert b"longer than call_bound_s=0.01" in dict(letter.headers)["onceflow-error"]
 
 
-async def test_on_error_stop_ends_the_worker_once_all_before_is_committed(tmp_path):
+async def test_on_error_stop_stops_the_worker_once_earlier_records_are_committed(tmp_path):
     turn = asyncio.Event()
 
     async def rate(order):
@@ -183,11 +188,11 @@ async def test_on_error_stop_ends_the_worker_once_all_before_is_committed(tmp_pa
         await driver.feed_many(orders, [(None, n) for n in range(4)])
         await until(
             lambda: (
-                "decide" in (calls := runtime_of(app).inflow.inputs[FIRST].calls)
+                "decide" in (calls := get_runtime(app).intake.inputs[FIRST].calls)
                 and calls["decide"].stop
             )
         )
-        driver._check()
+        driver._raise_if_failed()
         turn.set()
         with pytest.raises(WorkerFailed, match=r"decide failed on orders\[0\] offset 2: .*never"):
             await driver.settle()
@@ -216,7 +221,7 @@ async def test_a_batch_gets_lists_and_only_the_bad_record_fails(tmp_path):
         assert [each.value for each in driver.outputs("rated-dead-letter")] == [b"13"]
 
 
-async def test_a_batch_that_returns_too_little_is_told_so(tmp_path):
+async def test_a_batch_call_that_returns_too_few_results_fails_with_the_reason(tmp_path):
     async def rate(orders):
         return orders[1:]
 
@@ -228,7 +233,7 @@ async def test_a_batch_that_returns_too_little_is_told_so(tmp_path):
         assert b"returned [] for a list of length 1" in dict(letter.headers)["onceflow-error"]
 
 
-async def test_calls_of_one_key_follow_one_another(tmp_path):
+async def test_calls_for_one_key_run_in_sequence(tmp_path):
     running, seen = [], []
 
     async def rate(order):
@@ -275,7 +280,7 @@ async def test_every_call_has_its_idempotency_key_also_in_lists(tmp_path):
 
 
 @pytest.mark.parametrize("does", ["sends to rated", "writes table seen"])
-async def test_effects_in_the_function_are_refused(tmp_path, does):
+async def test_effects_in_the_function_are_rejected(tmp_path, does):
     async def rate(order):
         if does == "sends to rated":
             await rated.send(value=order)
@@ -342,7 +347,7 @@ async def test_reading_a_table_in_the_function_logs_a_warning(tmp_path, what, ca
 
 
 @pytest.mark.parametrize("first_reader", [1, 2])
-async def test_reading_a_table_that_the_same_records_write_is_refused(tmp_path, first_reader):
+async def test_reading_a_table_that_the_same_records_write_is_rejected(tmp_path, first_reader):
     async def rate(order):
         return seen["ann"] if order >= first_reader else 0
 
@@ -362,7 +367,7 @@ async def test_reading_a_table_that_the_same_records_write_is_refused(tmp_path, 
             await process(driver)
 
 
-async def test_a_lookup_in_the_function_tells_what_is_committed(tmp_path):
+async def test_a_lookup_in_the_function_returns_committed_state(tmp_path):
     async def rate(order):
         return (await rates.lookup(order)).value
 
@@ -398,7 +403,7 @@ async def test_another_agent_of_the_topic_gets_single_values(tmp_path):
         assert [*plain] == [*range(300)]
 
 
-async def test_a_letter_that_goes_back_to_another_agent_is_not_called_for(tmp_path):
+async def test_a_dead_letter_replayed_for_another_agent_triggers_no_call(tmp_path):
     called, plain = [], {}
 
     async def rate(order):
@@ -477,7 +482,7 @@ async def test_every_way_to_read_gives_pairs_and_yields_go_to_sinks(tmp_path, na
         assert (found if concurrency == 1 else sorted(found)) == [[n, n * 10] for n in range(10)]
 
 
-async def test_pairs_of_a_join_and_regrouped_records_are_called_for_too(tmp_path):
+async def test_calls_are_made_for_join_pairs_and_repartitioned_records_too(tmp_path):
     app = onceflow.App("joined", topic_partitions=2)
     orders = app.topic("orders", key_type=str, value_serializer="json")
     payments = app.topic("payments", key_type=str, value_serializer="json")
@@ -539,7 +544,7 @@ async def test_the_function_runs_in_unit_tests_of_agents():
         (lambda stream: stream.through("other"), r"through\(\) cannot be combined"),
     ],
 )
-async def test_what_would_lose_the_results_is_refused(tmp_path, reads, message):
+async def test_stream_operations_that_would_lose_the_results_are_rejected(tmp_path, reads, message):
     async def decide(stream):
         async for _ in reads(stream):
             pass
@@ -550,7 +555,7 @@ async def test_what_would_lose_the_results_is_refused(tmp_path, reads, message):
             pass
 
 
-async def test_a_channel_in_memory_is_refused(tmp_path):
+async def test_a_channel_in_memory_is_rejected(tmp_path):
     app, _, _ = an_app(tenfold)
 
     @app.agent(app.channel(), ahead=tenfold)
@@ -593,17 +598,17 @@ class Model:
         (tenfold, {"call_bound_s": 0}, "must be a positive number"),
     ],
 )
-def test_what_cannot_be_called_is_refused_at_once(function, agent, message):
+def test_a_non_callable_is_rejected_immediately(function, agent, message):
     with pytest.raises(ConfigError, match=f"^ahead=.*{message}"):
         an_app(function, agent=agent)
 
 
 @pytest.mark.parametrize("function", [Model(), functools.partial(two, 1), Model().__call__])
-def test_whatever_returns_something_to_await_can_be_called(function):
+def test_any_callable_that_returns_an_awaitable_is_accepted(function):
     an_app(function)
 
 
-async def test_what_waits_for_calls_is_bounded_and_the_rest_is_read_later(tmp_path):
+async def test_records_waiting_for_calls_are_limited_and_the_rest_is_read_later(tmp_path):
     turn, called = asyncio.Event(), []
 
     async def rate(order):
@@ -613,11 +618,11 @@ async def test_what_waits_for_calls_is_bounded_and_the_rest_is_read_later(tmp_pa
 
     limits = {"in_flight_records": 400, "run_records": 50}
     app, orders, _ = an_app(rate, agent={"at_once": 1000}, **limits)
-    inflow = runtime_of(app).inflow
+    inflow = get_runtime(app).intake
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed_many(orders, [(None, n) for n in range(1000)])
         await until(lambda: inflow.inputs[FIRST].paused_at)
-        assert [at.waiting for at in inflow.held(HeldBy.CALLS)] == [151]
+        assert [at.queued_records for at in inflow.get_held_partitions(HoldReason.CALLS)] == [151]
         turn.set()
         await driver.settle()
         assert values(driver) == [[n, 0] for n in range(1000)]
@@ -638,7 +643,7 @@ async def test_a_revocation_cancels_calls_and_the_next_owner_calls_again(tmp_pat
         return 0
 
     app, orders, _ = an_app(rate, partitions=2)
-    group = Rebalancing(app)
+    group = RebalanceDriver(app)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed(orders, "quick", partition=0)
         await driver.settle()
@@ -647,7 +652,7 @@ async def test_a_revocation_cancels_calls_and_the_next_owner_calls_again(tmp_pat
         await until(lambda: called[-2:] == ["slow", "behind"])
         await group.revoke(FIRST)
         assert cancelled == ["slow"]
-        assert FIRST not in runtime_of(app).inflow.inputs
+        assert FIRST not in get_runtime(app).intake.inputs
         turn.set()
         group.assign(FIRST)
         await driver.settle()
@@ -655,7 +660,7 @@ async def test_a_revocation_cancels_calls_and_the_next_owner_calls_again(tmp_pat
         assert sorted(values(driver)) == [["behind", 0], ["quick", 0], ["slow", 0]]
 
 
-async def test_a_stop_cancels_calls_and_commits_what_is_done(tmp_path):
+async def test_a_stop_cancels_calls_and_commits_finished_records(tmp_path):
     cancelled = []
 
     async def rate(order):
@@ -669,12 +674,12 @@ async def test_a_stop_cancels_calls_and_commits_what_is_done(tmp_path):
     driver = TopologyDriver(app, tmp_path)
     async with driver:
         await driver.feed_many(orders, [(None, 0), (None, 1)])
-        await until(lambda: runtime_of(app).gate.cursors[0].done.get(FIRST) == 1)
+        await until(lambda: get_runtime(app).gate.cursors[0].done.get(FIRST) == 1)
     assert cancelled == [1]
     assert values(driver) == [[0, None]]
 
 
-async def test_a_partition_that_waits_for_long_leaves_room_for_the_others(tmp_path):
+async def test_a_long_waiting_partition_leaves_buffer_space_for_the_others(tmp_path):
     turn = asyncio.Event()
 
     async def rate(order):
@@ -682,16 +687,16 @@ async def test_a_partition_that_waits_for_long_leaves_room_for_the_others(tmp_pa
 
     limits = {"in_flight_records": 800, "run_records": 100}
     app, orders, _ = an_app(rate, partitions=2, **limits)
-    inflow, read_on = runtime_of(app).inflow, []
+    inflow, read_on = get_runtime(app).intake, []
     async with TopologyDriver(app, tmp_path) as driver:
-        start = inflow.read_on
-        inflow.read_on = lambda offsets: (read_on.append(offsets), start(offsets))
+        start = inflow.resume_fetching
+        inflow.resume_fetching = lambda offsets: (read_on.append(offsets), start(offsets))
         for number in range(1000):
             await driver.feed(orders, number or "slow", partition=0)
         await until(lambda: inflow.inputs[FIRST].paused_at)
         for number in range(1000):
             await driver.feed(orders, number, partition=1)
-        await until(lambda: runtime_of(app).gate.cursors[0].done.get(SECOND) == 1000)
+        await until(lambda: get_runtime(app).gate.cursors[0].done.get(SECOND) == 1000)
         assert len(read_on) <= 20, "it is read in parts, and not record by record"
         turn.set()
         await driver.settle()

@@ -1,4 +1,4 @@
-"""Records that another application has sent to itself are not for the agents here."""
+"""Agents skip records that another application has sent to itself."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from onceflow.testing import TopologyDriver
 
 
 @pytest.mark.parametrize("names", [("one",), ("one", "two")])
-async def test_agents_skip_what_another_application_has_sent_back(names, tmp_path):
+async def test_agents_skip_dead_letters_that_another_application_replayed(names, tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     orders = app.topic("orders", key_type=str, value_type=int)
     found = {name: [] for name in names}

@@ -6,8 +6,8 @@ import asyncio
 
 import onceflow
 from harness.awaiting import until
-from onceflow.engine.execution.input_partition import HeldBy
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.execution.input_partition import HoldReason
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.limits import PIECE_RECORDS_FIRST
 from onceflow.testing import TopologyDriver
@@ -16,7 +16,7 @@ FIRST, SECOND = Partition("words", 0), Partition("words", 1)
 WORDS = [f"w{n}" for n in range(3 * PIECE_RECORDS_FIRST)]
 
 
-async def test_a_slow_reader_holds_only_its_partition_and_an_abort_empties_the_queue(tmp_path):
+async def test_a_slow_reader_blocks_only_its_partition_and_an_abort_empties_the_queue(tmp_path):
     app = onceflow.App("queued", topic_partitions=2, retry_backoff_ms=1)
     words = app.topic("words", value_type=str)
     seen, slow_seen, turn, failing = {}, [], asyncio.Event(), {WORDS[0]}
@@ -35,14 +35,14 @@ async def test_a_slow_reader_holds_only_its_partition_and_an_abort_empties_the_q
                 failing.discard(word)
                 raise ValueError(word)
 
-    inflow = runtime_of(app).inflow
+    inflow = get_runtime(app).intake
     async with TopologyDriver(app, tmp_path) as driver:
         for word in WORDS:
             await driver.feed("words", word, partition=0)
         await until(lambda: len(seen) == PIECE_RECORDS_FIRST)
-        assert {at.partition: at.waiting for at in inflow.held(HeldBy.READERS)} == {
-            FIRST: 2 * PIECE_RECORDS_FIRST
-        }
+        assert {
+            at.partition: at.queued_records for at in inflow.get_held_partitions(HoldReason.READERS)
+        } == {FIRST: 2 * PIECE_RECORDS_FIRST}
         await driver.feed("words", "other", partition=1)
         await until(lambda: "other" in seen)
         assert not inflow.inputs[SECOND].queue
@@ -53,7 +53,7 @@ async def test_a_slow_reader_holds_only_its_partition_and_an_abort_empties_the_q
     assert slow_seen[-len(WORDS) :] == WORDS
 
 
-async def test_a_paused_agent_gets_nothing_and_the_others_go_on(tmp_path):
+async def test_a_paused_agent_gets_nothing_and_the_others_continue(tmp_path):
     app = onceflow.App("queued", topic_partitions=1)
     asked, read, others = [], [], set()
 
@@ -71,16 +71,18 @@ async def test_a_paused_agent_gets_nothing_and_the_others_go_on(tmp_path):
         async for word in stream:
             others.add(word)
 
-    inflow = runtime_of(app).inflow
+    inflow = get_runtime(app).intake
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("words", "a")
         await driver.settle()
-        inflow.pause(frozenset({"slow"}))
+        inflow.set_paused_agents(frozenset({"slow"}))
         await driver.feed("words", "b")
         await driver.feed("others", "c")
         await until(lambda: others)
-        assert [at.partition.topic for at in inflow.held(HeldBy.PAUSED)] == ["words"]
+        assert [at.partition.topic for at in inflow.get_held_partitions(HoldReason.PAUSED)] == [
+            "words"
+        ]
         assert asked == read == ["a"]
-        inflow.pause(frozenset())
+        inflow.set_paused_agents(frozenset())
         await driver.settle()
     assert asked == read == ["a", "b"]

@@ -11,9 +11,9 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.serde.schema_codec import json_for_schemas
-from onceflow.schemas.registered_schema import of_number
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.serde.schema_codec import use_json_for_schemas
+from onceflow.schemas.registered_schema import encode_schema_prefix
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 
@@ -43,7 +43,7 @@ def registry(broken: set[str]):
         thread.join()
 
 
-async def test_a_schema_that_cannot_be_had_keeps_only_those_that_need_it(tmp_path, monkeypatch):
+async def test_an_unavailable_schema_blocks_only_the_records_that_need_it(tmp_path, monkeypatch):
     monkeypatch.setattr("onceflow.engine.intake.schema_prefetch.RETRY_S", 0.01)
     broken = {"1"}
     with registry(broken) as url:
@@ -57,24 +57,22 @@ async def test_a_schema_that_cannot_be_had_keeps_only_those_that_need_it(tmp_pat
                 seen[number] = True
 
         async with TopologyDriver(app, tmp_path) as driver:
-            waits = runtime_of(app).inflow.schemas
-            await driver.feed(numbers, of_number(1) + b"\x02", partition=0)
-            await until(lambda: waits.why)
-            await driver.feed(numbers, of_number(2) + b"\x04", partition=0)
-            await driver.feed(numbers, of_number(3) + b"\x06", partition=1)
-            await driver.feed(numbers, of_number(4) + b"\x08", partition=2)
+            waits = get_runtime(app).intake.schemas
+            await driver.feed(numbers, encode_schema_prefix(1) + b"\x02", partition=0)
+            await until(lambda: waits.wait_reason)
+            await driver.feed(numbers, encode_schema_prefix(2) + b"\x04", partition=0)
+            await driver.feed(numbers, encode_schema_prefix(3) + b"\x06", partition=1)
+            await driver.feed(numbers, encode_schema_prefix(4) + b"\x08", partition=2)
             await until(lambda: len(seen) == 2)
             assert seen.keys() == {3, 4}
-            assert "500" in waits.why
+            assert "500" in waits.wait_reason
             broken.clear()
             await driver.settle()
             assert list(seen)[2:] == [1, 2]
-            assert not waits.why
+            assert not waits.wait_reason
 
 
-async def test_calls_ahead_of_an_agent_wait_for_schemas_in_the_order_of_the_records(
-    tmp_path, monkeypatch
-):
+async def test_async_calls_wait_for_schemas_in_record_order(tmp_path, monkeypatch):
     monkeypatch.setattr("onceflow.engine.intake.schema_prefetch.RETRY_S", 0.01)
     broken, called = {"1"}, []
     with registry(broken) as url:
@@ -90,11 +88,18 @@ async def test_calls_ahead_of_an_agent_wait_for_schemas_in_the_order_of_the_reco
                 pass
 
         async with TopologyDriver(app, tmp_path) as driver:
-            inflow = runtime_of(app).inflow
-            await driver.feed(numbers, of_number(1) + b"\x02")
-            await until(lambda: inflow.schemas.why)
-            await driver.feed(numbers, of_number(2) + b"\x04")
-            await until(lambda: runtime_of(app).context.schemas.lacking([of_number(2)]) == set())
+            inflow = get_runtime(app).intake
+            await driver.feed(numbers, encode_schema_prefix(1) + b"\x02")
+            await until(lambda: inflow.schemas.wait_reason)
+            await driver.feed(numbers, encode_schema_prefix(2) + b"\x04")
+            await until(
+                lambda: (
+                    get_runtime(app).context.schemas.find_unknown_schema_prefixes(
+                        [encode_schema_prefix(2)]
+                    )
+                    == set()
+                )
+            )
             assert called == []
             broken.clear()
             await driver.settle()
@@ -102,7 +107,9 @@ async def test_calls_ahead_of_an_agent_wait_for_schemas_in_the_order_of_the_reco
 
 
 @pytest.mark.parametrize("operation", ["group_by", "through"])
-async def test_values_with_schemas_are_not_passed_on_to_a_topic_without(tmp_path, operation):
+async def test_values_with_schemas_are_not_forwarded_to_a_topic_without_a_schema(
+    tmp_path, operation
+):
     app = onceflow.App("passes", topic_partitions=1, schema_registry="http://localhost:1")
     orders = app.topic("orders", value_serializer="avro")
     plain = app.topic("plain", value_serializer="json")
@@ -116,6 +123,9 @@ async def test_values_with_schemas_are_not_passed_on_to_a_topic_without(tmp_path
         async for _ in passed:
             pass
 
-    with json_for_schemas(), pytest.raises(WorkerFailed, match=r"exit code 2.*'avro' and 'json'"):
+    with (
+        use_json_for_schemas(),
+        pytest.raises(WorkerFailed, match=r"exit code 2.*'avro' and 'json'"),
+    ):
         async with TopologyDriver(app, tmp_path):
             pass

@@ -1,4 +1,4 @@
-"""Records that wait until the tables that their agent looks at are as far."""
+"""Records wait until the tables that their agent reads have caught up."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import pyarrow as pa
 import pytest
 
 import onceflow
-from harness.driver.rebalancing import Rebalancing
-from onceflow.engine.intake.record_intake import HeldBy
+from harness.driver.rebalancing import RebalanceDriver
+from onceflow.engine.intake.record_intake import HoldReason
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver, WorkerFailed
 
@@ -63,11 +63,11 @@ async def test_a_replay_equals_sql_though_all_orders_come_first(tmp_path, partit
     for at in range(0, len(changes), 50):  # up to 100 s out of order
         changes[at : at + 50] = chance.sample(changes[at : at + 50], 50)
     app = make_app(partitions, in_flight_records=in_flight, run_records=100)
-    inflow = app.transport.runtime.inflow
+    inflow = app.transport.runtime.intake
     async with TopologyDriver(app, tmp_path) as driver:
         paused = []
-        pause = inflow._pause
-        inflow._pause = lambda at, poll: (paused.append(at), pause(at, poll))
+        pause = inflow._pause_fetching
+        inflow._pause_fetching = lambda at, poll: (paused.append(at), pause(at, poll))
         for key, at, n in orders:
             await driver.feed("a-orders", n, key=key, timestamp=at)
         for key, at, cents in changes:
@@ -77,9 +77,11 @@ async def test_a_replay_equals_sql_though_all_orders_come_first(tmp_path, partit
         assert bool(paused) == (in_flight == 400), "only what is in flight is bounded"
 
 
-async def test_a_record_waits_for_its_time_or_as_long_as_it_may(tmp_path, caplog):
+async def test_a_record_waits_until_the_table_reaches_its_time_or_the_wait_times_out(
+    tmp_path, caplog
+):
     app = make_app(wait=30)
-    inflow = app.transport.runtime.inflow
+    inflow = app.transport.runtime.intake
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("b-changes", 1, key="a", timestamp=1000)
         await driver.settle()
@@ -91,16 +93,16 @@ async def test_a_record_waits_for_its_time_or_as_long_as_it_may(tmp_path, caplog
         assert found(driver) == [[0, 1]]
         await driver.feed("a-orders", 1, key="a", timestamp=1001)
         await driver.feed("a-orders", 2, key="a", timestamp=999)
-        await driver._process()
-        assert [at.waiting for at in inflow.held(HeldBy.TABLES)] == [2]
+        await driver._wait_for_processing()
+        assert [at.queued_records for at in inflow.get_held_partitions(HoldReason.TABLES)] == [2]
         app.transport.runtime.measure()
-        metrics = app.transport.runtime.context.metrics.exposition().decode()
+        metrics = app.transport.runtime.context.metrics.render_prometheus().decode()
         assert 'onceflow_records_waiting{topic="a-orders"} 2.0' in metrics
-        shown = {row.topic: row.why for row in app.transport.runtime.status._partitions()}
+        shown = {row.topic: row.why for row in app.transport.runtime.status._build_partition_rows()}
         why = "waiting for a table materialized from b-changes[0]"
         assert shown == {"a-orders": why, "b-changes": ""}
-        watch = app.transport.runtime.standstill
-        watch._look_at_lines({Partition("b-changes", 0): 17})
+        watch = app.transport.runtime.stall_detector
+        watch._credit_indirect_progress({Partition("b-changes", 0): 17})
         assert inflow.inputs[Partition("a-orders", 0)].moved == 17, (
             "they stand only if the table does"
         )
@@ -108,13 +110,13 @@ async def test_a_record_waits_for_its_time_or_as_long_as_it_may(tmp_path, caplog
         await driver.settle()
         assert found(driver) == [[0, 1], [1, 5], [2, None]]
         await driver.feed("a-orders", 3, key="a", timestamp=2000)
-        await driver._process()
+        await driver._wait_for_processing()
         assert len(found(driver)) == 3
         assert "onceflow_waits_given_up_total{" not in metrics
         driver._log.ahead_ms += 30_000
         await driver.settle()
         assert found(driver)[3:] == [[3, 5]]
-        metrics = app.transport.runtime.context.metrics.exposition().decode()
+        metrics = app.transport.runtime.context.metrics.render_prometheus().decode()
         assert 'onceflow_waits_given_up_total{topic="a-orders"} 1.0' in metrics
         assert "table_wait_over topic=a-orders waited_for=['b-changes'] waited_s=30" in caplog.text
 
@@ -128,21 +130,21 @@ def at_end(topic, offset, **more):
     return json.dumps({"brokers": brokers, "topics": topics, **more})
 
 
-async def test_the_end_of_a_table_is_reached_when_all_before_it_is_here(tmp_path):
+async def test_a_table_end_counts_only_once_all_earlier_changes_are_applied(tmp_path):
     app = make_app(wait=float("inf"))
-    inflow, group, changes = app.transport.runtime.inflow, Rebalancing(app), "b-changes"
+    inflow, group, changes = app.transport.runtime.intake, RebalanceDriver(app), "b-changes"
     async with TopologyDriver(app, tmp_path) as driver:
-        inflow.progress.has_ended_since, told = inflow.progress._is_told_since, []
-        inflow.poll.post_behind = lambda call, what: told.append((call, what))
+        inflow.progress.has_ended_since, told = inflow.progress._was_at_end_since, []
+        inflow.poll.post_after_records = lambda call, what: told.append((call, what))
         await driver.feed("a-orders", 0, key="a", timestamp=1000)
-        await driver._process()
+        await driver._wait_for_processing()
         # The client tells the end, while the last change is on its way to a busy event loop.
         inflow.progress.on_statistics(at_end(changes, 1))
-        inflow._look()
-        assert [at.waiting for at in inflow.held(HeldBy.TABLES)] == [1]
+        inflow._recheck_table_waits()
+        assert [at.queued_records for at in inflow.get_held_partitions(HoldReason.TABLES)] == [1]
         await driver.feed(changes, 5, key="a", timestamp=999)
-        await driver._process()
-        assert [at.waiting for at in inflow.held(HeldBy.TABLES)] == [1]
+        await driver._wait_for_processing()
+        assert [at.queued_records for at in inflow.get_held_partitions(HoldReason.TABLES)] == [1]
         [(call, what)] = told
         call(what)
         await driver.settle()
@@ -153,25 +155,25 @@ async def test_the_end_of_a_table_is_reached_when_all_before_it_is_here(tmp_path
         assert not inflow.inputs
 
 
-async def test_an_end_from_before_the_record_came_says_nothing_of_it(tmp_path):
-    """As a busy worker may learn of it long after."""
+async def test_a_table_end_observed_before_the_record_arrived_does_not_release_it(tmp_path):
+    """A busy worker may learn of that end much later."""
     app = make_app(wait=float("inf"))
-    inflow, changes = app.transport.runtime.inflow, "b-changes"
+    inflow, changes = app.transport.runtime.intake, "b-changes"
     async with TopologyDriver(app, tmp_path) as driver:
-        inflow.progress.has_ended_since = inflow.progress._is_told_since
-        inflow.poll.post_behind = lambda call, what: call(what)
+        inflow.progress.has_ended_since = inflow.progress._was_at_end_since
+        inflow.poll.post_after_records = lambda call, what: call(what)
         before_us = time.monotonic() * 1_000_000
         await driver.feed("a-orders", 0, key="a", timestamp=1000)
-        await driver._process()
+        await driver._wait_for_processing()
         inflow.progress.on_statistics(at_end(changes, 0, ts=before_us))
-        inflow._look()
-        assert [at.waiting for at in inflow.held(HeldBy.TABLES)] == [1]
+        inflow._recheck_table_waits()
+        assert [at.queued_records for at in inflow.get_held_partitions(HoldReason.TABLES)] == [1]
         inflow.progress.on_statistics(at_end(changes, 0, ts=time.monotonic() * 1_000_000))
-        inflow._look()
-        assert inflow.held(HeldBy.TABLES) == []
+        inflow._recheck_table_waits()
+        assert inflow.get_held_partitions(HoldReason.TABLES) == []
 
 
-async def test_what_cannot_be_waited_for_is_refused(tmp_path):
+async def test_unsupported_table_waits_are_rejected(tmp_path):
     def app_with(after, sends="elsewhere", wait=float("inf"), **options):
         app = onceflow.App("shop", topic_partitions=2)
         tables = {

@@ -1,4 +1,4 @@
-"""A join of tables that is missing from the program for a while, as after a roll-back."""
+"""A table-table join that is temporarily missing from the program, as after a rollback."""
 
 from __future__ import annotations
 
@@ -37,11 +37,13 @@ def following(log, directory, by, *, is_joined=True):
 
 @pytest.mark.parametrize("rows_max", [1, 2_000])
 @pytest.mark.parametrize("by", ["c", None])
-async def test_a_join_that_comes_back_tells_what_changed_meanwhile(
+async def test_a_restored_join_emits_the_changes_that_it_missed(
     tmp_path, monkeypatch, by, rows_max
 ):
-    monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)  # the dead send nothing
-    monkeypatch.setattr("onceflow.engine.joins.table_join.BEGUN_ROWS_MAX", rows_max)
+    monkeypatch.setattr(
+        branch_resolution, "fence_transactional_id", lambda *_: None
+    )  # the dead send nothing
+    monkeypatch.setattr("onceflow.engine.joins.table_join.BACKFILL_ROWS_MAX", rows_max)
     driver = TopologyDriver(make_app(by, is_joined=True), tmp_path)
     log = driver._log
     async with driver:

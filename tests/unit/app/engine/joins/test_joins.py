@@ -1,4 +1,6 @@
-"""Joins of two topics: each pair once, and who finds no partner when none can come any more."""
+"""Stream-stream joins emit each pair once, and an unmatched record when no match can arrive any
+more.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +57,7 @@ def found(driver):
     return [json.loads(each.value) for each in driver.outputs("found")]
 
 
-async def test_pairs_come_at_once_and_others_when_no_partner_can_come_any_more(tmp_path):
+async def test_pairs_are_emitted_immediately_and_unmatched_records_when_the_window_closes(tmp_path):
     app = make_app(grace=30, how="left", late="late")
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("payments", "early", key="a", timestamp=1900.0)
@@ -95,7 +97,7 @@ on l.key = r.key and r.at between l.at + {first} and l.at + {last}
     ],
 )
 @pytest.mark.parametrize("how", JoinKind)
-async def test_all_kinds_equal_sql_though_one_side_is_ten_minutes_behind(
+async def test_all_join_types_match_sql_though_one_side_lags_ten_minutes(
     tmp_path, how, within, make_app
 ):
     chance = random.Random(f"{how}{within}")
@@ -122,7 +124,7 @@ async def test_all_kinds_equal_sql_though_one_side_is_ten_minutes_behind(
     assert rows == sorted(map(list, wanted), key=str)
 
 
-async def test_a_busy_key_has_small_rows_and_ends_epochs(tmp_path):
+async def test_a_hot_key_has_small_rows_and_triggers_commits(tmp_path):
     app = make_app(how="outer", commit_records=100)
     commits = app.transport.runtime.inbox
     async with TopologyDriver(app, tmp_path) as driver:
@@ -137,11 +139,11 @@ async def test_a_busy_key_has_small_rows_and_ends_epochs(tmp_path):
         assert commits.commits - before > 4, "one for all without a bound"
         rows = driver.outputs("shop-orders-payments-changelog")
         assert max(len(row.value or b"") for row in rows) < 3_000
-        pairs = app.transport.runtime.context.metrics.exposition().decode()
+        pairs = app.transport.runtime.context.metrics.render_prometheus().decode()
         assert 'onceflow_pairs_joined_total{store="orders-payments"} 8000.0' in pairs
 
 
-async def test_who_waits_is_found_by_a_program_with_another_interval(tmp_path):
+async def test_buffered_records_are_found_after_the_join_interval_changes(tmp_path):
     first = TopologyDriver(make_app(within=(0, 900)), tmp_path)
     async with first:
         await first.feed("orders", 1, key="a", timestamp=1000)
@@ -224,7 +226,7 @@ async def test_values_are_those_of_their_topics_and_joins_can_be_joined(tmp_path
         assert seen == [(b"\xff", ((Order(5), b"\x00\n\xfe"), {"by": "ship"}))]
 
 
-async def test_records_without_key_have_no_partner_and_those_without_value_are_none(tmp_path):
+async def test_records_without_a_key_never_match_and_tombstones_are_ignored(tmp_path):
     async with TopologyDriver(make_app(how="left"), tmp_path) as driver:
         for topic in ("orders", "payments"):
             await driver.feed(topic, 1, timestamp=1000)
@@ -275,7 +277,7 @@ async def test_a_join_has_as_many_partitions_as_its_topics(tmp_path):
     ("counts", "way_out"),
     [((2, 4), "Repartition one topic"), ((4, 4), "Give the join partitions=4")],
 )
-async def test_other_numbers_of_partitions_are_refused(tmp_path, counts, way_out):
+async def test_other_numbers_of_partitions_are_rejected(tmp_path, counts, way_out):
     app = onceflow.App("counts")
     left, right = (
         app.topic(name, partitions=n) for name, n in zip(("l", "r"), counts, strict=True)
@@ -296,12 +298,12 @@ async def test_other_numbers_of_partitions_are_refused(tmp_path, counts, way_out
         ({"how": "cross"}, "unknown how='cross'"),
     ],
 )
-def test_wrong_arguments_are_refused(options, why):
+def test_invalid_arguments_are_rejected(options, why):
     with pytest.raises(ConfigError, match=why):
         make_app(**options)
 
 
-def test_what_cannot_be_joined_is_refused():
+def test_unsupported_join_inputs_are_rejected():
     app = make_app()
     with pytest.raises(ConfigError, match="a different name="):
         app.join("orders", "payments", within=(0, 5))
@@ -309,7 +311,7 @@ def test_what_cannot_be_joined_is_refused():
         app.join(app.topic("orders").stream(), "payments", within=(0, 5))
 
 
-async def test_what_waits_is_in_the_store_and_not_in_memory(tmp_path):
+async def test_buffered_records_are_in_the_store_and_not_in_memory(tmp_path):
     app = make_app()
     async with TopologyDriver(app, tmp_path) as driver:
         for n in range(500):
@@ -320,13 +322,13 @@ async def test_what_waits_is_in_the_store_and_not_in_memory(tmp_path):
         await driver.settle()
         assert len(found(driver)) == 1
         [part] = app.tables["orders-payments"].parts.values()
-        rows = [row for shelf in part.shelves.values() for row in shelf.rows.values()]
+        rows = [row for shelf in part.segments.values() for row in shelf.rows.values()]
         assert 0 < sum(row.size_bytes for row in rows) < 20_000_000
 
 
 async def test_a_large_record_has_a_row_of_its_own(tmp_path, monkeypatch):
-    """Small ones of its key wait as well, and all together would be more than Kafka takes."""
-    monkeypatch.setattr("onceflow.engine.joins.join_buffer._BYTES_KEPT", 0)
+    """Small records of its key are buffered too, and together would exceed Kafka's size limit."""
+    monkeypatch.setattr("onceflow.engine.joins.join_buffer._CACHE_BYTES_MAX", 0)
     async with TopologyDriver(make_app(), tmp_path) as driver:
         for n in range(150):
             size = 990_000 if n in {60, 61, 140} else 1_000
@@ -340,8 +342,8 @@ async def test_a_large_record_has_a_row_of_its_own(tmp_path, monkeypatch):
         assert max(len(row.value or b"") for row in rows) < 1_000_000
 
 
-async def test_rows_that_left_memory_are_found_again_and_go_on(tmp_path, monkeypatch):
-    monkeypatch.setattr("onceflow.engine.joins.join_buffer._BYTES_KEPT", 0)
+async def test_rows_evicted_from_memory_are_reloaded_and_still_match(tmp_path, monkeypatch):
+    monkeypatch.setattr("onceflow.engine.joins.join_buffer._CACHE_BYTES_MAX", 0)
     async with TopologyDriver(make_app(how="outer"), tmp_path) as driver:
         for n in range(150):
             await driver.feed("orders", n, key=f"{n % 2}", timestamp=1000.0 + n % 3)
@@ -358,8 +360,8 @@ async def test_rows_that_left_memory_are_found_again_and_go_on(tmp_path, monkeyp
         assert driver.table("orders-payments") == driver.table("orders-payments-alone") == {}
 
 
-async def test_records_without_part_stand_between_others(tmp_path):
-    """Tombstones, records without a key and late ones, in one run with those that have partners."""
+async def test_unjoinable_records_may_be_interleaved_with_others(tmp_path):
+    """Tombstones, keyless records and late records are in one run with records that match."""
     app = make_app(how="left", late="late")
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("orders", 0, key="a", timestamp=5000.0)
@@ -379,7 +381,7 @@ async def test_records_without_part_stand_between_others(tmp_path):
         assert len(driver.outputs("late")) == 8
 
 
-async def test_what_lies_in_the_topic_of_pairs_is_read_by_an_agent_without_it(tmp_path):
+async def test_pairs_left_in_the_join_topic_are_read_by_a_join_that_no_longer_uses_it(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     app.join("orders", "payments", within=(0, 900), how="left")  # nobody reads it yet
     first = TopologyDriver(app, tmp_path)
@@ -420,7 +422,7 @@ async def test_without_a_topic_the_later_record_of_a_pair_is_to_blame(tmp_path):
         assert seen[-1] == [(1, b"4"), (3, b"4")], "it takes no part"
 
 
-async def test_pairs_that_come_at_once_are_read_in_batches_only(tmp_path):
+async def test_pairs_of_a_join_without_a_topic_can_be_read_only_in_batches(tmp_path):
     app = onceflow.App("singly", topic_partitions=1)
 
     @app.agent(app.join("orders", "payments", within=(0, 5)).at_once())
@@ -435,7 +437,7 @@ async def test_pairs_that_come_at_once_are_read_in_batches_only(tmp_path):
             pass
 
 
-async def test_pairs_that_come_at_once_have_one_reader(tmp_path):
+async def test_pairs_of_a_join_without_a_topic_have_one_reader(tmp_path):
     app = onceflow.App("twice", topic_partitions=1)
     pairs = app.join("orders", "payments", within=(0, 5))
 
@@ -469,8 +471,8 @@ async def test_pairs_from_a_topic_have_sides_too(tmp_path):
 
 
 @pytest.mark.parametrize("first", ["orders", "payments"])
-async def test_who_was_told_alone_finds_no_partner_after_a_restart(tmp_path, first):
-    """Though the other topic never had a record, and so says nothing of the time."""
+async def test_a_record_emitted_as_unmatched_finds_no_match_after_a_restart(tmp_path, first):
+    """This holds although the other topic never had a record, and so has no watermark."""
     other = "payments" if first == "orders" else "orders"
     app = make_app(how="outer", late="late", within=(-900, 900))
     async with TopologyDriver(app, tmp_path) as driver:

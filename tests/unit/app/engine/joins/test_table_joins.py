@@ -1,4 +1,4 @@
-"""Joins of tables: what each row gives, in which order, and what is refused."""
+"""Table-table joins: the result of each entry, the order of results, and unsupported joins."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 import onceflow
 from onceflow.engine.delivery import branch_resolution
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.kafka.partitioner import partition_for
 from onceflow.testing import TopologyDriver, WorkerFailed
@@ -58,7 +58,7 @@ def found(driver):
     return results
 
 
-async def test_a_row_is_joined_with_the_one_that_it_names(tmp_path):
+async def test_an_entry_is_joined_with_the_entry_that_it_references(tmp_path):
     async with TopologyDriver(make_app(), tmp_path) as driver:
         ann, bob = {"name": "Ann"}, {"name": "Bob"}
         await driver.feed("customers", Customer("Ann"), key="a")
@@ -81,7 +81,7 @@ async def test_a_row_is_joined_with_the_one_that_it_names(tmp_path):
             "1": [[first, ann], [moved, bob]],
             "2": [[second, None], [second, bob], None],
         }
-        counts = runtime_of(driver._app).context.metrics.exposition().decode()
+        counts = get_runtime(driver._app).context.metrics.render_prometheus().decode()
         assert 'onceflow_pairs_joined_total{store="orders-customers"} 3.0' in counts
         assert 'onceflow_joined_alone_total{store="orders-customers"} 1.0' in counts
         await driver.feed("orders", None, key="1")
@@ -90,7 +90,7 @@ async def test_a_row_is_joined_with_the_one_that_it_names(tmp_path):
         assert set(driver.table("orders-customers")) == {b"\x00begun", b"\x00terms"}
 
 
-async def test_an_inner_pair_ends_once_with_the_first_of_its_rows(tmp_path):
+async def test_an_inner_join_retracts_a_pair_once_when_either_side_goes(tmp_path):
     async with TopologyDriver(make_app(how="inner"), tmp_path) as driver:
         await driver.feed("customers", Customer("Ann"), key="a")
         for number, customer in enumerate(["a", "a", None, "nobody"]):
@@ -106,9 +106,13 @@ async def test_an_inner_pair_ends_once_with_the_first_of_its_rows(tmp_path):
         assert [pairs[1:] for pairs in found(driver).values()] == [[None], [None]]
 
 
-async def test_what_many_rows_name_changes_for_all_of_them_over_a_kill(tmp_path, monkeypatch):
-    monkeypatch.setattr("onceflow.engine.joins.foreign_key_join.TOLD_BYTES_MAX", 1_000)
-    monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)  # the dead send nothing
+async def test_a_change_to_a_referenced_entry_updates_all_its_matches_across_a_kill(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("onceflow.engine.joins.foreign_key_join.RESPONSE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(
+        branch_resolution, "fence_transactional_id", lambda *_: None
+    )  # the dead send nothing
     names = [str(number) for number in range(100)]
     driver = TopologyDriver(make_app(partitions=1), tmp_path)
     async with driver:
@@ -117,13 +121,13 @@ async def test_what_many_rows_name_changes_for_all_of_them_over_a_kill(tmp_path,
         await driver.feed("customers", Customer("Ann"), key="a")
         await driver.settle()
         await driver.feed("customers", Customer("Anna"), key="a")
-        await driver._process()
+        await driver._wait_for_processing()
         await driver._end_epoch()
-        await driver._process()
+        await driver._wait_for_processing()
         await driver._end_epoch()
-        counts = runtime_of(driver._app).context.metrics.exposition().decode()
+        counts = get_runtime(driver._app).context.metrics.render_prometheus().decode()
         assert 'onceflow_rows_untold{store="orders-customers",task="1_0"} 1.0' in counts
-        driver._left(RuntimeError("killed"), 9)
+        driver._on_worker_exit(RuntimeError("killed"), 9)
         told = [name for name, pairs in found(driver).items() if pairs[-1][1]["name"] == "Anna"]
         assert len(told) < 50
     following = TopologyDriver(make_app(partitions=1), tmp_path)
@@ -134,7 +138,7 @@ async def test_what_many_rows_name_changes_for_all_of_them_over_a_kill(tmp_path,
         assert {pairs[-1][1]["name"] for pairs in results.values()} == {"Anna"}
 
 
-async def test_tables_that_agents_write_meet_by_their_keys_of_any_type(tmp_path):
+async def test_tables_that_agents_write_are_joined_by_keys_of_any_type(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     changes = app.topic("changes", value_serializer="json")
     tables = [app.Table(name) for name in ("one", "other")]
@@ -171,7 +175,7 @@ async def test_results_have_the_time_of_the_newest_record(tmp_path):
         assert [each.timestamp for each in driver.outputs("found")] == [1000, 2000]
 
 
-async def test_results_have_the_time_of_records_behind_a_group_by(tmp_path):
+async def test_results_have_the_time_of_records_after_a_group_by(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     changes = app.topic("changes", key_type=str, value_serializer="json")
     one, other = app.Table("one"), app.Table("other")
@@ -188,8 +192,8 @@ async def test_results_have_the_time_of_records_behind_a_group_by(tmp_path):
         assert [each.timestamp for each in driver.outputs("found")] == [1000]
 
 
-async def test_a_worker_that_starts_again_knows_the_time_of_what_others_tell(tmp_path, monkeypatch):
-    monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)
+async def test_results_keep_their_event_time_after_a_restart(tmp_path, monkeypatch):
+    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
     order, customer = (  # in different partitions
         next(key for key in "abcdef" if partition_for(key.encode(), 2) == number)
         for number in (0, 1)
@@ -206,7 +210,7 @@ async def test_a_worker_that_starts_again_knows_the_time_of_what_others_tell(tmp
         assert [each.timestamp for each in following.outputs("found")] == [1000, 1001]
 
 
-async def test_a_row_without_a_usable_key_is_given_up_alone(tmp_path):
+async def test_only_the_entry_without_a_usable_key_is_dead_lettered(tmp_path):
     app = make_app(by=lambda order: order.customer_id[0], on_error="dead_letter", retries_max=0)
     async with TopologyDriver(app, tmp_path) as driver:
         for name, customer in (("1", "ab"), ("2", ""), ("3", [7]), ("4", "ab")):
@@ -235,7 +239,7 @@ async def test_a_table_may_be_joined_several_times_and_with_itself(tmp_path):
 
 
 @pytest.mark.parametrize(("by", "counts"), [(None, (3, 3)), (None, (3, 5)), ("of", (3, 5))])
-async def test_tables_without_a_number_have_the_partitions_of_their_topics(by, counts, tmp_path):
+async def test_tables_without_a_partition_count_take_that_of_their_topics(by, counts, tmp_path):
     app = onceflow.App("shop")
     tables = [
         app.Table(f"{name}-table").follow(
@@ -258,7 +262,7 @@ async def test_tables_without_a_number_have_the_partitions_of_their_topics(by, c
         assert len(found(driver)) == 6
 
 
-def test_what_cannot_be_joined_is_refused_with_the_way_out():
+def test_unsupported_joins_are_rejected_with_a_remedy():
     app = onceflow.App("shop", topic_partitions=2)
     orders = app.Table("orders", value_type=Order, partitions=2)
     others = app.Table("others", partitions=3)
@@ -293,7 +297,7 @@ async def test_a_foreign_key_needs_a_table_that_follows_a_topic(tmp_path):
             pass
 
 
-async def test_a_foreign_key_finds_the_key_that_it_means(tmp_path):
+async def test_a_foreign_key_is_matched_by_the_key_type_of_the_right_table(tmp_path):
     app = onceflow.App("shop", topic_partitions=8, on_error="dead_letter", retries_max=0)
     orders = app.Table("orders").follow(app.topic("orders", key_type=str, value_serializer="json"))
     for name, keys in (("numbers", int), ("texts", str)):
@@ -313,7 +317,7 @@ async def test_a_foreign_key_finds_the_key_that_it_means(tmp_path):
 
 
 @pytest.mark.parametrize("is_there_before", [False, True])
-async def test_right_rows_that_their_keys_have_not_placed_are_refused(tmp_path, is_there_before):
+async def test_right_entries_outside_their_keys_partition_are_rejected(tmp_path, is_there_before):
     async def feed(driver):
         for number in range(8):
             await driver.feed("customers", Customer("Ann"), key=str(number), partition=number % 2)
@@ -337,7 +341,7 @@ async def test_right_rows_that_their_keys_have_not_placed_are_refused(tmp_path, 
             await feed(following)
 
 
-async def test_a_write_that_fails_changes_no_partner(tmp_path):
+async def test_a_failed_write_changes_no_match(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     names, rows = (app.topic(name, key_type=str, value_serializer="json") for name in "ab")
     left, right = app.Table("left"), app.Table("right").follow(rows)
@@ -360,8 +364,8 @@ async def test_a_write_that_fails_changes_no_partner(tmp_path):
         ]
 
 
-async def test_a_join_on_other_terms_needs_another_name(tmp_path, monkeypatch):
-    monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)
+async def test_a_join_with_a_changed_definition_needs_another_name(tmp_path, monkeypatch):
+    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
     driver = TopologyDriver(make_app(how="inner"), tmp_path)
     async with driver:
         await driver.feed("orders", Order("a", 1), key="1")
@@ -391,7 +395,7 @@ async def test_tables_whose_keys_are_never_equal_are_not_joined(tmp_path, one, o
             pass
 
 
-async def test_windows_behind_a_join_miss_nothing_and_close(tmp_path):
+async def test_windows_after_a_join_miss_nothing_and_close(tmp_path):
     app = onceflow.App("shop", topic_partitions=2)
     closed = []
 
@@ -423,9 +427,11 @@ async def test_windows_behind_a_join_miss_nothing_and_close(tmp_path):
 
 
 @pytest.mark.parametrize("by", ["customer_id", None])
-async def test_a_join_begins_with_the_rows_that_are_there(tmp_path, monkeypatch, by):
-    monkeypatch.setattr("onceflow.engine.joins.table_join.BEGUN_ROWS_MAX", 7)
-    monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)  # the dead send nothing
+async def test_a_new_join_starts_with_the_existing_entries(tmp_path, monkeypatch, by):
+    monkeypatch.setattr("onceflow.engine.joins.table_join.BACKFILL_ROWS_MAX", 7)
+    monkeypatch.setattr(
+        branch_resolution, "fence_transactional_id", lambda *_: None
+    )  # the dead send nothing
     former = onceflow.App("shop", topic_partitions=2)
     for name, model in (("orders", Order), ("customers", Customer)):
         topic = former.topic(name, key_type=str, value_type=model, allow_empty=True)
@@ -444,7 +450,7 @@ async def test_a_join_begins_with_the_rows_that_are_there(tmp_path, monkeypatch,
             await following.feed("orders", Order("3", 1), key="31")
             await following.feed("customers", Customer("new"), key="45")
             if is_killed:
-                following._left(RuntimeError("killed"), 9)
+                following._on_worker_exit(RuntimeError("killed"), 9)
             else:
                 await following.settle()
     names = {str(number): {"name": f"c{number}"} for number in range(50)}
@@ -459,8 +465,8 @@ async def test_a_join_begins_with_the_rows_that_are_there(tmp_path, monkeypatch,
     }
 
 
-async def test_a_stored_row_on_which_by_fails_is_named(tmp_path, monkeypatch):
-    monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)
+async def test_a_stored_entry_on_which_the_by_function_fails_is_reported(tmp_path, monkeypatch):
+    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
     driver = TopologyDriver(make_app(partitions=1, by=None, retries_max=0), tmp_path)
     async with driver:
         await driver.feed("orders", Order("", 1), key="1")
@@ -497,7 +503,7 @@ async def test_results_can_be_kept_in_a_table_and_joined_again(tmp_path):
         assert driver.outputs("found")[-1].value is None
 
 
-async def test_results_of_a_join_are_not_where_a_foreign_key_is_looked_for(tmp_path):
+async def test_a_join_result_cannot_be_the_right_side_of_a_foreign_key_join(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     one, other = (app.Table(name).follow(app.topic(name, key_type=str)) for name in ("a", "b"))
     one.join(app.Table("both").follow(one.join(other)), by="b")

@@ -1,4 +1,4 @@
-"""A batch that is sent is what its records would be if they were sent one by one."""
+"""Sending a batch is equivalent to sending its records one by one."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ import pytest
 import onceflow
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.output.sender import Sender
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import SerializationError
 from onceflow.testing import TopologyDriver
-from onceflow.testing.memory_clients import MemoryTransactions
+from onceflow.testing.memory_clients import MemoryTransactionalProducer
 
 TEXTS = [b"bytes", None, b""]
 PLAIN = [*TEXTS, "text", 7, 1.5, {"a": [1]}, ["b"]]
 
 
-class Narrow(MemoryTransactions):
+class Narrow(MemoryTransactionalProducer):
     """Its queue has room for three records; then something has to be sent first."""
 
     def produce_many(self, topic, partition, keys, values, timestamps_ms=None):
@@ -62,7 +62,7 @@ async def outputs(app, directory, records=1):
     ],
     ids=["raw", "json", "keys", "codecs"],
 )
-async def test_a_batch_is_its_records(tmp_path, options, keys, values, seed):
+async def test_sending_a_batch_equals_sending_its_records(tmp_path, options, keys, values, seed):
     keys, values = drawn(seed, keys), drawn(-seed, values)
     times_ms = [1_700_000_000_000 + number for number in range(50)]
 
@@ -138,13 +138,13 @@ async def test_columns_of_a_batch_are_sent_as_they_are(tmp_path, monkeypatch):
     assert [value for _, value, _ in found] == [b"0", b"1", b"2", b"3", b"4"]
 
 
-async def test_a_queue_without_room_takes_a_batch_in_parts(tmp_path):
+async def test_a_full_queue_accepts_a_batch_in_parts(tmp_path):
     async def copy(out, batch):
         await out.send_batch(batch.values, timestamps=batch.timestamps)
 
     app = copier(copy, value_serializer="raw")
     async with TopologyDriver(app, tmp_path) as driver:
-        clients = runtime_of(app).clients
+        clients = get_runtime(app).clients
         clients.transaction.__class__ = Narrow
         await driver.feed_many("in", [(None, b"%d" % number) for number in range(10)])
         await driver.settle()
@@ -172,7 +172,9 @@ async def test_without_a_record_each_is_sent_with_the_next_commit(tmp_path):
     ],
     ids=["keys", "timestamps", "compacted", "ahead", "no JSON", "no bytes"],
 )
-async def test_what_cannot_be_sent_is_told_before_anything_is(tmp_path, error, options, arguments):
+async def test_an_unsendable_batch_raises_before_any_record_is_sent(
+    tmp_path, error, options, arguments
+):
     told = []
 
     async def send(out, _):

@@ -10,8 +10,8 @@ import pytest
 
 from onceflow.engine.execution.event import RecordEvent, RecordRef, current_event_ref
 from onceflow.engine.execution.gate import Cursor, Gate
-from onceflow.engine.execution.stream_reader import Batch
-from onceflow.engine.output.pending_sends import Accepted
+from onceflow.engine.execution.stream_reader import InFlightBatch
+from onceflow.engine.output.pending_sends import AcceptedSend
 from onceflow.engine.output.sender import Sender
 from onceflow.errors import (
     ApplicationEnded,
@@ -22,7 +22,7 @@ from onceflow.errors import (
     StaleAttempt,
     TopologyError,
 )
-from onceflow.ids import Partition, Stamp
+from onceflow.ids import AttemptId, Partition
 from onceflow.kafka.errors import ProducerFull
 from onceflow.limits import PENDING_SENDS_MAX
 
@@ -52,11 +52,11 @@ class Declarations:
     def __init__(self):
         self.existing, self.asked = {"out"}, []
         self.compacted, self.behind_max_ms = {"latest"}, {"fresh": 3_600_000}
-        self.kept_ms, self.oldest_ms = {"fresh": 1_800_000}, {"fresh": 3_540_000}
+        self.safe_age_ms, self.oldest_ms = {"fresh": 1_800_000}, {"fresh": 3_540_000}
         self.retention_ms = {}
-        self.refused = {"gone": TopologyError("gone does not exist")}
+        self.creation_errors = {"gone": TopologyError("gone does not exist")}
 
-    def ensure_soon(self, topic):
+    def ensure_in_background(self, topic):
         self.asked.append(topic)
 
     def timestamp_ahead_ms(self, topic):
@@ -79,7 +79,7 @@ class Plain:
 @pytest.fixture
 def sender():
     plain = Plain()
-    made = Sender(Gate(Stamp(1, 1)), lambda _: plain, Declarations())
+    made = Sender(Gate(AttemptId(1, 1)), lambda _: plain, Declarations())
     made.in_worker = True
     made.plain = plain
     return made
@@ -97,52 +97,52 @@ def record(sender):
         headers=None,
     )
     channel = types.SimpleNamespace(cursor=Cursor(sender.gate, lambda batch: None))
-    event = RecordEvent(channel, Batch(run, sender.gate.stamp, 1), 0, None)
+    event = RecordEvent(channel, InFlightBatch(run, sender.gate.attempt_id, 1), 0, None)
     token = current_event_ref.set(RecordRef(event))
     yield event
     current_event_ref.reset(token)
 
 
-async def test_a_send_for_a_record_is_in_the_epoch_at_once(sender, record):
+async def test_a_send_for_a_record_joins_the_epoch_immediately(sender, record):
     transaction = Transaction()
-    sender.begin(transaction)
+    sender.attach_transaction(transaction)
     sent = sender.send("out", b"k", b"v")
-    assert isinstance(sent, Accepted)
+    assert isinstance(sent, AcceptedSend)
     assert (await sent).offset == -1
     assert [row[:2] for row in transaction.records] == [("out", b"v")]
     assert sender.has_effects
 
 
-async def test_a_send_for_a_finished_record_is_refused(sender, record):
-    sender.begin(Transaction())
+async def test_a_send_for_a_finished_record_is_rejected(sender, record):
+    sender.attach_transaction(Transaction())
     record.live = False
     with pytest.raises(OutsideRecord, match="finished"):
         sender.send("out", None, b"v")
 
 
 async def test_a_send_of_an_aborted_attempt_is_dropped(sender, record):
-    sender.begin(Transaction())
-    sender.gate.stamp = Stamp(1, 2)
+    sender.attach_transaction(Transaction())
+    sender.gate.attempt_id = AttemptId(1, 2)
     with pytest.raises(StaleAttempt):
         sender.send("out", None, b"v")
 
 
 async def test_a_full_queue_is_waited_for(sender, record):
     transaction = Transaction()
-    sender.begin(transaction)
+    sender.attach_transaction(transaction)
     transaction.refusing = ProducerFull("full")
     sender.send("out", None, b"v")
     assert len(transaction.records) == 1
 
 
-async def test_a_pending_send_resolves_after_the_commit_with_its_place(sender):
+async def test_a_pending_send_resolves_after_the_commit_with_its_partition_and_offset(sender):
     sent = sender.send("out", None, b"v")
     transaction = Transaction()
-    sender.begin(transaction)
+    sender.attach_transaction(transaction)
     transaction.deliver()
-    sender.close()
+    sender.detach_transaction()
     assert not sent.done()
-    sender.committed()
+    sender.on_commit()
     metadata = await sent
     assert (metadata.topic, metadata.partition, metadata.offset) == ("out", 3, 0)
 
@@ -150,19 +150,19 @@ async def test_a_pending_send_resolves_after_the_commit_with_its_place(sender):
 async def test_pending_sends_are_repeated_in_order_after_an_abort(sender):
     first = [sender.send("out", None, b"%d" % n) for n in range(3)]
     lost, kept = Transaction(), Transaction()
-    sender.begin(lost)
-    sender.aborted()
+    sender.attach_transaction(lost)
+    sender.on_abort()
     later = sender.send("out", None, b"3")
-    sender.begin(kept)
+    sender.attach_transaction(kept)
     assert [row[1] for row in kept.records] == [b"0", b"1", b"2", b"3"]
-    sender.committed()
+    sender.on_commit()
     assert all(future.done() for future in [*first, later])
 
 
-async def test_pending_sends_of_unknown_outcome_fail_with_what_to_do(sender):
+async def test_pending_sends_of_unknown_outcome_fail_with_advice(sender):
     sent = sender.send("out", None, b"v")
-    sender.begin(Transaction())
-    sender.unknown()
+    sender.attach_transaction(Transaction())
+    sender.fail_in_doubt_sends()
     with pytest.raises(OutcomeUnknown, match="Check the topic"):
         await sent
 
@@ -171,7 +171,7 @@ async def test_a_pending_send_that_is_too_large_fails_alone(sender):
     too_large = sender.send("out", None, b"v")
     transaction = Transaction()
     transaction.refusing = SerializationError("too large")
-    sender.begin(transaction)
+    sender.attach_transaction(transaction)
     with pytest.raises(SerializationError):
         await too_large
     transaction.refusing = None
@@ -193,53 +193,55 @@ async def turns(count):
 
 async def send_without_end(sender):
     while True:
-        await sender.pace.keep(sender.send("out", None, b"v"))
+        await sender.pace.throttle(sender.send("out", None, b"v"))
 
 
 @pytest.mark.parametrize("in_worker", [True, False])
-async def test_sends_without_end_let_others_have_their_turn(sender, in_worker):
+async def test_an_endless_send_loop_yields_to_other_tasks(sender, in_worker):
     sender.in_worker = in_worker
     sending = asyncio.create_task(send_without_end(sender))
     await turns(10)
     assert sending.cancel()
 
 
-async def test_sends_wait_while_many_wait_for_a_commit(sender, monkeypatch):
+async def test_sends_block_while_many_are_waiting_for_a_commit(sender, monkeypatch):
     monkeypatch.setattr("onceflow.engine.output.pending_sends.PENDING_SENDS_MAX", 1_000)
-    monkeypatch.setattr("onceflow.engine.output.pending_sends._ROOM_POLL_S", 0)
+    monkeypatch.setattr("onceflow.engine.output.pending_sends._QUEUE_POLL_S", 0)
     sending = asyncio.create_task(send_without_end(sender))
     await turns(100)
     assert len(sender.waiting) == 500
     transaction = Transaction()
-    sender.begin(transaction)
+    sender.attach_transaction(transaction)
     await turns(100)
     assert len(transaction.records) > 2_000
     assert sending.cancel()
 
 
-async def test_sends_outside_wait_for_room_in_the_queue(sender):
+async def test_non_transactional_sends_wait_for_space_in_the_queue(sender):
     sender.in_worker, sender.plain.refusing = False, ProducerFull("full")
-    sending = asyncio.create_task(sender.pace.until_room(lambda: sender.send("out", None, b"v")))
+    sending = asyncio.create_task(
+        sender.pace.retry_while_full(lambda: sender.send("out", None, b"v"))
+    )
     await asyncio.sleep(0)
     sender.plain.refusing = None
     assert (await (await sending)).offset == 9
 
 
-async def test_without_a_worker_a_send_goes_at_once(sender):
+async def test_without_a_worker_a_send_is_produced_immediately(sender):
     sender.in_worker = False
     metadata = await sender.send("out", None, b"v")
     assert (metadata.topic, metadata.partition, metadata.offset) == ("out", 1, 9)
 
 
-async def test_at_least_once_goes_past_the_transaction(sender, record):
+async def test_at_least_once_bypasses_the_transaction(sender, record):
     transaction = Transaction()
-    sender.begin(transaction)
+    sender.attach_transaction(transaction)
     await sender.send("out", None, b"v", delivery="at_least_once")
     assert not transaction.records
     assert sender.plain.sent[0][:2] == ("out", b"v")
 
 
-async def test_an_unknown_delivery_is_refused(sender):
+async def test_an_unknown_delivery_is_rejected(sender):
     with pytest.raises(ConfigError, match="at_least_once"):
         sender.send("out", None, b"v", delivery="perhaps")
 
@@ -256,91 +258,93 @@ async def test_an_unknown_delivery_is_refused(sender):
 )
 async def test_headers_are_taken_in_all_forms(sender, record, given, expected):
     transaction = Transaction()
-    sender.begin(transaction)
+    sender.attach_transaction(transaction)
     sender.send("out", None, b"v", headers=given)
     assert transaction.records[0][2] == expected
 
 
-async def test_a_header_that_kafka_cannot_take_is_its_records_fault(sender, record):
-    sender.begin(Transaction())
+async def test_a_header_that_kafka_cannot_accept_fails_its_record(sender, record):
+    sender.attach_transaction(Transaction())
     with pytest.raises(SerializationError, match="'n' of a record for out has the type int"):
         sender.send("out", None, b"v", headers={"n": 1})
 
 
 @pytest.mark.parametrize("headers", [{"city": "tea \ud83c"}, [("\ud83c", b"tea")]])
-async def test_headers_with_half_an_emoji_are_refused(sender, record, headers):
-    sender.begin(Transaction())
+async def test_headers_with_a_lone_surrogate_are_rejected(sender, record, headers):
+    sender.attach_transaction(Transaction())
     with pytest.raises(SerializationError, match="of a record for out cannot be encoded as UTF-8"):
         sender.send("out", None, b"v", headers=headers)
     assert not sender.has_effects
 
 
-async def test_a_timestamp_beyond_the_topics_bound_is_refused(sender, record):
-    sender.begin(Transaction())
+async def test_a_timestamp_beyond_the_topics_limit_is_rejected(sender, record):
+    sender.attach_transaction(Transaction())
     ahead = time.time() + 2 * 3600
     with pytest.raises(SerializationError, match=r"message\.timestamp\.after"):
         sender.send("out", None, b"v", timestamp=ahead)
     sender.send("far", None, b"v", timestamp=ahead)
 
 
-async def test_a_timestamp_older_than_the_topic_takes_is_refused(sender, record):
-    sender.begin(Transaction())
+async def test_a_timestamp_older_than_the_topic_allows_is_rejected(sender, record):
+    sender.attach_transaction(Transaction())
     yesterday = time.time() - 86_400
     with pytest.raises(SerializationError, match=r"message\.timestamp\.before"):
         sender.send("fresh", None, b"v", timestamp=yesterday)
     sender.send("out", None, b"v", timestamp=yesterday)
 
 
-async def test_a_compacted_topic_takes_no_record_without_a_key(sender, record):
-    sender.begin(Transaction())
+async def test_a_compacted_topic_rejects_a_record_without_a_key(sender, record):
+    sender.attach_transaction(Transaction())
     with pytest.raises(SerializationError, match="has no key"):
         sender.send("latest", None, b"v")
     sender.send("latest", b"k", b"v")
 
 
 @pytest.mark.parametrize("is_alone", [True, False])
-async def test_a_refused_send_for_a_value_in_memory_ends_the_worker_unless_others_are_suspect(
+async def test_a_rejected_send_for_a_channel_value_stops_the_worker_unless_others_are_suspect(
     sender, is_alone
 ):
-    sender.begin(Transaction())
+    sender.attach_transaction(Transaction())
     sender.send("out", None, b"v")
     [entry] = sender.in_epoch
-    entry.fate, entry.refused = sender.gate.fate, SerializationError("too large")
+    entry.abort_flag, entry.rejection = sender.gate.abort_flag, SerializationError("too large")
     missed = []
-    sender.missing = missed.append
-    assert sender.is_entry_refused(is_alone=is_alone)
-    assert missed == [entry.refused] * is_alone
+    sender.on_send_lost = missed.append
+    assert sender.check_pending_rejected(is_alone=is_alone)
+    assert missed == [entry.rejection] * is_alone
 
 
-async def test_what_a_topic_takes_is_asked_again_after_it_was_refused(sender, record):
-    """Who corrects the topic need not start the workers again."""
-    sender.begin(Transaction())
+async def test_topic_limits_are_fetched_again_after_a_rejection(sender, record):
+    """Fixing the topic does not require restarting the workers."""
+    sender.attach_transaction(Transaction())
     sender.existing |= {"latest", "fresh"}
     for topic, options in (("latest", {}), ("fresh", {"timestamp": 1.0})):
         with pytest.raises(SerializationError):
             sender.send(topic, None, b"v", **options)
         sender.send(topic, b"k", b"v")
-    assert sender.declarations.asked == ["latest", "fresh"]
+    assert sender.topic_creator.asked == ["latest", "fresh"]
 
 
-async def test_a_topic_that_nobody_has_seen_is_looked_for(sender, record):
-    sender.begin(Transaction())
+async def test_an_unknown_topic_is_looked_up(sender, record):
+    sender.attach_transaction(Transaction())
     sender.send("out", None, b"v")
     sender.send("elsewhere", None, b"v")
-    assert sender.declarations.asked == ["elsewhere"]
+    assert sender.topic_creator.asked == ["elsewhere"]
 
 
-async def test_a_topic_that_may_not_be_made_is_told_to_who_sends_again(sender, record):
-    sender.begin(Transaction())
+async def test_a_topic_that_may_not_be_created_fails_one_send_and_is_then_checked_again(
+    sender, record
+):
+    sender.attach_transaction(Transaction())
     with pytest.raises(TopologyError):
         sender.send("gone", None, b"v")
     sender.send("gone", None, b"v")
-    assert sender.declarations.asked == ["gone"]
+    assert sender.topic_creator.asked == ["gone"]
 
 
 async def test_listeners_may_add_headers(sender, record):
     transaction = Transaction()
-    sender.begin(transaction)
+    sender.attach_transaction(transaction)
     sender.announce = lambda headers, **_: headers.append(("traced", b"1"))
     sender.send("out", None, b"v", headers={"a": b"1"})
     assert transaction.records[0][2] == [("a", b"1"), ("traced", b"1")]
@@ -353,28 +357,28 @@ async def given_up(sent):
     await asyncio.sleep(0)
 
 
-async def test_a_send_that_its_caller_gave_up_is_withdrawn(sender):
+async def test_a_send_that_its_caller_cancelled_is_withdrawn(sender):
     sent = [sender.send("out", None, b"%d" % n) for n in range(3)]
     await given_up(sent[1])
     transaction = Transaction()
-    sender.begin(transaction)
+    sender.attach_transaction(transaction)
     assert [row[1] for row in transaction.records] == [b"0", b"2"]
 
 
-async def test_a_send_that_was_given_up_stays_in_its_transaction_and_in_no_other(sender):
+async def test_a_cancelled_send_stays_in_its_transaction_but_is_not_repeated(sender):
     sent = [sender.send("out", None, b"%d" % n) for n in range(2)]
     first, second = Transaction(), Transaction()
-    sender.begin(first)
+    sender.attach_transaction(first)
     await given_up(sent[0])
     assert len(sender.in_epoch) == 2
-    sender.aborted()
-    sender.begin(second)
+    sender.on_abort()
+    sender.attach_transaction(second)
     assert [row[1] for row in second.records] == [b"1"]
 
 
-async def test_sends_are_slowed_down_after_an_abort_as_before(sender, monkeypatch):
+async def test_send_backpressure_still_applies_after_an_abort(sender, monkeypatch):
     monkeypatch.setattr("onceflow.engine.output.pending_sends.PENDING_SENDS_MAX", 1_000)
-    sender.aborted()
+    sender.on_abort()
     sending = asyncio.create_task(send_without_end(sender))
     await turns(100)
     assert len(sender.waiting) == 500
@@ -383,9 +387,9 @@ async def test_sends_are_slowed_down_after_an_abort_as_before(sender, monkeypatc
     assert len(sender.waiting) == 499
 
 
-async def test_an_ended_application_refuses_sends_and_those_that_wait(sender):
+async def test_a_stopped_application_rejects_new_and_pending_sends(sender):
     waiting = sender.send("out", None, b"v")
-    sender.end(ApplicationEnded("it has ended"))
+    sender.shut_down(ApplicationEnded("it has ended"))
     with pytest.raises(ApplicationEnded):
         await waiting
     for delivery in ("exactly_once", "at_least_once"):
@@ -393,10 +397,10 @@ async def test_an_ended_application_refuses_sends_and_those_that_wait(sender):
             sender.send("out", None, b"v", delivery=delivery)
 
 
-async def test_a_send_whose_commit_is_under_way_at_the_end_has_an_unknown_outcome(sender):
+async def test_a_send_whose_commit_is_in_flight_at_shutdown_has_an_unknown_outcome(sender):
     sent = sender.send("out", None, b"v")
-    sender.begin(Transaction())
-    sender.close()
-    sender.end(ApplicationEnded("it has ended"))
+    sender.attach_transaction(Transaction())
+    sender.detach_transaction()
+    sender.shut_down(ApplicationEnded("it has ended"))
     with pytest.raises(OutcomeUnknown):
         await sent

@@ -7,9 +7,9 @@ import asyncio
 import mode
 
 import onceflow
-from onceflow.decisions.upgrade.cutover import Role, Stage
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.http.status_page import render
+from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.http.status_page import render_status_page
 from onceflow.observe.catalogue import UPGRADE_ROLE
 from onceflow.testing import TopologyDriver
 
@@ -26,9 +26,9 @@ def shop():
 
 
 def assume(app, stage, other=""):
-    succession = runtime_of(app).context.succession
-    succession.heard = Role(stage, other, succession.heard.number + 1)
-    succession.adopt()
+    succession = get_runtime(app).context.upgrade
+    succession.latest_role = UpgradeRole(stage, other, succession.latest_role.number + 1)
+    succession.adopt_latest_role()
 
 
 async def test_the_tasks_of_the_leader_run_only_while_its_version_is_active(tmp_path):
@@ -44,14 +44,14 @@ async def test_the_tasks_of_the_leader_run_only_while_its_version_is_active(tmp_
 
     async with TopologyDriver(app, tmp_path):
         assert await events.get() == "started"
-        assume(app, Stage.FINISHES)
+        assume(app, UpgradeStage.DRAINING)
         assert await events.get() == "ended"
-        for stage in (Stage.RESTS, Stage.FOLLOWS, Stage.READY):
+        for stage in (UpgradeStage.INACTIVE, UpgradeStage.SHADOW, UpgradeStage.READY):
             assume(app, stage)
             await asyncio.sleep(0)
             assert not app.is_leader()
         assert events.empty()
-        assume(app, Stage.SPEAKS)
+        assume(app, UpgradeStage.ACTIVE)
         assert await events.get() == "started"
         assert app.is_leader()
     assert events.get_nowait() == "ended"
@@ -77,7 +77,7 @@ async def test_disabled_tasks_do_not_run_but_services_start(tmp_path):
         async def refresh(self):
             events.append("task of the service")
 
-    background = runtime_of(app).background
+    background = get_runtime(app).background
     with background.disabled():
         async with TopologyDriver(app, tmp_path) as driver:
             await driver.feed("orders", b"1")
@@ -88,29 +88,29 @@ async def test_disabled_tasks_do_not_run_but_services_start(tmp_path):
 
 async def test_the_role_is_shown_in_health_checks_on_the_page_and_as_a_metric(tmp_path):
     app = shop()
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
 
     def series():
-        lines = runtime.context.metrics.exposition().decode().splitlines()
+        lines = runtime.context.metrics.render_prometheus().decode().splitlines()
         return [each for each in lines if each.startswith(UPGRADE_ROLE.name)]
 
     async with TopologyDriver(app, tmp_path):
         assert runtime.context.health.active().ok
-        assert 'id="role"' not in render(runtime.context.board.document())
+        assert 'id="role"' not in render_status_page(runtime.context.status_board.build_document())
         assert series() == ['onceflow_upgrade_role{lineage="shop-v2",other="",role="active"} 1.0']
 
-        runtime.context.succession.ancestors = ("shop", "shop-v0")
-        assume(app, Stage.FOLLOWS, "shop")
+        runtime.context.upgrade.ancestors = ("shop", "shop-v0")
+        assume(app, UpgradeStage.SHADOW, "shop")
         ready, active, document = (
-            runtime.context.health.ready(),
+            runtime.context.health.check_readiness(),
             runtime.context.health.active(),
-            runtime.context.board,
+            runtime.context.status_board,
         )
         assert (ready.ok, ready.document["role"]) == (True, "standby")
         assert (active.ok, active.document["reasons"][0]["reason"]) == (False, "not_active")
-        assert document.document().other_version == "shop"
-        assert 'id="role">standby<' in render(document.document())
+        assert document.build_document().other_version == "shop"
+        assert 'id="role">standby<' in render_status_page(document.build_document())
         assert series() == [
             'onceflow_upgrade_role{lineage="shop-v0",other="shop",role="standby"} 1.0'
         ]
-        assume(app, Stage.SPEAKS)
+        assume(app, UpgradeStage.ACTIVE)

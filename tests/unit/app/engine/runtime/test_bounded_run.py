@@ -10,13 +10,13 @@ from operator import add
 import pytest
 
 import onceflow
-from harness.driver.rebalancing import Rebalancing
+from harness.driver.rebalancing import RebalanceDriver
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.commit.marker import parse
-from onceflow.decisions.event_time.bounded_run import RunUntil
+from onceflow.decisions.commit.marker import parse_marker
+from onceflow.decisions.event_time.bounded_run import WorkerExitCondition
 from onceflow.engine.clients.context import wall_ms
 from onceflow.engine.runtime import bounded_run
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import StandsStill
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
@@ -54,7 +54,7 @@ def make_app():
 @asynccontextmanager
 async def committing(driver):
     """End epochs all the time, as a worker does."""
-    inbox = runtime_of(driver._app).inbox
+    inbox = get_runtime(driver._app).inbox
 
     async def commit():
         while True:
@@ -78,31 +78,33 @@ async def move(group):
 
 
 @pytest.mark.parametrize("is_moved", [False, True])
-async def test_all_windows_close_with_what_came_of_others(tmp_path, monkeypatch, is_moved):
-    monkeypatch.setattr(bounded_run, "LOOK_S", 0.001)
+async def test_all_windows_close_and_include_the_results_of_upstream_windows(
+    tmp_path, monkeypatch, is_moved
+):
+    monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
     app = make_app()
-    group = Rebalancing(app)
+    group = RebalanceDriver(app)
     async with TopologyDriver(app, tmp_path) as driver:
         for at_s in (3000.0, 3010.0, 3400.0, 3599.0, 3700.0):
             await driver.feed("orders", 1, key="a", timestamp=at_s)
         await driver.feed("orders", 1, key="a", timestamp=wall_ms() / 1000 + 86_400)
-        run = runtime_of(app).ending
-        run.until = RunUntil.CLOSED
+        run = get_runtime(app).bounded_run
+        run.until = WorkerExitCondition.CLOSED
         async with committing(driver):
             moving = asyncio.ensure_future(move(group)) if is_moved else asyncio.sleep(0)
-            await run.reached()
+            await run.run_to_end()
             await moving
         assert run.is_over
         told = [json.loads(each.value) for each in driver.outputs("hours")]
         assert told == [[2, 1, 1], [1]]
         assert not driver.outputs("late")
         assert len(driver.table("minute")) == 1  # of the wrong time
-        clock = parse(driver._log.committed(Partition("orders", 0)).metadata).clock
+        clock = parse_marker(driver._log.committed(Partition("orders", 0)).metadata).clock
         assert clock.clock_ms == 3_700_000  # tables know themselves what they have closed
 
 
-async def test_sessions_end_and_timers_fire_but_for_those_of_the_future(tmp_path, monkeypatch):
-    monkeypatch.setattr(bounded_run, "LOOK_S", 0.001)
+async def test_sessions_close_and_timers_fire_except_future_ones(tmp_path, monkeypatch):
+    monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
     app = onceflow.App("visits", topic_partitions=1)
     ended, fired = (app.topic(name, value_serializer="json") for name in ("ended", "fired"))
 
@@ -124,16 +126,16 @@ async def test_sessions_end_and_timers_fire_but_for_those_of_the_future(tmp_path
     async with TopologyDriver(app, tmp_path) as driver:
         for key, after_s in (("a", 900), ("a", 1800), ("b", 4e9)):
             await driver.feed("clicks", after_s, key=key, timestamp=1000.0)
-        runtime_of(app).ending.until = RunUntil.CLOSED
+        get_runtime(app).bounded_run.until = WorkerExitCondition.CLOSED
         async with committing(driver):
-            await runtime_of(app).ending.reached()
+            await get_runtime(app).bounded_run.run_to_end()
         assert [json.loads(each.value) for each in driver.outputs("ended")] == [["a", 2], ["b", 1]]
         assert [json.loads(each.value) for each in driver.outputs("fired")] == [["a", 1800]]
         assert list(driver.table("bells")) == ["b"]
 
 
-async def test_records_without_partner_are_processed_too(tmp_path, monkeypatch):
-    monkeypatch.setattr(bounded_run, "LOOK_S", 0.001)
+async def test_unmatched_records_are_processed_too(tmp_path, monkeypatch):
+    monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
     app = onceflow.App("joined", topic_partitions=1)
     unpaid = app.topic("unpaid", value_serializer="json")
 
@@ -143,16 +145,20 @@ async def test_records_without_partner_are_processed_too(tmp_path, monkeypatch):
             await unpaid.send(value=pair)
 
     async with TopologyDriver(app, tmp_path) as driver:
-        assert not runtime_of(app).ending._has_receivers(), "it would close second by second"
+        assert not get_runtime(app).bounded_run._may_have_chained_tables(), (
+            "it would close second by second"
+        )
         await driver.feed("orders", 1, key="a", timestamp=1000.0)
-        runtime_of(app).ending.until = RunUntil.CLOSED
+        get_runtime(app).bounded_run.until = WorkerExitCondition.CLOSED
         async with committing(driver):
-            await runtime_of(app).ending.reached()
+            await get_runtime(app).bounded_run.run_to_end()
             assert [json.loads(each.value) for each in driver.outputs("unpaid")] == [[1, None]]
 
 
-async def test_results_count_in_others_though_the_first_windows_have_none(tmp_path, monkeypatch):
-    monkeypatch.setattr(bounded_run, "LOOK_S", 0.001)
+async def test_results_reach_downstream_windows_though_the_first_windows_emit_none(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
     app = onceflow.App("large", topic_partitions=1)
     large, told = (app.topic(name, value_serializer="json") for name in ("large", "told"))
 
@@ -180,16 +186,18 @@ async def test_results_count_in_others_though_the_first_windows_have_none(tmp_pa
     async with TopologyDriver(app, tmp_path) as driver:
         for at_s, cents in ((6000.0, 1), (6600.0, 20), (7200.0, 30), (7800.0, 40)):
             await driver.feed("orders", cents, key="a", timestamp=at_s)
-        runtime_of(app).ending.until = RunUntil.CLOSED
+        get_runtime(app).bounded_run.until = WorkerExitCondition.CLOSED
         async with committing(driver):
-            await runtime_of(app).ending.reached()
+            await get_runtime(app).bounded_run.run_to_end()
         assert not driver.outputs("late")
         results = [json.loads(each.value) for each in driver.outputs("told")]
         assert results == [[6600, 20], [7200, 30], [7800, 40]]
 
 
-async def test_one_epoch_closes_what_brings_no_records_for_the_application(tmp_path, monkeypatch):
-    monkeypatch.setattr(bounded_run, "LOOK_S", 0.001)
+async def test_one_epoch_closes_all_windows_that_send_nothing_to_the_applications_inputs(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
     monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", 3600.0)
     app = onceflow.App("visitors", topic_partitions=2)
     ended, hours = (app.topic(name, value_serializer="json") for name in ("ended", "hours"))
@@ -213,10 +221,10 @@ async def test_one_epoch_closes_what_brings_no_records_for_the_application(tmp_p
         for second in range(200):
             await driver.feed("clicks", 1, key=f"{second}", timestamp=7200.0 + second)
         await driver.settle()
-        runtime = runtime_of(app)
-        runtime.ending.until, before = RunUntil.CLOSED, runtime.inbox.commits
+        runtime = get_runtime(app)
+        runtime.bounded_run.until, before = WorkerExitCondition.CLOSED, runtime.inbox.commits
         async with committing(driver):
-            await runtime.ending.reached()
+            await runtime.bounded_run.run_to_end()
         assert len(driver.outputs("ended")) == 200
         assert sum(json.loads(each.value) for each in driver.outputs("hours")) == 200
         # The hours came into being in the first one.
@@ -226,15 +234,15 @@ async def test_one_epoch_closes_what_brings_no_records_for_the_application(tmp_p
 async def commits_to_close(driver, app):
     """Close everything; return how many epochs that took."""
     await driver.settle()
-    runtime = runtime_of(app)
-    runtime.ending.until, before = RunUntil.CLOSED, runtime.inbox.commits
+    runtime = get_runtime(app)
+    runtime.bounded_run.until, before = WorkerExitCondition.CLOSED, runtime.inbox.commits
     async with committing(driver):
-        await runtime.ending.reached()
+        await runtime.bounded_run.run_to_end()
     return runtime.inbox.commits - before
 
 
 async def test_results_that_agents_only_pass_on_hold_nothing_up(tmp_path, monkeypatch):
-    monkeypatch.setattr(bounded_run, "LOOK_S", 0.001)
+    monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
     monkeypatch.setattr("onceflow.engine.event_time.callbacks.CLOSING_S_MAX", 3600.0)
     app = onceflow.App("passing", topic_partitions=2)
     names = ("ended", "minutes", "told")
@@ -274,8 +282,8 @@ async def test_results_that_agents_only_pass_on_hold_nothing_up(tmp_path, monkey
         assert len(driver.outputs("told")) == 200
 
 
-async def test_hours_wait_for_their_minutes_an_hour_at_a_time(tmp_path, monkeypatch):
-    monkeypatch.setattr(bounded_run, "LOOK_S", 0.001)
+async def test_hour_windows_wait_for_their_minute_windows_one_hour_at_a_time(tmp_path, monkeypatch):
+    monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
     app = make_app()
     async with TopologyDriver(app, tmp_path) as driver:
         for minute in range(240):
@@ -285,8 +293,8 @@ async def test_hours_wait_for_their_minutes_an_hour_at_a_time(tmp_path, monkeypa
         assert not driver.outputs("late")
 
 
-async def test_what_an_agent_sends_to_itself_is_read_to_its_end(tmp_path, monkeypatch):
-    monkeypatch.setattr(bounded_run, "LOOK_S", 0.001)
+async def test_records_that_an_agent_sends_to_itself_are_read_to_the_end(tmp_path, monkeypatch):
+    monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
     app = onceflow.App("links", topic_partitions=1)
     pages, seen = app.topic("pages", value_serializer="json"), []
 
@@ -300,24 +308,24 @@ async def test_what_an_agent_sends_to_itself_is_read_to_its_end(tmp_path, monkey
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("pages", 30)
         async with committing(driver):
-            await runtime_of(app).ending.reached()
+            await get_runtime(app).bounded_run.run_to_end()
             assert seen[-1] == 0
 
 
-async def test_a_run_that_cannot_end_says_what_is_left(tmp_path, monkeypatch):
-    monkeypatch.setattr(bounded_run, "STILL_S_MAX", 0.0)
+async def test_a_run_that_cannot_end_reports_the_remaining_work(tmp_path, monkeypatch):
+    monkeypatch.setattr(bounded_run, "STALL_TIMEOUT_S", 0.0)
     app = make_app()
     async with TopologyDriver(app, tmp_path) as driver:
-        runtime = runtime_of(app)
-        runtime.inflow.poll.pause([Partition("orders", 0)])
+        runtime = get_runtime(app)
+        runtime.intake.poll.pause([Partition("orders", 0)])
         await driver.feed("orders", 1, key="a", timestamp=3000.0)
         with pytest.raises(StandsStill, match=r"Waiting for: orders\[0\]: 1"):
-            await runtime.ending.reached()
-        assert not runtime.ending.is_over
-        await runtime.inflow.poll.start_at({Partition("orders", 0): 0})
+            await runtime.bounded_run.run_to_end()
+        assert not runtime.bounded_run.is_over
+        await runtime.intake.poll.start_at({Partition("orders", 0): 0})
 
 
-async def test_results_of_columnar_aggregates_are_final_too_and_count_in_others(tmp_path):
+async def test_results_of_columnar_aggregates_are_final_too_and_count_downstream(tmp_path):
     app = onceflow.App("columns", topic_partitions=1)
     minutes = app.topic("minutes", key_type=bytes, value_serializer="raw")
     hours = app.topic("hours", key_type=bytes, value_serializer="raw")
@@ -343,10 +351,10 @@ async def test_results_of_columnar_aggregates_are_final_too_and_count_in_others(
     async with TopologyDriver(app, tmp_path) as driver:
         for at_s in (3000.0, 3010.0, 3400.0, 3700.0):
             await driver.feed("orders", b"1", key=b"a", timestamp=at_s)
-        run = runtime_of(app).ending
-        run.until = RunUntil.CLOSED
+        run = get_runtime(app).bounded_run
+        run.until = WorkerExitCondition.CLOSED
         async with committing(driver):
-            await run.reached()
+            await run.run_to_end()
         assert [each.key for each in driver.outputs("minutes")] == [
             b"a@3000000",
             b"a@3360000",
@@ -355,8 +363,8 @@ async def test_results_of_columnar_aggregates_are_final_too_and_count_in_others(
         assert sum(json.loads(each.value)["n"] for each in driver.outputs("hours")) == 3
 
 
-async def test_a_run_goes_on_while_rows_are_told_of_a_change(tmp_path, monkeypatch):
-    monkeypatch.setattr("onceflow.engine.joins.foreign_key_join.TOLD_BYTES_MAX", 300)
+async def test_a_run_continues_while_a_foreign_key_join_propagates_a_change(tmp_path, monkeypatch):
+    monkeypatch.setattr("onceflow.engine.joins.foreign_key_join.RESPONSE_BYTES_MAX", 300)
     app = onceflow.App("bounded", topic_partitions=1)
     orders, customers = (
         app.Table(name).follow(app.topic(name, key_type=str, value_serializer="json"))
@@ -368,14 +376,14 @@ async def test_a_run_goes_on_while_rows_are_told_of_a_change(tmp_path, monkeypat
             await driver.feed("orders", {"customer": "a"}, key=str(number))
         await driver.settle()
         await driver.feed("customers", 2, key="a")
-        run = runtime_of(app).ending
+        run = get_runtime(app).bounded_run
         for _ in range(3):
-            await driver._process()
+            await driver._wait_for_processing()
             await driver._end_epoch()
-        left = await run._left(await run._asked_ends())
+        left = await run._count_unread_records(await run._fetch_end_offsets())
         assert left["join orders-customers"] == 1
         await driver.settle()
-        assert await run._left(await run._asked_ends()) == {}
+        assert await run._count_unread_records(await run._fetch_end_offsets()) == {}
 
 
 DAY_S = 86_400
@@ -430,10 +438,10 @@ def by_timer(app, orders, done):
 
 
 @pytest.mark.parametrize("declare", [by_session, by_columns, by_join, by_timer])
-async def test_what_has_come_by_now_is_closed_however_long_it_would_wait(
+async def test_all_current_state_is_closed_however_far_off_its_due_time_is(
     tmp_path, monkeypatch, declare
 ):
-    monkeypatch.setattr(bounded_run, "LOOK_S", 0.001)
+    monkeypatch.setattr(bounded_run, "POLL_S", 0.001)
     app = onceflow.App("bounded", topic_partitions=1)
     orders = app.topic("orders", key_type=str, value_serializer="json")
     declare(app, orders, app.topic("done", value_serializer="json"))
@@ -447,7 +455,7 @@ VISITS = {"one user": (12, 1), "more than a row takes": (150, 1), "many users": 
 
 
 @pytest.mark.parametrize(("hours", "users"), VISITS.values(), ids=VISITS)
-async def test_all_sessions_of_a_key_are_told(tmp_path, hours, users):
+async def test_all_sessions_of_a_key_are_emitted(tmp_path, hours, users):
     app = onceflow.App("visits", topic_partitions=1)
     ended = app.topic("ended", value_serializer="json")
 

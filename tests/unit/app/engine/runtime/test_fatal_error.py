@@ -1,4 +1,4 @@
-"""An application that an error ends in the process of another program, such as a web server."""
+"""A fatal error in an application that is embedded in another program, such as a web server."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 import onceflow
-from onceflow.engine.runtime.fatal_error import Crashed, leave
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.fatal_error import RaisingCrashEvent, exit_on_fatal_error
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ApplicationEnded, DataAtRisk, Unanswered
 from onceflow.testing import TopologyDriver
 
@@ -36,13 +36,13 @@ async def ended(tmp_path, monkeypatch):
     """An application that has ended at its second record, and the driver that has its topics."""
     monkeypatch.setattr(sys, "excepthook", sys.__excepthook__)
     app, words, counts = make_counting()
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     async with TopologyDriver(app, tmp_path) as driver:
-        runtime.context.is_guest, runtime.context.leave = (
+        runtime.context.is_embedded, runtime.context.exit_with_error = (
             True,
-            partial(leave, runtime.context, runtime.sender, runtime.inbox),
+            partial(exit_on_fatal_error, runtime.context, runtime.sender, runtime.inbox),
         )
-        app._crashed = Crashed(app)
+        app._crashed = RaisingCrashEvent(app)
         await driver.feed(words, "good", key="a")
         await driver.settle()
         for word in ("bad", "later"):
@@ -53,20 +53,20 @@ async def ended(tmp_path, monkeypatch):
         yield app, words, counts, driver
 
 
-async def test_an_ended_application_commits_nothing_more(ended):
+async def test_a_failed_application_commits_nothing_more(ended):
     *_, driver = ended
     assert [record.value for record in driver.outputs("seen")] == [b'"good"']
 
 
-async def test_an_ended_application_refuses_what_it_is_asked(ended):
+async def test_a_failed_application_rejects_further_requests(ended):
     app, words, counts, _ = ended
     with pytest.raises(ApplicationEnded, match="bad"):
         await words.send(key="a", value="more")
     with pytest.raises(Unanswered, match="has stopped") as refused:
         await counts.lookup("good")
     assert refused.value.status == 503
-    health = runtime_of(app).context.health
-    for verdict in (health.live(), health.ready()):
+    health = get_runtime(app).context.health
+    for verdict in (health.check_liveness(), health.check_readiness()):
         assert not verdict.ok
         assert [each["reason"] for each in verdict.document["reasons"]] == ["fatal_error"]
 

@@ -1,4 +1,4 @@
-"""Records on their way within an application whose next program does not read them."""
+"""Unread records in internal topics that the next version of the program no longer reads."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ import asyncio
 import pytest
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.topology_description import warn_of_left, without_reader
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.topology_description import (
+    find_orphaned_topics,
+    warn_of_orphaned_records,
+)
 from onceflow.testing import TopologyDriver
 
 
@@ -33,7 +36,7 @@ async def forward(directory, log=None):
     async with driver:
         for word in ("ant", "bee"):
             await driver.feed("words-said", word, key=word)
-        await driver._process()
+        await driver._wait_for_processing()
     assert len(driver.outputs("count-words-said-letter-repartition")) == 2
     return driver._log
 
@@ -42,7 +45,7 @@ async def forward(directory, log=None):
     ("agent", "group", "is_left"),
     [("count", "letter", False), ("tally", "letter", True), ("count", "initial", True)],
 )
-async def test_records_for_a_renamed_part_are_told(
+async def test_unread_records_of_a_renamed_component_are_reported(
     tmp_path, caplog, monkeypatch, agent, group, is_left
 ):
     log = await forward(tmp_path)
@@ -54,11 +57,12 @@ async def test_records_for_a_renamed_part_are_told(
         if is_left:
             monkeypatch.setattr("onceflow.engine.runtime.runtime.TRIM_INTERVAL_S", 0.0)
             before = asyncio.all_tasks()
-            runtime_of(app).watch()
+            get_runtime(app).run_housekeeping()
             await asyncio.wait(asyncio.all_tasks() - before)
             assert "count-words-said-letter-repartition" in caplog.text
         else:
-            await warn_of_left(runtime_of(app))
+            runtime = get_runtime(app)
+            await warn_of_orphaned_records(runtime.context, runtime.clients)
             assert "records_left_behind" not in caplog.text
     # The way out that the warning names.
     driver = TopologyDriver(counting("count", "letter"), tmp_path)
@@ -69,11 +73,12 @@ async def test_records_for_a_renamed_part_are_told(
     driver = TopologyDriver(app := counting(agent, group), tmp_path)
     driver._log = log
     async with driver:
-        await warn_of_left(runtime_of(app))
+        runtime = get_runtime(app)
+        await warn_of_orphaned_records(runtime.context, runtime.clients)
         assert "records_left_behind" not in caplog.text
 
 
-async def test_what_was_cast_to_a_renamed_agent_is_told(tmp_path, caplog):
+async def test_unread_casts_to_a_renamed_agent_are_reported(tmp_path, caplog):
     log = None
     for name in ("words.count", "words.tally"):
         app = onceflow.App("words", topic_partitions=1)
@@ -93,14 +98,15 @@ async def test_what_was_cast_to_a_renamed_agent_is_told(tmp_path, caplog):
         async with driver:
             if name == "words.count":
                 await driver.feed("words-said", "ant")
-                await driver._process()
+                await driver._wait_for_processing()
             else:
-                await warn_of_left(runtime_of(app))
+                runtime = get_runtime(app)
+                await warn_of_orphaned_records(runtime.context, runtime.clients)
     assert caplog.text.count("records_left_behind") == caplog.text.count("words-words.count") == 1
 
 
-def test_topics_within_an_application_that_it_does_not_read():
+def test_internal_topics_without_a_reader_are_detected():
     app = counting("tally", "letter")
     read = ["words-said", "tally-words-said-letter-repartition"]
     gone = ["count-words-said-letter-repartition", "words-words.count", "words-paid-pairs"]
-    assert without_reader(runtime_of(app), [*read, *gone, "unknown"]) == {*gone}
+    assert find_orphaned_topics(get_runtime(app), [*read, *gone, "unknown"]) == {*gone}

@@ -1,4 +1,4 @@
-"""Questions about rows of each kind of table, answered by the worker that has them."""
+"""Interactive queries on each kind of table, answered by the worker that owns the key."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.decisions.query_routing import Proof
-from onceflow.engine.clients.offset_backup import Directory, WorkerPlace
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.query_routing import OwnershipProof
+from onceflow.engine.clients.offset_backup import WorkerDirectory, WorkerEndpoint
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OutsideRecord, Unanswered
-from onceflow.http.query_api import Position, Question
-from onceflow.limits import STATE_AGAIN_S
+from onceflow.http.query_api import InputPosition, StateQuery
+from onceflow.limits import STATE_OWNER_CHECK_S
 from onceflow.testing import TopologyDriver
 
 T0 = 1_766_361_600
@@ -85,8 +85,8 @@ async def app(tmp_path):
 
 
 async def ask(app, table, key=None, **query):
-    question = Question.parse(table, key, {name: str(value) for name, value in query.items()})
-    return await runtime_of(app).queries.answer(question)
+    question = StateQuery.parse(table, key, {name: str(value) for name, value in query.items()})
+    return await get_runtime(app).queries.execute(question)
 
 
 async def test_values_come_back_as_the_application_types_them(app):
@@ -99,7 +99,7 @@ async def test_values_come_back_as_the_application_types_them(app):
     assert len(app.refused) == 4
 
 
-async def test_windows_sessions_and_histories_are_asked_for_by_time(app):
+async def test_windows_sessions_and_histories_are_queried_by_time(app):
     windows = (await app.minute.lookup("ann")).rows
     assert [(row.window[0] - T0, row.value) for row in windows] == [(0, 5), (60, 7)]
     moment = datetime.fromtimestamp(T0 + 60, UTC)
@@ -125,8 +125,8 @@ async def test_a_key_of_several_partitions_has_all_its_rows(app):
     assert found["is_split"]
     assert sum(row["value"] for row in found["rows"]) == 22
     assert {row["partition"] for row in found["rows"]} == {0, 1}
-    assert runtime_of(app).queries.is_scattered("total")
-    assert not runtime_of(app).queries.is_scattered("spent")
+    assert get_runtime(app).queries.is_scattered("total")
+    assert not get_runtime(app).queries.is_scattered("spent")
 
 
 async def test_pages_have_every_row_once(app):
@@ -143,26 +143,26 @@ async def test_pages_have_every_row_once(app):
         assert {row["key"] for row in begun} == {"ann", "ann b/ü"}
 
 
-async def test_an_answer_waits_for_the_record_and_says_what_it_has(app):
+async def test_a_response_reports_its_position_and_waits_for_a_requested_one(app):
     found = await ask(app, "spent", "dan", read="strong")
-    topic, number, offset = Position.parse(found["as_of"]["after"].split(",")[0])
+    topic, number, offset = InputPosition.parse(found["as_of"]["after"].split(",")[0])
     assert await ask(app, "spent", "dan", after=found["as_of"]["after"])
     with pytest.raises(Unanswered, match="not committed") as caught:
         await ask(app, "spent", "dan", after=f"{topic}:{number}:{offset + 1}", wait=0)
     assert caught.value.status == 503
 
 
-async def test_a_store_that_is_not_claimed_yet_gives_no_answer(app, monkeypatch):
+async def test_an_unclaimed_store_answers_no_query(app, monkeypatch):
     """It has rows before the worker knows the committed positions that belong to them."""
     assert (await ask(app, "spent", "dan"))["as_of"]["after"]
-    monkeypatch.setattr(runtime_of(app).inbox.machine, "has_claimed", lambda _: False)
+    monkeypatch.setattr(get_runtime(app).inbox.machine, "has_claimed", lambda _: False)
     with pytest.raises(Unanswered, match="is being reassigned") as caught:
         await ask(app, "spent", "dan", wait=0)
     assert caught.value.status == 503
 
 
-async def test_the_position_of_an_answer_is_always_taken(app):
-    """That of a partition without records is empty."""
+async def test_the_position_of_a_response_is_always_accepted_as_after(app):
+    """The position of a partition without records is empty."""
     found = await ask(app, "spent", "nobody", after="")
     assert found["value"] is None
     assert await ask(app, "spent", "nobody", after=found["as_of"]["after"])
@@ -174,49 +174,51 @@ class Moving:
     def __init__(self) -> None:
         self.questions, self.has_them = [], False
 
-    async def ask(self, _, question):
-        self.questions.append(question)
+    async def send_query(self, _, query):
+        self.questions.append(query)
         if not self.has_them:
             raise Unanswered(421, "This worker does not have the partition.")
         part = {"rows": [], "next": None, "as_of": None}
-        return {"parts": [part | {"partition": number} for number in question.partitions]}
+        return {"parts": [part | {"partition": number} for number in query.partitions]}
 
     async def close(self) -> None:
         pass
 
 
-async def test_one_question_looks_for_a_partition_that_moves_and_the_others_wait(app, monkeypatch):
-    queries, workers = runtime_of(app).queries, Moving()
+async def test_one_query_polls_for_a_moving_partition_and_the_others_wait(app, monkeypatch):
+    queries, workers = get_runtime(app).queries, Moving()
     monkeypatch.setattr(queries, "workers", workers)
-    monkeypatch.setattr(queries, "is_here", lambda *_: False)
-    monkeypatch.setattr(queries, "judge", lambda _: Proof.OTHERS)
-    owner = runtime_of(app).context.incarnation
-    place = WorkerPlace("other", owner, "http://other", "")
-    queries.directory = Directory({owner: place}, frozenset())
+    monkeypatch.setattr(queries, "is_local", lambda *_: False)
+    monkeypatch.setattr(queries, "evaluate_marker", lambda _: OwnershipProof.OTHER_OWNER)
+    owner = get_runtime(app).context.incarnation
+    place = WorkerEndpoint("other", owner, "http://other", "")
+    queries.directory = WorkerDirectory({owner: place}, frozenset())
     asked = [asyncio.create_task(ask(app, "spent", "ann", partition=0)) for _ in range(50)]
-    await asyncio.sleep(10 * STATE_AGAIN_S)
+    await asyncio.sleep(10 * STATE_OWNER_CHECK_S)
     assert len(workers.questions) < 70, "each has asked once, and one of them again"
     workers.has_them = True
     assert [(await each)["rows"] for each in asked] == [[]] * 50
 
 
-async def test_an_owner_without_an_address_is_sought_again(app, monkeypatch):
-    """Its next start has another name, and replaces the note that other questions may have read."""
-    queries, workers, owners = runtime_of(app).queries, Moving(), ["former", "present"]
+async def test_an_owner_without_an_address_is_looked_up_again(app, monkeypatch):
+    """Its next start has another name, and replaces the metadata record that other queries may have
+    read.
+    """
+    queries, workers, owners = get_runtime(app).queries, Moving(), ["former", "present"]
     workers.has_them = True
     monkeypatch.setattr(queries, "workers", workers)
-    monkeypatch.setattr(queries, "is_here", lambda *_: False)
-    present = {"present": WorkerPlace("other", "present", "http://other", "")}
+    monkeypatch.setattr(queries, "is_local", lambda *_: False)
+    present = {"present": WorkerEndpoint("other", "present", "http://other", "")}
 
     async def look():
-        queries.directory = Directory(present, frozenset())
+        queries.directory = WorkerDirectory(present, frozenset())
 
     async def find(tasks):
         for task in tasks:
             if task not in queries._owners:
                 queries._owners[task] = owners.pop(0)
 
-    monkeypatch.setattr(queries, "look", look)
+    monkeypatch.setattr(queries, "refresh_directory", look)
     monkeypatch.setattr(queries, "_find_owners", find)
     assert (await ask(app, "spent", "ann", partition=0))["rows"] == []
     assert {each.owner for each in workers.questions} == {"present"}
@@ -240,7 +242,7 @@ WRONG = [
 """Wrong parts of questions about a row, and the status of the answer."""
 
 
-async def test_a_wrong_question_is_refused_without_its_values(app):
+async def test_an_invalid_query_is_rejected_without_echoing_its_values(app):
     for query, status in WRONG:
         with pytest.raises(Unanswered) as caught:
             await ask(app, "spent", "dan", **query)

@@ -1,4 +1,4 @@
-"""What a worker says of itself: log events and measures, each at its place."""
+"""The log events and metrics that a worker reports, and when it reports them."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from harness.driver.table_driver import make_app
 from onceflow.decisions.commit import effects as fx
 from onceflow.decisions.commit import events as ev
 from onceflow.engine.commit import unassigned_sends
-from onceflow.engine.commit.transaction_jobs import CommitCalls
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.commit.transaction_jobs import CommitCallState
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import Fenced, InvariantViolation, OutcomeUnknown
 from onceflow.ids import CommitEpoch
-from onceflow.kafka.membership import Assignment
-from onceflow.kafka.producer import EndOutcome, EndResult
+from onceflow.kafka.membership import PartitionAssignment
+from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.observe.health import TaskState, WorkerState
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLine
@@ -47,7 +47,7 @@ def lines(caplog, event):
 
 
 def sample(app, name, **labels):
-    text = runtime_of(app).context.metrics.exposition().decode()
+    text = get_runtime(app).context.metrics.render_prometheus().decode()
     for family in text_string_to_metric_families(text):
         for found in family.samples:
             if found.name == name and found.labels == labels:
@@ -60,7 +60,7 @@ def every_level(caplog):
     caplog.set_level("INFO")
 
 
-async def test_a_worker_tells_its_start_its_tasks_and_its_end(tmp_path, caplog):
+async def test_a_worker_logs_its_start_its_tasks_and_its_stop(tmp_path, caplog):
     app = new_app()
     async with TopologyDriver(app, tmp_path) as driver:
         [started] = lines(caplog, LogEvent.WORKER_STARTED)
@@ -73,7 +73,7 @@ async def test_a_worker_tells_its_start_its_tasks_and_its_end(tmp_path, caplog):
         assert lines(caplog, LogEvent.TASK_RUNNING)[0]["task"] == "1_0"
         await driver.feed("words", "a", key="k")
         await driver.settle()
-        runtime_of(app).measure()
+        get_runtime(app).measure()
         assert sample(app, "onceflow_worker_state", state="running") == 1
         assert sample(app, "onceflow_tasks", role="active", state="running") == 1
         assert sample(app, "onceflow_rebalances_total", kind="assigned") >= 1
@@ -87,34 +87,34 @@ async def test_a_worker_tells_its_start_its_tasks_and_its_end(tmp_path, caplog):
 
 async def test_a_task_is_counted_in_its_state_until_it_runs(tmp_path):
     app = new_app()
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     states = []
     tasks = runtime.tasks
     restore = tasks.restore
 
     async def watched(partitions):
-        states.append(dict(runtime.context.health.tasks_by_state()))
+        states.append(dict(runtime.context.health.count_tasks_by_state()))
         await restore(partitions)
-        states.append(dict(runtime.context.health.tasks_by_state()))
+        states.append(dict(runtime.context.health.count_tasks_by_state()))
 
     tasks.restore = watched
     async with TopologyDriver(app, tmp_path):
         assert states[:2] == [{TaskState.TAKING_OVER: 1}, {TaskState.RESTORING: 1}]
-        assert runtime.context.health.tasks_by_state() == {TaskState.RUNNING: 1}
+        assert runtime.context.health.count_tasks_by_state() == {TaskState.RUNNING: 1}
 
 
 async def test_a_worker_that_is_given_no_partition_is_ready():
     app = make_app()
-    runtime = runtime_of(app)
-    runtime.make_epochs()
+    runtime = get_runtime(app)
+    runtime.create_epoch_driver()
     runtime.membership.hooks = SimpleNamespace(assigned=lambda _: None)
-    assert not runtime.context.health.ready().ok
+    assert not runtime.context.health.check_readiness().ok
     nothing = frozenset()
-    runtime.membership.on_assigned(Assignment(1, nothing, nothing, "m", "m"))
-    assert runtime.context.health.ready().ok
+    runtime.membership.on_assigned(PartitionAssignment(1, nothing, nothing, "m", "m"))
+    assert runtime.context.health.check_readiness().ok
 
 
-async def test_a_retry_and_a_dead_letter_tell_record_and_error(tmp_path, caplog):
+async def test_a_retry_and_a_dead_letter_log_the_record_and_the_error(tmp_path, caplog):
     app = new_app(retries_max=1, retry_backoff_ms=1)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed_many("words", [("k", "good"), ("k", "bad")])
@@ -132,7 +132,7 @@ async def test_a_retry_and_a_dead_letter_tell_record_and_error(tmp_path, caplog)
     ("on_error", "ended"),
     [("skip", LogEvent.RECORD_SKIPPED), ("dead_letter", LogEvent.RECORD_DEAD_LETTERED)],
 )
-async def test_a_record_that_ends_at_once_tells_the_line_that_failed(
+async def test_a_record_that_fails_without_retries_logs_the_failing_line(
     tmp_path, caplog, on_error, ended
 ):
     async with TopologyDriver(new_app(on_error=on_error), tmp_path) as driver:
@@ -145,10 +145,10 @@ async def test_a_record_that_ends_at_once_tells_the_line_that_failed(
     assert line["error"] == failed["error"] == "ValueError: bad"
 
 
-def test_a_broken_invariant_is_told_and_counted(caplog):
+def test_a_broken_invariant_is_logged_and_counted(caplog):
     app = make_app()
-    runtime = runtime_of(app)
-    runtime.context.leave = lambda error, code: None
+    runtime = get_runtime(app)
+    runtime.context.exit_with_error = lambda error, code: None
     runtime.context.fail(InvariantViolation("INV-EPOCH-2: text (number=3)"))
     [line] = lines(caplog, LogEvent.INVARIANT_VIOLATED)
     assert line["error"] == "INV-EPOCH-2: text (number=3)"
@@ -163,7 +163,7 @@ class Ending:
     """A transactional producer whose commit or flush ends in one way."""
 
     def __init__(self, outcome, error=None, flush_error=None):
-        self.result = EndResult(outcome, outcome is not EndOutcome.COMMITTED, 1.5, error)
+        self.result = TxnEndResult(outcome, outcome is not TxnEndOutcome.COMMITTED, 1.5, error)
         self.flush_error = flush_error
 
     def begin(self):
@@ -183,44 +183,44 @@ async def replace_no_actors():
 
 def worker(ending):
     app = make_app()
-    runtime = runtime_of(app)
-    runtime.make_epochs()
+    runtime = get_runtime(app)
+    runtime.create_epoch_driver()
     runtime.membership.hooks = SimpleNamespace(replace_actors=replace_no_actors)
     runtime.clients.transaction = ending
-    runtime.clients.take_turns = lambda: None
+    runtime.clients.alternate_producer = lambda: None
     return app, runtime.epochs
 
 
 def decide(epochs):
     jobs = epochs.transactions
-    return jobs.decide(CommitCalls(CommitEpoch(7), jobs.clients.transaction))
+    return jobs.flush_and_commit(CommitCallState(CommitEpoch(7), jobs.clients.transaction))
 
 
 def outcome(app, name):
     return sample(app, "onceflow_transactions_total", outcome=name)
 
 
-def test_a_lost_answer_to_a_commit_is_told(caplog):
-    _, epochs = worker(Ending(EndOutcome.UNKNOWN, OutcomeUnknown("timed out")))
+def test_a_lost_commit_response_is_logged(caplog):
+    _, epochs = worker(Ending(TxnEndOutcome.UNKNOWN, OutcomeUnknown("timed out")))
     ended = decide(epochs)
-    assert ended.outcome is ev.Outcome.UNKNOWN
+    assert ended.outcome is ev.CommitOutcome.UNKNOWN
     [line] = lines(caplog, LogEvent.OUTCOME_UNKNOWN)
     assert (line["commit_epoch"], line["elapsed_s"], line["error"]) == (7, 1.5, "timed out")
 
 
-async def test_a_fenced_commit_is_told_and_counted_once_it_is_dropped(caplog):
-    app, epochs = worker(Ending(EndOutcome.FENCED, Fenced("another one")))
+async def test_a_fenced_commit_is_logged_and_counted_once_it_is_dropped(caplog):
+    app, epochs = worker(Ending(TxnEndOutcome.FENCED, Fenced("another one")))
     decide(epochs)
     assert lines(caplog, LogEvent.FENCED)[0]["error"] == "another one"
     assert outcome(app, "fenced") == 0, "the markers may still prove that it was committed"
-    await epochs._drop_attempt(fx.DropAttempt(epochs.machine.stamp))
+    await epochs._drop_attempt(fx.DropAttempt(epochs.machine.attempt_id))
     assert (outcome(app, "fenced"), outcome(app, "aborted")) == (1, 0)
     await epochs.transactions.begin(fx.BeginTransaction(CommitEpoch(8)))
     assert outcome(app, "fenced") == 1
 
 
 async def test_a_fenced_claim_is_counted_although_it_drops_no_attempt():
-    app, epochs = worker(Ending(EndOutcome.COMMITTED, flush_error=Fenced("another one")))
+    app, epochs = worker(Ending(TxnEndOutcome.COMMITTED, flush_error=Fenced("another one")))
     failed = decide(epochs)
     assert failed.kind is ev.SendFailure.FATAL
     await epochs.transactions.begin(fx.BeginTransaction(CommitEpoch(8)))
@@ -229,15 +229,15 @@ async def test_a_fenced_claim_is_counted_although_it_drops_no_attempt():
 
 async def test_an_aborted_attempt_is_counted_once():
     app, epochs = worker(SimpleNamespace())
-    result = EndResult(EndOutcome.ABORTED, spent=False, elapsed_s=0.1)
+    result = TxnEndResult(TxnEndOutcome.ABORTED, is_producer_unusable=False, elapsed_s=0.1)
 
     async def run(*_args, **_options):
         await asyncio.sleep(0)
         return result
 
-    runtime_of(app).clients.transaction_thread = SimpleNamespace(run=run)
-    runtime_of(app).clients.transaction = SimpleNamespace(abort_transaction=None)
-    await epochs._drop_attempt(fx.DropAttempt(epochs.machine.stamp))
+    get_runtime(app).clients.transaction_thread = SimpleNamespace(run=run)
+    get_runtime(app).clients.transaction = SimpleNamespace(abort_transaction=None)
+    await epochs._drop_attempt(fx.DropAttempt(epochs.machine.attempt_id))
     await epochs.transactions.abort(fx.AbortTransaction(CommitEpoch(1)))
     assert outcome(app, "aborted") == 1
 
@@ -245,7 +245,9 @@ async def test_an_aborted_attempt_is_counted_once():
 # -- sends in a worker without partitions --
 
 
-async def test_sends_without_partitions_wait_after_a_failure_and_then_go(caplog, monkeypatch):
+async def test_sends_without_partitions_back_off_after_a_failure_and_then_succeed(
+    caplog, monkeypatch
+):
     monkeypatch.setattr(unassigned_sends, "REFUSED_BACKOFF_S", 3_600.0)
     endings = [OutcomeUnknown("no answer"), None]
     produced = []
@@ -263,13 +265,13 @@ async def test_sends_without_partitions_wait_after_a_failure_and_then_go(caplog,
                 raise error
 
         def commit_transaction(self, _timeout_s):
-            return EndResult(EndOutcome.COMMITTED, spent=False, elapsed_s=0.0)
+            return TxnEndResult(TxnEndOutcome.COMMITTED, is_producer_unusable=False, elapsed_s=0.0)
 
         def abort_transaction(self, _timeout_s):
-            return EndResult(EndOutcome.ABORTED, spent=True, elapsed_s=0.0)
+            return TxnEndResult(TxnEndOutcome.ABORTED, is_producer_unusable=True, elapsed_s=0.0)
 
     app, epochs = worker(Producer())
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
 
     async def run(call, *args, timeout_s):
         assert timeout_s > 0
@@ -279,10 +281,10 @@ async def test_sends_without_partitions_wait_after_a_failure_and_then_go(caplog,
         produced.append("replaced")
 
     runtime.clients.transaction_thread = SimpleNamespace(run=run)
-    runtime.clients.replace_spent = replaced
+    runtime.clients.replace_unusable_producer = replaced
     runtime.sender.in_worker = True
     runtime.sender.existing.add("out")
-    runtime.sender.arrived = epochs.inbox.awake.set
+    runtime.sender.on_send_waiting = epochs.inbox.awake.set
     epochs.start()
     sent = runtime.sender.send("out", None, b"tick")
     await until(lambda: "replaced" in produced)

@@ -1,4 +1,6 @@
-"""No standstill with green probes: whatever keeps work waiting is told, and ends the worker."""
+"""No stall goes unnoticed behind healthy probes: a stall of any cause is reported and stops the
+worker.
+"""
 
 from __future__ import annotations
 
@@ -9,21 +11,21 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from harness.driver.gapped_log import stretch
-from harness.driver.rebalancing import Rebalancing
+from harness.driver.gapped_log import add_offset_gaps
+from harness.driver.rebalancing import RebalanceDriver
 from harness.sinks.small_apps import copy_into, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant
 from onceflow.decisions.commit import events as ev
-from onceflow.decisions.stall_detection import LEAVES_AFTER, LOOK_S_MAX, patience_s
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.stall_detection import CHECK_GAP_S_MAX, EXIT_FACTOR, compute_stall_timeout_s
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ParticipantUnavailable, StandsStill, TransactionAborted, Unreachable
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver, WorkerFailed
-from onceflow.testing.memory_clients import MemoryAdmin, MemoryPoll, MemoryTransactions
+from onceflow.testing.memory_clients import MemoryAdmin, MemoryPoll, MemoryTransactionalProducer
 
 WORDS = Partition("words", 0)
-RED_S = patience_s(record_bound_s=15, retries_max=3)
-LEAVES_S = RED_S * LEAVES_AFTER
+RED_S = compute_stall_timeout_s(record_bound_s=15, retries_max=3)
+LEAVES_S = RED_S * EXIT_FACTOR
 
 
 class Watched:
@@ -31,8 +33,8 @@ class Watched:
 
     def __init__(self, app=None):
         self.app = app or onceflow.App("standing", topic_partitions=1)
-        self.runtime = runtime_of(self.app)
-        self.runtime.watch = lambda: None
+        self.runtime = get_runtime(self.app)
+        self.runtime.run_housekeeping = lambda: None
         self.now_s = time.monotonic()
 
     def copy(self):
@@ -47,16 +49,19 @@ class Watched:
         return self
 
     async def during(self, seconds):
-        for _ in range(int(seconds / LOOK_S_MAX) + 1):
-            self.now_s += LOOK_S_MAX
-            self.runtime.standstill.check(self.now_s)
+        for _ in range(int(seconds / CHECK_GAP_S_MAX) + 1):
+            self.now_s += CHECK_GAP_S_MAX
+            self.runtime.stall_detector.check(self.now_s)
             await asyncio.sleep(0)
 
     def why(self):
         """Return what the probe says of a standstill; None if there is none."""
-        reasons = self.runtime.context.health.ready().document["reasons"]
+        reasons = self.runtime.context.health.check_readiness().document["reasons"]
         found = [each["why"] for each in reasons if each["reason"] == "stands_still"]
-        shown = b"onceflow_standstill_seconds 0.0" not in self.runtime.context.metrics.exposition()
+        shown = (
+            b"onceflow_standstill_seconds 0.0"
+            not in self.runtime.context.metrics.render_prometheus()
+        )
         assert bool(found) is shown
         return found[0] if found else None
 
@@ -75,10 +80,12 @@ def refuse_offsets(monkeypatch):
         message = "ILLEGAL_GENERATION"
         raise TransactionAborted(message)
 
-    monkeypatch.setattr(MemoryTransactions, "send_offsets", refused)
+    monkeypatch.setattr(MemoryTransactionalProducer, "send_offsets", refused)
 
 
-async def test_commits_that_are_refused_for_ever_are_told_and_end_the_worker(tmp_path, monkeypatch):
+async def test_commits_that_are_always_rejected_are_reported_and_stop_the_worker(
+    tmp_path, monkeypatch
+):
     watched = Watched().copy()
     async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
         await driver.feed("words", "a")
@@ -88,32 +95,32 @@ async def test_commits_that_are_refused_for_ever_are_told_and_end_the_worker(tmp
         await until(watched.runtime.epochs.work.has_effects)
         inbox = watched.runtime.inbox
         inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
-        await until(lambda: watched.runtime.context.trouble.last() is not None)
+        await until(lambda: watched.runtime.context.transient_errors.get_recent_error() is not None)
         await until(lambda: inbox.is_open and watched.runtime.epochs.work.has_effects())
         assert watched.why() is None
         await watched.during(RED_S)
         assert "words[0] has unprocessed input and has been at offset 1" in watched.why()
         assert "last error: ILLEGAL_GENERATION" in watched.why()
-        assert watched.runtime.context.health.live().ok
+        assert watched.runtime.context.health.check_liveness().ok
         await watched.leaves(driver)
 
 
-async def test_an_unknown_cause_is_told_and_ends_the_worker(tmp_path, monkeypatch):
+async def test_a_stall_of_unknown_cause_is_reported_and_stops_the_worker(tmp_path, monkeypatch):
     """The client says that records wait, and delivers none."""
     watched = Watched().copy()
     async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
         monkeypatch.setattr(MemoryPoll, "_deliver", lambda _: None)
         await driver.feed("words", "a")
-        watched.runtime.inflow.inputs[WORDS].lag = 1, 0.0
+        watched.runtime.intake.inputs[WORDS].lag = 1, 0.0
         await watched.during(RED_S)
         assert "has been at offset 0" in watched.why()
         assert "no error was reported" in watched.why()
         await watched.leaves(driver)
 
 
-async def test_a_group_that_assigns_nothing_any_more_is_told_and_ends_the_worker(tmp_path):
+async def test_a_group_that_assigns_nothing_any_more_is_reported_and_stops_the_worker(tmp_path):
     watched = Watched().copy()
-    group = Rebalancing(watched.app)
+    group = RebalanceDriver(watched.app)
     async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
         await group.revoke(*watched.runtime.membership.assigned)
         # As Faust does half a second after the start; the same topics bring no new assignment.
@@ -123,11 +130,11 @@ async def test_a_group_that_assigns_nothing_any_more_is_told_and_ends_the_worker
         await watched.leaves(driver)
 
 
-async def test_a_takeover_that_never_ends_is_told_and_one_that_restores_is_waited_for(
+async def test_a_stuck_takeover_is_reported_but_a_restoring_one_is_waited_for(
     tmp_path, monkeypatch
 ):
     watched = Watched().copy()
-    group, begun, restored = Rebalancing(watched.app), asyncio.Event(), asyncio.Event()
+    group, begun, restored = RebalanceDriver(watched.app), asyncio.Event(), asyncio.Event()
     restore = watched.runtime.tasks.restore
 
     async def restore_slowly(partitions):
@@ -140,20 +147,20 @@ async def test_a_takeover_that_never_ends_is_told_and_one_that_restores_is_waite
         await group.revoke(WORDS)
         group.assign(WORDS)
         await begun.wait()
-        for _ in range(LEAVES_AFTER * 2):
+        for _ in range(EXIT_FACTOR * 2):
             await watched.during(RED_S / 2)
             watched.runtime.stores.restored += 1
         assert watched.why() is None
-        await watched.during(RED_S + LOOK_S_MAX)
+        await watched.during(RED_S + CHECK_GAP_S_MAX)
         assert "[0] has been waiting for its takeover" in watched.why()
         restored.set()
         await driver.feed("words", "a")
         await driver.settle()
-        await watched.during(LOOK_S_MAX)
+        await watched.during(CHECK_GAP_S_MAX)
         assert watched.why() is None
 
 
-async def test_sends_without_a_record_that_are_never_committed_are_told(tmp_path, monkeypatch):
+async def test_sends_without_a_record_that_are_never_committed_are_reported(tmp_path, monkeypatch):
     watched = Watched().copy()
     async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
         refuse_offsets(monkeypatch)
@@ -163,20 +170,20 @@ async def test_sends_without_a_record_that_are_never_committed_are_told(tmp_path
         await watched.leaves(driver)
 
 
-async def test_a_worker_without_partitions_that_sends_all_the_time_does_not_stand(tmp_path):
+async def test_a_worker_without_partitions_that_keeps_sending_is_not_stalled(tmp_path):
     watched = Watched().copy()
-    group = Rebalancing(watched.app)
+    group = RebalanceDriver(watched.app)
     async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
         await group.revoke(*watched.runtime.membership.assigned)
         group.assign()
-        for _ in range(int(RED_S / LOOK_S_MAX) + 2):
+        for _ in range(int(RED_S / CHECK_GAP_S_MAX) + 2):
             sent = watched.runtime.sender.send("copies", None, b"tick")
             await watched.during(0)
             assert watched.why() is None
             await driver.until(sent)
 
 
-async def test_a_sink_that_is_away_is_told_and_nobody_leaves_for_it(tmp_path):
+async def test_an_unavailable_sink_is_reported_but_does_not_stop_the_worker(tmp_path):
     class Away(SqliteParticipant):
         def prepare(self, branch, rows):
             message = "away"
@@ -187,18 +194,18 @@ async def test_a_sink_that_is_away_is_told_and_nobody_leaves_for_it(tmp_path):
     watched = Watched(app)
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         # The sink is tried again after a real wait, which is none beside the watch's time.
-        watched.runtime.epochs.holding._wait_s = 3_600.0
+        watched.runtime.epochs.paused._wait_s = 3_600.0
         await driver.feed("words", "a", partition=0)
         await until(watched.runtime.epochs.work.has_effects)
         watched.runtime.inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
-        await until(lambda: watched.runtime.epochs.holding.partitions)
+        await until(lambda: watched.runtime.epochs.paused.partitions)
         await watched.during(LEAVES_S * 2)
         assert "words[0] has unprocessed input" in watched.why()
         assert "a sink" in watched.why() or "away" in watched.why()
         assert driver._failure is None
 
 
-async def test_brokers_that_are_away_are_waited_for(tmp_path, monkeypatch):
+async def test_unavailable_brokers_are_waited_for(tmp_path, monkeypatch):
     asked = asyncio.Event()
 
     async def away(*_):
@@ -210,23 +217,23 @@ async def test_brokers_that_are_away_are_waited_for(tmp_path, monkeypatch):
     async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
         deliver = MemoryPoll._deliver
         monkeypatch.setattr(MemoryPoll, "_deliver", lambda _: None)
-        monkeypatch.setattr(MemoryAdmin, "end_offsets", away)
+        monkeypatch.setattr(MemoryAdmin, "fetch_end_offsets", away)
         await driver.feed("words", "a")
-        watched.runtime.inflow.inputs[WORDS].lag = 1, 0.0
+        watched.runtime.intake.inputs[WORDS].lag = 1, 0.0
         await watched.during(LEAVES_S)
         await asked.wait()
         await watched.during(LEAVES_S)
         assert "no broker answers" in watched.why()
         assert driver._failure is None
         monkeypatch.setattr(MemoryPoll, "_deliver", deliver)
-        watched.runtime.inflow.poll._deliver()
-        watched.runtime.inflow.inputs[WORDS].lag = None
+        watched.runtime.intake.poll._deliver()
+        watched.runtime.intake.inputs[WORDS].lag = None
         await driver.settle()
-        await watched.during(LOOK_S_MAX)
+        await watched.during(CHECK_GAP_S_MAX)
         assert watched.why() is None
 
 
-async def test_a_list_that_take_has_not_filled_and_a_worker_without_work_do_not_stand(tmp_path):
+async def test_an_unfilled_take_list_and_an_idle_worker_are_not_stalled(tmp_path):
     watched = Watched()
     words = watched.app.topic("words", key_type=str, value_type=str)
     taken = []
@@ -251,9 +258,9 @@ async def test_a_list_that_take_has_not_filled_and_a_worker_without_work_do_not_
         assert watched.why() is None
 
 
-async def test_a_list_behind_a_gap_of_offsets_does_not_stand(tmp_path, monkeypatch):
-    """Records of transactions have markers between them, which nobody reads."""
-    stretch(monkeypatch, "words", 3)
+async def test_a_take_list_after_an_offset_gap_is_not_stalled(tmp_path, monkeypatch):
+    """Transactional records have transaction markers between them, which are never delivered."""
+    add_offset_gaps(monkeypatch, "words", 3)
     watched = Watched()
     words = watched.app.topic("words", key_type=str, value_type=str)
     taken = []
@@ -277,7 +284,7 @@ async def test_a_list_behind_a_gap_of_offsets_does_not_stand(tmp_path, monkeypat
         await driver.settle()
 
 
-async def test_a_record_that_is_tried_as_often_as_somebody_set_is_told_and_nobody_leaves(tmp_path):
+async def test_a_record_within_its_configured_retries_is_reported_without_an_exit(tmp_path):
     app = onceflow.App("often", topic_partitions=1, retries_max=1000, retry_backoff_ms=60_000)
     words = app.topic("words", key_type=str, value_type=str)
     watched = Watched(app)
@@ -289,23 +296,23 @@ async def test_a_record_that_is_tried_as_often_as_somebody_set_is_told_and_nobod
 
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         await driver.feed("words", "bad")
-        await until(lambda: watched.runtime.inflow.isolation.waiting)
+        await until(lambda: watched.runtime.intake.isolation.delayed_partitions)
         await watched.during(LEAVES_S * 4)
         assert "last error: ValueError: bad" in watched.why()
         assert driver._failure is None
 
 
-async def test_a_worker_looks_by_itself(tmp_path):
+async def test_a_worker_runs_the_stall_check_on_its_own(tmp_path):
     app, looked = onceflow.App("looking", topic_partitions=1), asyncio.Event()
-    runtime_of(app).standstill.check = lambda _: looked.set()
+    get_runtime(app).stall_detector.check = lambda _: looked.set()
     async with TopologyDriver(app, tmp_path, sinks="real"):
         await looked.wait()
 
 
-async def test_sends_without_a_record_wait_for_a_restore_that_moves(tmp_path, monkeypatch):
-    """As those of a timer, while large tables are being restored."""
+async def test_sends_without_a_record_wait_for_a_restore_that_makes_progress(tmp_path, monkeypatch):
+    """For example, the sends of a timer while large tables are being restored."""
     watched = Watched().copy()
-    group, begun, restored = Rebalancing(watched.app), asyncio.Event(), asyncio.Event()
+    group, begun, restored = RebalanceDriver(watched.app), asyncio.Event(), asyncio.Event()
     restore = watched.runtime.tasks.restore
 
     async def restore_slowly(partitions):
@@ -320,7 +327,7 @@ async def test_sends_without_a_record_wait_for_a_restore_that_moves(tmp_path, mo
         await begun.wait()
         sent = await watched.app.topic("copies").send(value="by a timer")
         assert watched.runtime.sender.waiting
-        for _ in range(LEAVES_AFTER * 2):
+        for _ in range(EXIT_FACTOR * 2):
             await watched.during(RED_S / 2)
             watched.runtime.stores.restored += 1
         assert watched.why() is None
@@ -361,17 +368,17 @@ class Busy(Watched):
 
 
 @pytest.mark.parametrize("in_flight", [1000, 2], ids=["in_line", "not_fetched"])
-async def test_what_waits_behind_other_records_of_a_slow_agent_does_not_stand(tmp_path, in_flight):
-    watched, many = Busy(in_flight_records=in_flight, run_records=in_flight), LEAVES_AFTER * 5
+async def test_records_queued_for_a_slow_agent_are_not_stalled(tmp_path, in_flight):
+    watched, many = Busy(in_flight_records=in_flight, run_records=in_flight), EXIT_FACTOR * 5
     async with TopologyDriver(watched.app, tmp_path, sinks="real") as driver:
-        poll = watched.runtime.inflow.poll
+        poll = watched.runtime.intake.poll
         hot, other = (each for each in poll._started if each.topic == "words")  # as it delivers
         for _ in range(many):
             await driver.feed("words", "a", partition=hot.number)
         await until(lambda: poll.flight.records >= min(in_flight, many))
         await driver.feed("words", "b", partition=other.number)
-        watched.runtime.inflow.inputs[other].lag = 1, 0.0
-        for _ in range(LEAVES_AFTER * 4):
+        watched.runtime.intake.inputs[other].lag = 1, 0.0
+        for _ in range(EXIT_FACTOR * 4):
             await watched.during(RED_S / 3)
             assert watched.why() is None
             await watched.step()

@@ -1,19 +1,19 @@
-"""What a worker takes down for its status page while it runs."""
+"""The data that a running worker collects for its status page."""
 
 from __future__ import annotations
 
 import onceflow
-from harness.monitoring.page_documents import NASTY
+from harness.monitoring.page_documents import MARKUP_NAME
 from harness.sinks.small_apps import sample
 from harness.sinks.sqlite_participant import SqliteParticipant
-from onceflow.decisions.error_policy import Ending
+from onceflow.decisions.error_policy import FailureAction
 from onceflow.engine.runtime import status_collector
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.status_collector import diagram_of
-from onceflow.http.status_page import render
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.status_collector import build_topology_diagram
+from onceflow.http.status_page import render_status_page
 from onceflow.ids import Partition
-from onceflow.kafka.records import Run
-from onceflow.kafka.statistics import Behind
+from onceflow.kafka.records import RecordRun
+from onceflow.kafka.statistics import PartitionLagStats
 from onceflow.observe.status_snapshot import PartitionState
 from onceflow.testing import TopologyDriver
 
@@ -31,7 +31,7 @@ def new_app(**options):
     async def count(stream):
         async for word in stream:
             if word == "bad":
-                raise ValueError(NASTY)
+                raise ValueError(MARKUP_NAME)
             counts[word] += 1
             await report(word)
 
@@ -39,8 +39,8 @@ def new_app(**options):
 
 
 def shown(app):
-    runtime_of(app).measure()
-    return runtime_of(app).context.board.document()
+    get_runtime(app).measure()
+    return get_runtime(app).context.status_board.build_document()
 
 
 async def test_a_running_worker_shows_itself_its_partitions_and_its_epochs(tmp_path):
@@ -50,7 +50,7 @@ async def test_a_running_worker_shows_itself_its_partitions_and_its_epochs(tmp_p
         await driver.settle()
         document = shown(app)
         assert (document.worker.app, document.worker.worker_id) == ("shown", "w-1")
-        assert document.worker.incarnation == runtime_of(app).context.incarnation
+        assert document.worker.incarnation == get_runtime(app).context.incarnation
         assert document.state == "running"
         assert document.partitions.count == 2
         assert {row.state for row in document.partitions.rows} == {PartitionState.RUNNING}
@@ -64,7 +64,7 @@ async def test_a_running_worker_shows_itself_its_partitions_and_its_epochs(tmp_p
         assert document.restores.count == 0
 
 
-async def test_the_topology_is_read_of_declarations_and_of_the_code_of_agents(tmp_path):
+async def test_the_topology_is_derived_from_declarations_and_agent_code(tmp_path):
     app = new_app()
     async with TopologyDriver(app, tmp_path, sinks="real"):
         drawn = shown(app).topology
@@ -73,10 +73,10 @@ async def test_the_topology_is_read_of_declarations_and_of_the_code_of_agents(tm
     [agent] = [node.id for node in drawn.nodes if node.kind == "agent"]
     edges = {(edge.source, edge.target) for edge in drawn.edges}
     assert edges == {("topic:words", agent), (agent, "topic:out"), (agent, "table:counts")}
-    assert diagram_of(runtime_of(app)).node_count == 4
+    assert build_topology_diagram(get_runtime(app)).node_count == 4
 
 
-async def test_a_record_that_is_given_up_is_counted_and_escaped_later(tmp_path):
+async def test_a_dead_lettered_record_is_counted_with_its_error(tmp_path):
     app = new_app()
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         await driver.feed("words", "bad", key="k")
@@ -92,13 +92,13 @@ async def test_a_record_that_is_given_up_is_counted_and_escaped_later(tmp_path):
 async def test_a_dead_letter_of_an_aborted_attempt_is_not_counted(tmp_path):
     app = new_app()
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
-        runtime = runtime_of(app)
-        run = Run(Partition("words", 0), [5], [b"k"], [b"v"], [0], None, 2, 0)
-        runtime.failures.letters.end(Ending.DEAD_LETTER, run, 0, "count")
-        await runtime.epochs.replay()
+        runtime = get_runtime(app)
+        run = RecordRun(Partition("words", 0), [5], [b"k"], [b"v"], [0], None, 2, 0)
+        runtime.failures.dead_letters.apply_action(FailureAction.DEAD_LETTER, run, 0, "count")
+        await runtime.epochs.abort_and_reprocess()
         assert shown(app).dead_letters_total == 0
         assert sample(app, "onceflow_dead_letters_total", topic="words") == 0
-        runtime.failures.letters.end(Ending.DEAD_LETTER, run, 0, "count")
+        runtime.failures.dead_letters.apply_action(FailureAction.DEAD_LETTER, run, 0, "count")
         await driver.settle()
         assert shown(app).dead_letters_total == 1
         assert sample(app, "onceflow_dead_letters_total", topic="words") == 1
@@ -107,7 +107,7 @@ async def test_a_dead_letter_of_an_aborted_attempt_is_not_counted(tmp_path):
 async def test_a_commit_that_does_not_end_is_shown(tmp_path, monkeypatch):
     app = new_app()
     async with TopologyDriver(app, tmp_path, sinks="real"):
-        gate, now_s = runtime_of(app).gate, [100.0]
+        gate, now_s = get_runtime(app).gate, [100.0]
         monkeypatch.setattr(status_collector.env, "monotonic", lambda: now_s[0])
         assert shown(app).commit_for_s == 0
         gate.closed = True
@@ -124,7 +124,7 @@ async def test_no_committed_offset_is_shown_beyond_the_end(tmp_path):
         for _ in range(3):
             await driver.feed("words", "a", key="k")
         await driver.settle()
-        progress = runtime_of(app).inflow.progress
+        progress = get_runtime(app).intake.progress
         [row] = [row for row in shown(app).partitions.rows if row.committed_offset]
         partition = Partition(row.topic, row.partition)
         at = progress.inputs[partition]
@@ -135,8 +135,8 @@ async def test_no_committed_offset_is_shown_beyond_the_end(tmp_path):
         at.end_offset, at.lag = 5, (2, 0.5)
         [row] = [row for row in shown(app).partitions.rows if row.committed_offset]
         assert (row.end_offset, row.offset_lag, row.time_lag_s) == (5, 2, 0.5)
-        at.unfinished.arrived(
-            Run(partition, [3, 4], [None] * 2, [None] * 2, [1_000] * 2, None, 0, 1)
+        at.unfinished.add_run(
+            RecordRun(partition, [3, 4], [None] * 2, [None] * 2, [1_000] * 2, None, 0, 1)
         )
         at.lag = (0, 0.0)
         [row] = [row for row in shown(app).partitions.rows if row.committed_offset]
@@ -144,35 +144,39 @@ async def test_no_committed_offset_is_shown_beyond_the_end(tmp_path):
         assert row.time_lag_s is not None
         assert row.time_lag_s > 1
         # What is fetched waits too: also for who looks at the metrics.
-        progress._measured((0.0, frozenset(), {partition: Behind(0, 5)}))
+        progress._update_lag((0.0, frozenset(), {partition: PartitionLagStats(0, 5)}))
         labels = {"partition": partition.number, "topic": partition.topic}
         assert sample(app, "onceflow_offset_lag", **labels) == 2
         assert sample(app, "onceflow_time_lag_seconds", **labels) > 1
 
 
-async def test_what_waits_is_not_said_to_be_nothing_before_it_is_known(tmp_path):
+async def test_an_unknown_backlog_is_not_shown_as_zero(tmp_path):
     app = new_app()
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("words", "a", key="k")
         await driver.settle()
         document = shown(app)
         assert (document.offset_lag, document.unmeasured_partitions) == (0, 2)
-        assert 'id="offset_lag">not known yet<' in render(document)
+        assert 'id="offset_lag">not known yet<' in render_status_page(document)
         [at] = [row for row in document.partitions.rows if row.committed_offset]
-        partition, progress = Partition(at.topic, at.partition), runtime_of(app).inflow.progress
+        partition, progress = Partition(at.topic, at.partition), get_runtime(app).intake.progress
         # After a rebalance its records are fetched, and a busy worker takes them later.
-        progress._measured((0.0, frozenset(), {partition: Behind(-1, -1, has_fetched=False)}))
+        progress._update_lag(
+            (0.0, frozenset(), {partition: PartitionLagStats(-1, -1, has_fetched=False)})
+        )
         assert shown(app).unmeasured_partitions == 2
-        progress._measured((0.0, frozenset(), {partition: Behind(-1, 40_001, has_fetched=True)}))
+        progress._update_lag(
+            (0.0, frozenset(), {partition: PartitionLagStats(-1, 40_001, has_fetched=True)})
+        )
         document = shown(app)
         assert (document.offset_lag, document.unmeasured_partitions) == (40_000, 1)
-        assert 'id="offset_lag">at least 40,000<' in render(document)
+        assert 'id="offset_lag">at least 40,000<' in render_status_page(document)
         other = partition._replace(number=1 - partition.number)
-        progress._measured((0.0, frozenset(), {other: Behind(0, 0)}))
-        assert 'id="offset_lag">40,000<' in render(shown(app))
+        progress._update_lag((0.0, frozenset(), {other: PartitionLagStats(0, 0)}))
+        assert 'id="offset_lag">40,000<' in render_status_page(shown(app))
 
 
-def test_what_callbacks_send_is_drawn():
+def test_sends_of_callbacks_are_drawn_in_the_topology():
     app = onceflow.App("told", topic_partitions=1, http="off")
     closed, due = app.topic("closed"), app.topic("due")
 
@@ -184,7 +188,7 @@ def test_what_callbacks_send_is_drawn():
 
     app.Table("hours", default=int, on_window_close=on_close).tumbling(3_600, expires=7_200)
     app.Timers("alarms", on_due=on_due)
-    edges = {(edge.source, edge.target) for edge in diagram_of(runtime_of(app)).edges}
+    edges = {(edge.source, edge.target) for edge in build_topology_diagram(get_runtime(app)).edges}
     assert edges == {("table:hours", "topic:closed"), ("table:alarms", "topic:due")}
 
 
@@ -209,7 +213,7 @@ async def test_windows_aggregates_sinks_and_other_agents_are_drawn(tmp_path):
             await later.send(value="x")
             yield {"id": 1}
 
-    drawn = diagram_of(runtime_of(app))
+    drawn = build_topology_diagram(get_runtime(app))
     ids = {node.name.rpartition(".")[2]: node.id for node in drawn.nodes}
     edges = {(edge.source, edge.target) for edge in drawn.edges}
     assert edges == {

@@ -1,4 +1,4 @@
-"""What a new version must not do while it follows the old one is refused at its start."""
+"""Features that a new version cannot use in shadow mode are rejected at its start."""
 
 from __future__ import annotations
 
@@ -7,19 +7,21 @@ from types import SimpleNamespace
 import pytest
 
 import onceflow
-from onceflow.decisions.rescale import Grown, Growth
-from onceflow.decisions.rescale import Stage as RescaleStage
-from onceflow.engine.clients.offset_backup import Positions
+from onceflow.decisions.rescale import RescaledTopic, RescaleStage, RescaleState
+from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.runtime import upgrade_validation
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.runtime.upgrade_validation import refuse_moved_keys, refuse_wall_timers
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.upgrade_validation import (
+    check_no_input_before_rescale,
+    check_no_wall_timers,
+)
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver
 
 
 def refuse(app):
-    runtime = runtime_of(app)
-    refuse_wall_timers(runtime.context, runtime.state_registry, "shop")
+    runtime = get_runtime(app)
+    check_no_wall_timers(runtime.context, runtime.state_registry, "shop")
 
 
 def reading(app, agent, **options):
@@ -31,7 +33,7 @@ async def count(stream):
         pass
 
 
-def test_timers_of_the_wall_clock():
+def test_wall_clock_timers_are_rejected():
     app = onceflow.App("shop-v2", after="shop")
     reading(app, count)
     refuse(app)
@@ -46,7 +48,7 @@ def test_timers_of_the_wall_clock():
 
 @pytest.mark.parametrize("topic", ["orders", "others"])
 @pytest.mark.parametrize("first_ms", [999, 1_000, None])
-async def test_tables_whose_keys_have_moved_to_new_partitions(monkeypatch, topic, first_ms):
+async def test_input_with_records_from_before_a_rescale_is_rejected(monkeypatch, topic, first_ms):
     app = onceflow.App("shop-v2", after="shop")
     totals = app.Table("totals", default=int)
 
@@ -55,45 +57,45 @@ async def test_tables_whose_keys_have_moved_to_new_partitions(monkeypatch, topic
             totals[number] += 1
 
     reading(app, total)
-    runtime = runtime_of(app)
+    runtime = get_runtime(app)
     runtime.context.partition_counts["orders"] = 4
 
     async def growth(_):
-        grown = {topic: Grown("id", before=2, count=4, first=2)}
-        return Growth(RescaleStage.DONE, 1_000, grown)
+        grown = {topic: RescaledTopic("id", before=2, count=4, first=2)}
+        return RescaleState(RescaleStage.DONE, 1_000, grown)
 
     async def earliest(partitions):
         return dict.fromkeys(partitions, 0)
 
-    monkeypatch.setattr(Positions, "growth", growth)
-    runtime.clients._admin = SimpleNamespace(earliest=earliest)
+    monkeypatch.setattr(OffsetBackup, "read_rescale_state", growth)
+    runtime.clients._admin = SimpleNamespace(fetch_start_offsets=earliest)
     monkeypatch.setattr(
         upgrade_validation,
-        "next_timestamps",
+        "fetch_next_timestamps",
         lambda _, starts, __: dict.fromkeys(starts, first_ms),
     )
     if topic == "orders" and first_ms == 999:
         with pytest.raises(ConfigError, match="from before the rescale remain in orders"):
-            await refuse_moved_keys(
+            await check_no_input_before_rescale(
                 runtime.context,
                 runtime.state_registry,
                 runtime.graph,
                 runtime.clients,
-                runtime.declarations,
+                runtime.topic_creator,
                 "shop",
             )
     else:
-        await refuse_moved_keys(
+        await check_no_input_before_rescale(
             runtime.context,
             runtime.state_registry,
             runtime.graph,
             runtime.clients,
-            runtime.declarations,
+            runtime.topic_creator,
             "shop",
         )
 
 
-async def test_an_application_that_never_ran_cannot_be_followed(tmp_path):
+async def test_an_application_that_never_ran_cannot_be_upgraded_from(tmp_path):
     app = onceflow.App("shop-v2", after="shop", topic_partitions=1)
     reading(app, count)
     with pytest.raises(ConfigError, match="No application shop has run"):

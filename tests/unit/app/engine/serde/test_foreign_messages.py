@@ -1,4 +1,4 @@
-"""Messages as other systems write them: what agents get of them, and what is said of the rest."""
+"""Messages from other systems: what agents receive, and how unreadable messages are reported."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ MESSAGES = [
 
 
 @pytest.mark.parametrize(("message", "model"), MESSAGES)
-async def test_envelopes_are_read_kept_and_passed_on(tmp_path, message, model):
+async def test_envelopes_are_read_stored_and_forwarded(tmp_path, message, model):
     app = onceflow.App("foreign", topic_partitions=1)
     typed = app.topic("typed", value_type=type(model))
     plain = app.topic("plain", value_serializer="json")
@@ -190,7 +190,7 @@ async def error_of(tmp_path, text, **types):
     ],
     ids=range(8),
 )
-async def test_a_message_that_is_none_of_the_class_is_told_apart(tmp_path, text, said):
+async def test_a_message_that_does_not_match_the_class_gets_a_specific_error(tmp_path, text, said):
     assert said in await error_of(tmp_path, text, value_type=Row)
 
 
@@ -207,7 +207,9 @@ async def test_a_message_that_is_none_of_the_class_is_told_apart(tmp_path, text,
     ],
     ids=range(4),
 )
-async def test_what_an_agent_without_types_meets_is_named(tmp_path, text, said):
+async def test_an_unreadable_message_for_an_untyped_agent_gets_a_specific_error(
+    tmp_path, text, said
+):
     assert said in await error_of(tmp_path, text)
 
 

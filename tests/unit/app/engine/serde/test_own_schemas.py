@@ -1,4 +1,4 @@
-"""Schemas that load and dump by methods of their own get what Faust gives them."""
+"""Schemas with custom load and dump methods receive the same arguments as in Faust."""
 
 from __future__ import annotations
 
@@ -64,6 +64,6 @@ async def test_a_schema_reads_messages_and_writes_headers(app, tmp_path, read):
     assert dict(record.headers) == {"kept": b"yes", "by": b"1"}
 
 
-async def test_columns_have_no_messages(app):
+async def test_a_schema_that_needs_whole_messages_cannot_be_used_for_columns(app):
     with pytest.raises(ConfigError, match=r"Signed of topic orders .* value_serializer="):
         _ = app.topic("orders", schema=Signed()).codecs

@@ -13,9 +13,9 @@ from faust.models import fields
 from faust.serializers.registry import Registry
 
 import onceflow
-from onceflow.engine.clients.context import context_of
-from onceflow.engine.serde.topic_codecs import codecs_of
-from onceflow.schemas.registered_schema import of_number
+from onceflow.engine.clients.context import get_context
+from onceflow.engine.serde.topic_codecs import build_topic_codecs
+from onceflow.schemas.registered_schema import encode_schema_prefix
 
 WHOLE = {
     "name": "tea",
@@ -160,17 +160,19 @@ def documents(record: type) -> list[dict[str, Any]]:
 def test_records_are_read_and_written_as_by_faust(name):
     record, faust_itself = RECORDS[name], Registry(value_serializer="json")
     app = onceflow.App("options", schema_registry="mock://tests")
-    schemas = context_of(app).schemas
+    schemas = get_context(app).schemas
     number = schemas.registry.register("orders-value", "JSON", "{}")
-    schemas.learn(of_number(number))
-    plain = codecs_of(app, app.topic("plain", value_type=record).schema, "plain")
+    schemas.fetch_schema(encode_schema_prefix(number))
+    plain = build_topic_codecs(app, app.topic("plain", value_type=record).schema, "plain")
     orders = app.topic("orders", value_type=record, value_serializer="json-schema")
-    with_schema = codecs_of(app, orders.schema, "orders")
+    with_schema = build_topic_codecs(app, orders.schema, "orders")
     for document in documents(record):
         text = json.dumps(document).encode()
         wanted = outcome(faust_itself.loads_value, record, text)
         assert outcome(plain.decode_value, text) == wanted, document
-        assert outcome(with_schema.decode_value, of_number(number) + text) == wanted, document
+        assert outcome(with_schema.decode_value, encode_schema_prefix(number) + text) == wanted, (
+            document
+        )
         if not isinstance(wanted, type):
             value = faust_itself.loads_value(record, text)
             written = outcome(faust_itself.dumps_value, record, value)

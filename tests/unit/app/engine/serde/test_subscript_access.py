@@ -4,7 +4,7 @@ import dataclasses
 
 import pydantic
 
-from onceflow.engine.serde.subscript_access import allow_subscripts
+from onceflow.engine.serde.subscript_access import add_dict_style_access
 
 
 def test_class_that_iterates_keeps_its_membership_test_and_its_pairs():
@@ -16,7 +16,7 @@ def test_class_that_iterates_keeps_its_membership_test_and_its_pairs():
         def __iter__(self):
             return iter(self.lines)
 
-    allow_subscripts(Basket)
+    add_dict_style_access(Basket)
     basket = IterableBasket([("apple", 2)])
     assert ("apple", 2) in basket
     assert "lines" not in basket
@@ -32,7 +32,7 @@ def test_class_that_delegates_attributes_keeps_doing_so():
         def __getattr__(self, name):
             return getattr(self.cents, name)
 
-    allow_subscripts(Prices)
+    add_dict_style_access(Prices)
     assert Prices({"apple": 2}).get("apple") == 2
 
 
@@ -40,6 +40,6 @@ def test_methods_of_pydantic_itself_do_not_hide_those_of_a_dict():
     class Sum(pydantic.BaseModel):
         cents: int
 
-    allow_subscripts(Sum)
+    add_dict_style_access(Sum)
     row = Sum(cents=2)
     assert ("cents" in row, row.get("cents"), {**row}) == (True, 2, {"cents": 2})

@@ -11,9 +11,9 @@ from uuid import UUID
 import pytest
 
 import onceflow
-from onceflow.decisions.commit.marker import KeptPosition
-from onceflow.engine.clients.offset_backup import KeysNote
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.commit.marker import OffsetBackupRecord
+from onceflow.engine.clients.offset_backup import KeyFormatRecord
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, TopologyError, Unreachable
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
@@ -76,39 +76,39 @@ def test_setting_selects_quotes_and_both_forms_are_read():
 
 
 def worker(name, revision, tables):
-    return {Partition(f"worker {name}", 0): KeptPosition("", revision, " ", False, tables)}
+    return {Partition(f"worker {name}", 0): OffsetBackupRecord("", revision, " ", False, tables)}
 
 
 BEFORE, QUOTING, NOW = worker("a", 0, None), worker("b", 0, ()), worker("c", 1, ())
-NOTED_PLAIN = {Partition("typed keys", 0): KeptPosition("plain", 0, "", False)}
-NOTED_QUOTED = {Partition("typed keys", 0): KeptPosition("quoted", 1, "", False)}
+NOTED_PLAIN = {Partition("typed keys", 0): OffsetBackupRecord("plain", 0, "", False)}
+NOTED_QUOTED = {Partition("typed keys", 0): OffsetBackupRecord("quoted", 1, "", False)}
 
 
 @pytest.mark.parametrize(
     ("kept", "setting", "note"),
     [
-        ({}, "auto", KeysNote(is_quoted=False, is_inherited=False)),
-        (BEFORE, "auto", KeysNote(is_quoted=False, is_inherited=True)),
-        (BEFORE | QUOTING, "auto", KeysNote(is_quoted=True, is_inherited=True)),
-        (QUOTING | BEFORE, "auto", KeysNote(is_quoted=False, is_inherited=True)),
-        (QUOTING | NOW | NOTED_QUOTED, "auto", KeysNote(is_quoted=True, is_inherited=True)),
-        (QUOTING, "plain", KeysNote(is_quoted=False, is_inherited=True)),
+        ({}, "auto", KeyFormatRecord(is_quoted=False, is_inherited=False)),
+        (BEFORE, "auto", KeyFormatRecord(is_quoted=False, is_inherited=True)),
+        (BEFORE | QUOTING, "auto", KeyFormatRecord(is_quoted=True, is_inherited=True)),
+        (QUOTING | BEFORE, "auto", KeyFormatRecord(is_quoted=False, is_inherited=True)),
+        (QUOTING | NOW | NOTED_QUOTED, "auto", KeyFormatRecord(is_quoted=True, is_inherited=True)),
+        (QUOTING, "plain", KeyFormatRecord(is_quoted=False, is_inherited=True)),
     ],
 )
 def test_application_keeps_the_form_of_its_last_worker(kept, setting, note):
-    forms = runtime_of(onceflow.App("shop", typed_keys=setting)).key_forms
-    forms.look(kept)
-    assert forms.note == note
+    forms = get_runtime(onceflow.App("shop", typed_keys=setting)).key_quoting
+    forms.load_format_from_metadata(kept)
+    assert forms.app_format == note
 
 
 async def test_quoting_worker_beside_plain_keys_stops_the_application():
-    forms = runtime_of(onceflow.App("shop")).key_forms
-    forms.look(NOW | NOTED_PLAIN | QUOTING)
+    forms = get_runtime(onceflow.App("shop")).key_quoting
+    forms.load_format_from_metadata(NOW | NOTED_PLAIN | QUOTING)
     with pytest.raises(TopologyError, match=r"worker b has run release c43723ae.*typed_keys="):
-        await forms.settle("orders")
+        await forms.resolve_format("orders")
 
 
-async def test_concurrent_first_sends_share_one_inquiry_and_keep_their_order(tmp_path, monkeypatch):
+async def test_concurrent_first_sends_share_one_lookup_and_keep_their_order(tmp_path, monkeypatch):
     app = onceflow.App("shop", topic_partitions=1)
     totals, asked = app.topic("totals", key_type=UUID), []
 
@@ -122,7 +122,7 @@ async def test_concurrent_first_sends_share_one_inquiry_and_keep_their_order(tmp
         async for _ in stream:
             await asyncio.gather(*(totals.send(key=ID, value=each) for each in range(3)))
 
-    monkeypatch.setattr(runtime_of(app).key_forms, "_is_quoted_in", is_quoted_in)
+    monkeypatch.setattr(get_runtime(app).key_quoting, "_has_quoted_samples", is_quoted_in)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("orders", 0)
         await driver.settle()
@@ -135,7 +135,7 @@ async def test_an_outage_at_the_first_send_is_not_blamed_on_the_record(tmp_path,
     totals, calls, waits = app.topic("totals", key_type=UUID), [], []
 
     async def is_quoted_in(_topic):
-        waits.append(runtime_of(app).waits_for_kafka())
+        waits.append(get_runtime(app).waits_for_kafka())
         if len(waits) == 1:
             raise Unreachable("list offsets: no response")
         return False
@@ -146,7 +146,7 @@ async def test_an_outage_at_the_first_send_is_not_blamed_on_the_record(tmp_path,
             calls.append(order)
             await totals.send(key=ID, value=order)
 
-    monkeypatch.setattr(runtime_of(app).key_forms, "_is_quoted_in", is_quoted_in)
+    monkeypatch.setattr(get_runtime(app).key_quoting, "_has_quoted_samples", is_quoted_in)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("orders", 7)
         await driver.settle()
@@ -173,7 +173,7 @@ async def keys_behind(keys, directory, partitions=1, **options):
 
 @pytest.mark.parametrize("serializer", [None, "json"])
 @pytest.mark.parametrize("kind", [int, str, UUID, Account])
-async def test_key_behind_group_by_is_what_the_function_returned(kind, serializer, tmp_path):
+async def test_key_after_group_by_is_what_the_function_returned(kind, serializer, tmp_path):
     keys = ["01067", "1067", "SW1A", 1067, ID, str(ID), Decimal("1.50"), ("a", 1)]
     keys += [Shop.FIRST, Account("b", 1), date(2026, 1, 2)]
     seen = await keys_behind(keys, tmp_path, key_type=kind, key_serializer=serializer)

@@ -1,4 +1,4 @@
-"""Rows of the next records are looked up together, where a table has the keys of the records."""
+"""Entries for upcoming records are prefetched together if a table uses the records' keys."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def looked_up(monkeypatch):
         return get_many(self, table, keys)
 
     monkeypatch.setattr(TaskStore, "get_many", noted)
-    monkeypatch.setattr(table_partition, "CELLS_KEPT_MAX", 0)
+    monkeypatch.setattr(table_partition, "CACHED_CELLS_MAX", 0)
     return found
 
 
@@ -109,10 +109,10 @@ async def test_rows_of_windows_and_sessions_are_looked_up_together(tmp_path, loo
     ],
     ids=["all used", "slow disk", "half used"],
 )
-async def test_look_ups_grow_while_they_are_quick_and_all_rows_are_used(
+async def test_prefetches_grow_while_they_are_fast_and_all_rows_are_used(
     tmp_path, looked_up, monkeypatch, quick_s, every, sizes
 ):
-    monkeypatch.setattr(table_partition, "_AHEAD_S", quick_s)
+    monkeypatch.setattr(table_partition, "_PREFETCH_SLOW_S", quick_s)
     app = onceflow.App("ahead", topic_partitions=1)
     events = app.topic("events", key_type=str, value_serializer="json")
     counts = app.Table("counts", default=int)

@@ -1,11 +1,11 @@
-"""How long a store may stand still before its changelog could have forgotten deleted rows."""
+"""How long a store may go without updates before its changelog could have dropped tombstones."""
 
 from __future__ import annotations
 
 import pytest
 
 from harness.driver.table_driver import make_app
-from onceflow.engine.stores.store_manager import DELETE_RETENTION_MS, check_changelogs
+from onceflow.engine.stores.store_manager import DELETE_RETENTION_MS, validate_changelog_configs
 
 WEEK_MS = 7 * DELETE_RETENTION_MS
 
@@ -19,7 +19,7 @@ WEEK_MS = 7 * DELETE_RETENTION_MS
         ({"a": 60_000, "b": WEEK_MS}, 60_000),
     ],
 )
-def test_the_changelog_that_forgets_first_decides(kept_ms, shortest_ms):
+def test_the_changelog_with_the_shortest_tombstone_retention_decides(kept_ms, shortest_ms):
     app = make_app()
     tables = [app.Table("a"), app.Table("b")]
     configs = {
@@ -27,4 +27,4 @@ def test_the_changelog_that_forgets_first_decides(kept_ms, shortest_ms):
         for table in tables
         if table.name in kept_ms
     }
-    assert check_changelogs(tables, configs, "kafka:9092") == shortest_ms
+    assert validate_changelog_configs(tables, configs, "kafka:9092") == shortest_ms

@@ -14,8 +14,12 @@ import pydantic
 import pytest
 
 import onceflow
-from onceflow.engine.serde.key_identity import canonical, check_whole, key_json
-from onceflow.engine.stores.equal_key_lookup import equal_keys
+from onceflow.engine.serde.key_identity import (
+    check_key_lossless,
+    encode_canonical_key,
+    encode_key_json,
+)
+from onceflow.engine.stores.equal_key_lookup import iter_equal_keys
 from onceflow.errors import SerializationError
 from onceflow.testing import TopologyDriver
 
@@ -93,15 +97,15 @@ def spellings(key, stored):
     def seek(start, stop):
         return min((each for each in stored if start <= each < stop), default=None)
 
-    return [*equal_keys(key, b"", seek)]
+    return [*iter_equal_keys(key, b"", seek)]
 
 
 @pytest.mark.parametrize("pair", [*EQUAL, *ACROSS_TYPES, (-0.0, 0), (1e22, 10**22)], ids=repr)
 def test_equal_keys_find_each_other_and_have_one_canonical_form(pair):
-    stored = [key_json(first) for first, _ in EQUAL if first not in pair]
+    stored = [encode_key_json(first) for first, _ in EQUAL if first not in pair]
     for one, other in (pair, pair[::-1]):
-        assert key_json(other) in spellings(one, [*stored, key_json(other)])
-        assert canonical(one) == canonical(other)
+        assert encode_key_json(other) in spellings(one, [*stored, encode_key_json(other)])
+        assert encode_canonical_key(one) == encode_canonical_key(other)
 
 
 @pytest.mark.parametrize(
@@ -109,7 +113,7 @@ def test_equal_keys_find_each_other_and_have_one_canonical_form(pair):
 )
 def test_key_whose_json_leaves_out_a_part_is_rejected(key):
     with pytest.raises(SerializationError, match="would be the same key"):
-        check_whole(key)
+        check_key_lossless(key)
 
 
 def counter(app, kind):
@@ -155,7 +159,7 @@ async def results_of(app, step, keys, directory, *, forgets):
             if forgets:
                 await driver.settle()
                 for table in app.tables.values():
-                    table.parts[0].forget_cells()
+                    table.parts[0].clear_cells()
         await driver.settle()
     return results
 
@@ -183,7 +187,7 @@ async def test_equal_members_are_one_member(tmp_path):
     assert sizes == [1 + index // 2 for index in range(len(members))]
 
 
-async def test_entry_keeps_the_spelling_that_made_it(tmp_path):
+async def test_entry_keeps_the_key_form_that_created_it(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     table, count = counter(app, "plain")
 

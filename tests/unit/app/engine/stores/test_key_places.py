@@ -1,19 +1,19 @@
-"""A producer that puts keys elsewhere than Java's and ours is told, also by the check."""
+"""Workers and ``onceflow check`` report a producer with a partitioner unlike Java's and ours."""
 
 from __future__ import annotations
 
 import pytest
 
 import onceflow
-from harness.commands.in_memory import Admin, MemoryReader
-from onceflow.engine.stores.key_warnings import misplaced
+from harness.commands.in_memory import CommandAdmin, MemoryReader
+from onceflow.engine.stores.key_warnings import find_misplaced_key
 from onceflow.ids import Partition
 from onceflow.kafka import changelog_reader
 from onceflow.kafka.broker_probe import TopicFacts
 from onceflow.kafka.partitioner import partition_for
-from onceflow.kafka.records import Run
-from onceflow.operate.check.key_placement import look_at_keys
-from onceflow.operate.check.rules import Level
+from onceflow.kafka.records import RecordRun
+from onceflow.operate.check.key_placement import check_key_placement
+from onceflow.operate.check.rules import FindingLevel
 from onceflow.testing import TopologyDriver
 
 KEYS = [f"c{number}" for number in range(20)]
@@ -25,7 +25,9 @@ def own(key, is_right):
 
 
 @pytest.mark.parametrize("is_right", [True, False])
-async def test_a_worker_and_the_check_name_a_key(tmp_path, monkeypatch, caplog, is_right):
+async def test_a_worker_and_the_check_report_a_misplaced_key(
+    tmp_path, monkeypatch, caplog, is_right
+):
     app = onceflow.App("shop", topic_partitions=2)
     counts = app.Table("counts", default=int)
 
@@ -45,12 +47,12 @@ async def test_a_worker_and_the_check_name_a_key(tmp_path, monkeypatch, caplog, 
     monkeypatch.setattr(
         changelog_reader, "ChangelogReader", lambda _, at, **_how: MemoryReader(log, at)
     )
-    [found] = await look_at_keys(Admin(log), None, [TopicFacts("orders", False, 2)])
-    assert found.level is (Level.OK if is_right else Level.WARNING)
+    [found] = await check_key_placement(CommandAdmin(log), None, [TopicFacts("orders", False, 2)])
+    assert found.level is (FindingLevel.OK if is_right else FindingLevel.WARNING)
     assert found.subject == ("" if is_right else "orders")
 
 
-async def test_topics_between_parts_of_an_application_have_other_places(tmp_path, caplog):
+async def test_internal_topics_are_exempt_from_the_partitioner_check(tmp_path, caplog):
     app = onceflow.App("shop", topic_partitions=4)
     orders, customers = (
         app.Table(name).follow(app.topic(name, key_type=str, value_serializer="json"))
@@ -72,17 +74,17 @@ async def test_topics_between_parts_of_an_application_have_other_places(tmp_path
     assert "record_key_elsewhere" not in caplog.text
 
 
-async def test_a_topic_with_one_partition_is_right():
-    [found] = await look_at_keys(Admin(None), None, [TopicFacts("orders", False, 1)])
-    assert found.level is Level.OK
+async def test_a_topic_with_one_partition_has_no_misplaced_keys():
+    [found] = await check_key_placement(CommandAdmin(None), None, [TopicFacts("orders", False, 1)])
+    assert found.level is FindingLevel.OK
 
 
-def test_a_schema_may_count_or_not():
+def test_a_key_may_be_partitioned_with_or_without_its_schema_prefix():
     def run(key):
         number = partition_for(key, 64)
-        return Run(Partition("t", number), [0], [prefixed], [b""], [0], None, 0, 0)
+        return RecordRun(Partition("t", number), [0], [prefixed], [b""], [0], None, 0, 0)
 
     prefixed = b"\0\0\0\0\7" + b'"a"'
     assert partition_for(prefixed, 64) != partition_for(b'"a"', 64)
-    assert misplaced(run(prefixed), 64) is misplaced(run(b'"a"'), 64) is None
-    assert misplaced(run(b"c"), 64) is not None
+    assert find_misplaced_key(run(prefixed), 64) is find_misplaced_key(run(b'"a"'), 64) is None
+    assert find_misplaced_key(run(b"c"), 64) is not None

@@ -1,4 +1,4 @@
-"""A look-up of a row that lies in another partition is told, with the way out."""
+"""A lookup of an entry that is in another partition is reported with a remedy."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def names(tmp_path):
     return driver, table
 
 
-async def test_a_row_of_another_partition_is_told_once(names, caplog):
+async def test_reading_an_entry_of_another_partition_is_reported_once(names, caplog):
     driver, table = names
     for _ in range(2):
         for number in (0, 1):
@@ -50,7 +50,7 @@ async def test_a_key_of_any_kind_may_be_looked_up(names):
         await driver.commit()
 
 
-async def test_new_keys_and_those_that_nobody_has_are_not_told(names, caplog):
+async def test_new_keys_and_absent_keys_are_not_reported(names, caplog):
     driver, table = names
     with driver.record(1):
         assert table["nobody"] == ""
@@ -59,7 +59,7 @@ async def test_new_keys_and_those_that_nobody_has_are_not_told(names, caplog):
     assert told(caplog) == 0
 
 
-async def test_a_key_whose_row_would_be_on_another_worker_is_told(tmp_path, caplog):
+async def test_a_key_whose_entry_would_be_on_another_worker_is_reported(tmp_path, caplog):
     app = make_app()
     table = app.Table("names", default=str)
     driver = TableDriver(app, tmp_path).open(0)
@@ -80,7 +80,7 @@ async def test_a_key_whose_row_would_be_on_another_worker_is_told(tmp_path, capl
 
 
 @pytest.mark.parametrize("history", [None, 3_600])
-async def test_a_producer_that_places_keys_otherwise_is_named(tmp_path, caplog, history):
+async def test_a_producer_with_another_partitioner_is_reported(tmp_path, caplog, history):
     app = onceflow.App("prices", topic_partitions=2)
     changes = app.topic("changes", key_type=str, value_serializer="json")
     prices = app.Table("prices", history=history).follow(changes)
@@ -100,7 +100,7 @@ async def test_a_producer_that_places_keys_otherwise_is_named(tmp_path, caplog, 
     assert "partitioner=murmur2_random" in caplog.text
 
 
-async def test_an_agent_that_goes_through_a_table_hears_that_it_gets_a_part(names, caplog):
+async def test_iterating_a_table_warns_that_only_one_partition_is_visible(names, caplog):
     driver, table = names
     with driver.record(1):
         table["ann"] = "Ann"
@@ -113,7 +113,7 @@ async def test_an_agent_that_goes_through_a_table_hears_that_it_gets_a_part(name
     assert caplog.text.count("table_rows_elsewhere") == 1
 
 
-async def test_a_table_with_one_partition_is_whole(tmp_path, caplog):
+async def test_iterating_a_table_with_one_partition_does_not_warn(tmp_path, caplog):
     app = make_app()
     table = app.Table("names", default=str, partitions=1)
     driver = TableDriver(app, tmp_path).open(0)

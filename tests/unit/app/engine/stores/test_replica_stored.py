@@ -1,13 +1,13 @@
-"""Waiting for the replicas of GlobalTables: a row that was read is not a row that is stored."""
+"""Waiting for GlobalTable replicas: an entry that was read is not necessarily stored yet."""
 
 from __future__ import annotations
 
 import asyncio
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
-from onceflow.testing.memory_clients import Entry
+from onceflow.testing.memory_clients import PendingRecord
 
 ROWS = 200
 
@@ -26,10 +26,11 @@ async def test_catching_up_waits_until_what_was_read_is_in_the_table(tmp_path, m
     async with TopologyDriver(app, tmp_path) as driver:
         # No topic has as many partitions, so that all of them are those of other workers.
         others = [
-            Entry("caught-limits-changelog", b"%d" % key, b"%d" % key, 1) for key in range(ROWS)
+            PendingRecord("caught-limits-changelog", b"%d" % key, b"%d" % key, 1)
+            for key in range(ROWS)
         ]
         driver._log.add(others, {})
         while not driver.table("limits"):  # noqa: ASYNC110 - a thread reads them
             await asyncio.sleep(0)
-        await runtime_of(app).replicas.caught_up()
+        await get_runtime(app).replicas.wait_until_caught_up()
         assert driver.table("limits") == {key: key for key in range(ROWS)}

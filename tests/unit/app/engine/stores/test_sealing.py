@@ -1,4 +1,4 @@
-"""The seal: an epoch's changelogs hold what its records changed, of all that has state."""
+"""Sealing an epoch writes all its state changes to the changelogs."""
 
 from __future__ import annotations
 

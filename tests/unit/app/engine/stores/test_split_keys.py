@@ -1,4 +1,4 @@
-"""A key that records of several partitions write is told, because no partition has its total."""
+"""A key that is written from several partitions is reported, because no partition has its total."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def write(driver, table, *rows):
     await driver.commit()
 
 
-async def test_a_total_over_partitions_is_told_once_with_the_way_out(app, tmp_path, caplog):
+async def test_a_key_split_over_partitions_is_reported_once_with_a_remedy(app, tmp_path, caplog):
     totals = app.Table("totals", default=int)
     driver = TableDriver(app, tmp_path).open()
     await write(driver, totals, (0, "a"), (1, "b"), (0, "all"))
@@ -38,14 +38,16 @@ async def test_a_total_over_partitions_is_told_once_with_the_way_out(app, tmp_pa
     assert "a new name" in caplog.text
 
 
-async def test_a_total_in_a_window_is_told(app, tmp_path, caplog):
+async def test_a_split_key_in_a_window_is_reported(app, tmp_path, caplog):
     totals = app.Table("totals", default=int).tumbling(10)
     driver = TableDriver(app, tmp_path).open()
     await write(driver, totals, (0, "all"), (1, "all"))
     assert told(caplog) == 1
 
 
-async def test_a_key_that_moves_or_has_other_windows_elsewhere_is_not_told(app, tmp_path, caplog):
+async def test_a_key_that_moves_or_has_other_windows_in_other_partitions_is_not_reported(
+    app, tmp_path, caplog
+):
     moving = app.Table("moving", default=int)
     counts = app.Table("counts", default=int).tumbling(10, key_index=True)
     driver = TableDriver(app, tmp_path).open()
@@ -61,7 +63,7 @@ async def test_a_key_that_moves_or_has_other_windows_elsewhere_is_not_told(app, 
     assert told(caplog) == 0
 
 
-async def test_what_is_advised_gives_the_total(tmp_path, caplog):
+async def test_following_the_advice_gives_the_correct_total(tmp_path, caplog):
     app = onceflow.App("advised", topic_partitions=4)
     clicks = app.topic("clicks", value_type=int)
     totals = app.Table("totals", default=int)
@@ -79,7 +81,7 @@ async def test_what_is_advised_gives_the_total(tmp_path, caplog):
     assert told(caplog) == 0
 
 
-async def test_timers_are_named_by_their_keys_alone(tmp_path, caplog):
+async def test_split_timers_are_reported_by_their_keys_alone(tmp_path, caplog):
     app = onceflow.App("split", topic_partitions=2)
     timers = app.Timers("timers", on_due=print)
     minute = app.Table("minute", default=int).tumbling(60, grace=0)
@@ -99,7 +101,7 @@ async def test_timers_are_named_by_their_keys_alone(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("how", ["inner", "left", "outer"])
-async def test_of_tables_that_a_join_makes_nothing_is_told(tmp_path, caplog, how):
+async def test_internal_tables_of_a_join_are_not_reported(tmp_path, caplog, how):
     app = onceflow.App("joined", topic_partitions=2)
     orders, payments = (app.topic(name, key_type=str, value_type=int) for name in ("o", "p"))
 

@@ -1,25 +1,25 @@
-"""Names that data directories give their workers in the consumer group."""
+"""Static member ids that workers derive from their data directories."""
 
 from __future__ import annotations
 
 import shutil
 
-from onceflow.engine.stores.static_member_id import LastingName
+from onceflow.engine.stores.static_member_id import StaticMemberId
 
 
 def taken(directory, given=None, app="shop"):
     """Return a holder of a name, and the name."""
-    holder = LastingName(directory, app)
-    return holder, holder.take(given)
+    holder = StaticMemberId(directory, app)
+    return holder, holder.acquire(given)
 
 
-def test_the_next_worker_of_a_directory_has_the_name_of_the_last(tmp_path):
+def test_the_next_worker_of_a_directory_reuses_the_member_id(tmp_path):
     first, name = taken(tmp_path)
     first.release()
     assert taken(tmp_path)[1] == name
 
 
-def test_workers_that_share_a_directory_have_a_name_each_and_keep_them(tmp_path):
+def test_workers_that_share_a_directory_each_keep_their_own_member_id(tmp_path):
     holders, names = zip(*(taken(tmp_path) for _ in range(3)), strict=True)
     assert len({*names}) == 3
     for holder in holders:
@@ -28,7 +28,7 @@ def test_workers_that_share_a_directory_have_a_name_each_and_keep_them(tmp_path)
     assert {name for _, name in again} == {*names}
 
 
-def test_a_copied_directory_makes_a_name_of_its_own(tmp_path):
+def test_a_copied_directory_gets_a_new_member_id(tmp_path):
     holder, name = taken(tmp_path / "first")
     shutil.copytree(tmp_path / "first", tmp_path / "copy")
     holder.release()
@@ -37,35 +37,35 @@ def test_a_copied_directory_makes_a_name_of_its_own(tmp_path):
     assert taken(tmp_path / "first")[1] == name
 
 
-def test_another_application_does_not_take_the_name(tmp_path):
+def test_another_application_does_not_take_the_member_id(tmp_path):
     first, name = taken(tmp_path)
     first.release()
     assert taken(tmp_path, app="other")[1] != name
 
 
-def test_a_directory_that_cannot_keep_names_gives_none(tmp_path):
+def test_a_directory_that_cannot_store_member_ids_provides_none(tmp_path):
     (tmp_path / "names").touch()
     assert taken(tmp_path)[1] is None
     assert taken(tmp_path, "pod-1")[1] == "pod-1"
 
 
-def test_topics_that_the_last_process_of_a_name_did_not_read_are_noticed(tmp_path):
+def test_a_subscription_change_since_the_last_use_of_a_member_id_is_detected(tmp_path):
     for given in (None, "pod-1"):
         first, _ = taken(tmp_path, given)
-        assert not first.begins_to_read({"b": 4, "a": 4})  # nobody was known by this name
-        first.reads({"b": 4, "a": 4})
+        assert not first.begin_subscription({"b": 4, "a": 4})  # nobody was known by this name
+        first.confirm_subscription({"b": 4, "a": 4})
         first.release()
 
         second, _ = taken(tmp_path, given)
-        assert not second.begins_to_read({"a": 4, "b": 4})
-        assert second.begins_to_read({"a": 4})
+        assert not second.begin_subscription({"a": 4, "b": 4})
+        assert second.begin_subscription({"a": 4})
         second.release()  # killed before the group knew
 
         third, _ = taken(tmp_path, given)
-        assert third.begins_to_read({"a": 4})
-        third.reads({"a": 4})
+        assert third.begin_subscription({"a": 4})
+        third.confirm_subscription({"a": 4})
         third.release()
 
         fourth, _ = taken(tmp_path, given)
-        assert fourth.begins_to_read({"a": 6})  # partitions were added meanwhile
+        assert fourth.begin_subscription({"a": 6})  # partitions were added meanwhile
         fourth.release()

@@ -10,8 +10,8 @@ import orjson
 import pytest
 
 from harness.driver.table_driver import SOURCE, TableDriver, make_app
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.serde.json_codec import json_of
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.serde.json_codec import write_table_json
 from onceflow.errors import (
     ConfigError,
     OutsideRecord,
@@ -19,7 +19,7 @@ from onceflow.errors import (
     StaleAttempt,
     TopologyError,
 )
-from onceflow.ids import Stamp
+from onceflow.ids import AttemptId
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ async def test_keys_with_the_same_bytes_share_a_cell(app, tmp_path):
     assert produced[("t", 0)] == [(b'"k"', b"1")]
 
 
-async def test_a_float_that_json_has_not_is_kept_in_every_epoch(app, tmp_path):
+async def test_a_float_that_json_cannot_represent_is_kept_in_every_epoch(app, tmp_path):
     table = app.Table("t")
     driver = TableDriver(app, tmp_path).open()
     with driver.record():
@@ -54,7 +54,7 @@ async def test_a_float_that_json_has_not_is_kept_in_every_epoch(app, tmp_path):
     assert [value.strip() for _, value in produced[("t", 0)]] == [b"null", b"null"]
 
 
-async def test_get_gives_the_default_that_was_asked_for_else_the_tables_own(app, tmp_path):
+async def test_get_returns_the_given_default_or_else_the_tables_default(app, tmp_path):
     with_default, without = app.Table("with", default=list), app.Table("without")
     TableDriver(app, tmp_path).open()
     assert with_default.get("k") == []
@@ -117,7 +117,7 @@ async def test_many_writes_of_a_key_are_one_changelog_record(app, tmp_path):
     assert produced[("t", 0)] == [(b'"k"', b"100"), (b'"gone"', None)]
 
 
-def test_writing_outside_of_a_record_is_refused_with_the_way_to_do_it(app, tmp_path):
+def test_writing_outside_of_a_record_is_rejected_with_advice(app, tmp_path):
     table = app.Table("t")
     driver = TableDriver(app, tmp_path).open()
     with pytest.raises(OutsideRecord, match="send a record to a topic"):
@@ -132,20 +132,20 @@ def test_a_write_of_an_aborted_attempt_is_dropped(app, tmp_path):
     table = app.Table("t")
     driver = TableDriver(app, tmp_path).open()
     with driver.record():
-        runtime_of(app).gate.stamp = Stamp(0, 99)
+        get_runtime(app).gate.attempt_id = AttemptId(0, 99)
         with pytest.raises(StaleAttempt):
             table["k"] = 1
 
 
-def test_a_source_with_another_partition_count_is_refused(app, tmp_path):
+def test_a_source_with_another_partition_count_is_rejected(app, tmp_path):
     table = app.Table("t")
     driver = TableDriver(app, tmp_path).open()
-    runtime_of(app).context.partition_counts[SOURCE] = 7
+    get_runtime(app).context.partition_counts[SOURCE] = 7
     with driver.record(), pytest.raises(TopologyError, match="7 partitions"):
         table["k"] = 1
 
 
-def test_the_partitioner_and_changelog_callbacks_are_refused(app):
+def test_the_partitioner_and_changelog_callbacks_are_rejected(app):
     with pytest.raises(ConfigError, match="use_partitioner"):
         app.Table("t", use_partitioner=True)
     with pytest.raises(ConfigError, match="on_changelog_event"):
@@ -155,7 +155,7 @@ def test_the_partitioner_and_changelog_callbacks_are_refused(app):
 def test_keys_of_text_have_the_bytes_that_orjson_gives_them(app, tmp_path):
     table = app.Table("t")
     TableDriver(app, tmp_path).open()
-    codec = table.codec()
+    codec = table.create_codec()
     text = "".join(map(chr, [*range(0xD800), *range(0xE000, sys.maxunicode + 1)]))
     assert codec.store_key(text) == orjson.dumps(text)
     assert codec.store_key("half \ud83d") == b'"half \\ud83d"'
@@ -186,5 +186,5 @@ async def test_a_flat_list_or_mapping_is_a_copy_with_the_bytes_of_any_other(app,
         table["k"].clear()
         assert table["k"] == value
     [(_, row)] = (await driver.commit())[("t", 0)]
-    assert row.strip() == json_of(value)
+    assert row.strip() == write_table_json(value)
     assert table["k"] == value

@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.state.task_store import TaskStore
 from onceflow.testing import TopologyDriver
 
@@ -50,7 +50,7 @@ async def test_rows_in_memory_take_half_of_the_budget_at_most(tmp_path, layout):
     assert Counter(lengths.values()) == {100_000: 300}
 
 
-async def test_waiting_records_of_all_partitions_of_a_join_count_together(tmp_path):
+async def test_buffered_records_of_all_partitions_of_a_join_count_together(tmp_path):
     app, events = make_app()
     answers = app.topic("answers", key_type=str, value_serializer="json")
     paired = Counter()
@@ -65,7 +65,9 @@ async def test_waiting_records_of_all_partitions_of_a_join_count_together(tmp_pa
             await driver.feed(events, "x" * 50_000, key=str(number), timestamp=10)
         await driver.settle()
         parts = app.tables["events-answers"].parts.values()
-        rows = [row for at in parts for shelf in at.shelves.values() for row in shelf.rows.values()]
+        rows = [
+            row for at in parts for shelf in at.segments.values() for row in shelf.rows.values()
+        ]
         assert 0 < sum(row.size_bytes for row in rows) <= 8 * MIB
         for number in range(400):
             await driver.feed(answers, 1, key=str(number), timestamp=11)
@@ -75,7 +77,7 @@ async def test_waiting_records_of_all_partitions_of_a_join_count_together(tmp_pa
 
 async def test_a_worker_warns_when_indexes_outgrow_the_cache(tmp_path, caplog, monkeypatch):
     app, events = make_app()
-    counts, sizes = app.Table("counts", default=int), TaskStore.sizes
+    counts, sizes = app.Table("counts", default=int), TaskStore.read_table_sizes
 
     @app.agent(events)
     async def count(stream):
@@ -85,8 +87,10 @@ async def test_a_worker_warns_when_indexes_outgrow_the_cache(tmp_path, caplog, m
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed_many(events, [(str(number), 1) for number in range(800)])
         await driver.settle()
-        tasks = runtime_of(app).tasks
-        measured = [part.store.sizes()["counts"].index_bytes for part in counts.parts.values()]
+        tasks = get_runtime(app).tasks
+        measured = [
+            part.store.read_table_sizes()["counts"].index_bytes for part in counts.parts.values()
+        ]
         assert 900 < sum(measured) < 1_100
         warnings = []
         for factor in (1, 7_000, 10_000, 11_000, 25_000):  # as with so many times the rows
@@ -97,8 +101,8 @@ async def test_a_worker_warns_when_indexes_outgrow_the_cache(tmp_path, caplog, m
                     for name, each in sizes(store).items()
                 }
 
-            monkeypatch.setattr(TaskStore, "sizes", grown)
-            tasks.measure()
+            monkeypatch.setattr(TaskStore, "read_table_sizes", grown)
+            tasks.update_metrics()
             warnings.append(caplog.text.count("state_memory_low"))
     assert warnings == [0, 0, 1, 1, 2]
     assert "state_memory_bytes=" in caplog.text

@@ -3,7 +3,7 @@ from __future__ import annotations
 import orjson
 import pytest
 
-from onceflow.engine.stores.topic_id_check import FILE_NAME, Pins
+from onceflow.engine.stores.topic_id_check import FILE_NAME, TopicIdGuard
 from onceflow.errors import DataAtRisk
 from onceflow.kafka.admin import TopicDescription
 from onceflow.operate.reset.execute import remove_stores
@@ -14,52 +14,52 @@ def described(topic_id: str = "id-1", partition_count: int = 4) -> dict[str, Top
 
 
 def test_a_first_start_pins_and_the_next_one_agrees(tmp_path):
-    Pins(tmp_path, "shop").check("cluster-a", described())
-    Pins(tmp_path, "shop").check("cluster-a", described())
+    TopicIdGuard(tmp_path, "shop").check("cluster-a", described())
+    TopicIdGuard(tmp_path, "shop").check("cluster-a", described())
     assert orjson.loads((tmp_path / FILE_NAME).read_bytes())["topics"] == {"orders": ["id-1", 4]}
 
 
-def test_a_recreated_topic_is_refused_with_what_to_do(tmp_path):
-    Pins(tmp_path, "shop").check("cluster-a", described())
+def test_a_recreated_topic_is_rejected_with_advice(tmp_path):
+    TopicIdGuard(tmp_path, "shop").check("cluster-a", described())
     with pytest.raises(DataAtRisk, match=r"deleted and recreated.*onceflow reset") as raised:
-        Pins(tmp_path, "shop").check("cluster-a", described("id-2"))
+        TopicIdGuard(tmp_path, "shop").check("cluster-a", described("id-2"))
     assert raised.value.exit_code == 4
 
 
-def test_another_partition_count_is_refused(tmp_path):
-    Pins(tmp_path, "shop").check("cluster-a", described())
+def test_another_partition_count_is_rejected(tmp_path):
+    TopicIdGuard(tmp_path, "shop").check("cluster-a", described())
     with pytest.raises(DataAtRisk, match=r"had 4 partitions .* has 6 now"):
-        Pins(tmp_path, "shop").check("cluster-a", described(partition_count=6))
+        TopicIdGuard(tmp_path, "shop").check("cluster-a", described(partition_count=6))
 
 
 def test_a_cluster_without_an_id_is_known_by_its_topics(tmp_path):
-    Pins(tmp_path, "shop").check("cluster-a", described())
-    Pins(tmp_path, "shop").check("", described())
+    TopicIdGuard(tmp_path, "shop").check("cluster-a", described())
+    TopicIdGuard(tmp_path, "shop").check("", described())
     with pytest.raises(DataAtRisk, match="cluster-a"):
-        Pins(tmp_path, "shop").check("cluster-b", described())
+        TopicIdGuard(tmp_path, "shop").check("cluster-b", described())
     with pytest.raises(DataAtRisk, match="recreated"):
-        Pins(tmp_path, "shop").check("", described("id-2"))
+        TopicIdGuard(tmp_path, "shop").check("", described("id-2"))
 
 
-def test_another_cluster_is_refused(tmp_path):
-    Pins(tmp_path, "shop").check("cluster-a", described())
+def test_another_cluster_is_rejected(tmp_path):
+    TopicIdGuard(tmp_path, "shop").check("cluster-a", described())
     with pytest.raises(DataAtRisk, match=r"cluster-a, but .* the cluster cluster-b"):
-        Pins(tmp_path, "shop").check("cluster-b", described())
+        TopicIdGuard(tmp_path, "shop").check("cluster-b", described())
 
 
 def test_a_topic_added_later_is_pinned_beside_the_others(tmp_path):
-    Pins(tmp_path, "shop").check("cluster-a", described())
+    TopicIdGuard(tmp_path, "shop").check("cluster-a", described())
     added = {"refunds": TopicDescription("refunds", "id-9", 4, 1)}
-    Pins(tmp_path, "shop").check("cluster-a", {**described(), **added})
+    TopicIdGuard(tmp_path, "shop").check("cluster-a", {**described(), **added})
     again = {"refunds": TopicDescription("refunds", "id-8", 4, 1)}
     with pytest.raises(DataAtRisk, match="refunds"):
-        Pins(tmp_path, "shop").check("cluster-a", again)
+        TopicIdGuard(tmp_path, "shop").check("cluster-a", again)
 
 
-def test_pins_of_another_format_are_refused(tmp_path):
+def test_pins_of_another_format_are_rejected(tmp_path):
     (tmp_path / FILE_NAME).write_bytes(b'{"format":99}')
     with pytest.raises(DataAtRisk, match="another version"):
-        Pins(tmp_path, "shop").check("cluster-a", described())
+        TopicIdGuard(tmp_path, "shop").check("cluster-a", described())
 
 
 def remove_pins(folder):
@@ -85,9 +85,9 @@ def another_data_directory(folder):
         ("accept the change", ("cluster-a", described(partition_count=6)), remove_pins),
     ],
 )
-def test_what_is_advised_lets_the_worker_start(tmp_path, advised, found, follow):
-    Pins(tmp_path, "shop").check("cluster-a", described())
+def test_following_the_advice_lets_the_worker_start(tmp_path, advised, found, follow):
+    TopicIdGuard(tmp_path, "shop").check("cluster-a", described())
     with pytest.raises(DataAtRisk) as refused:
-        Pins(tmp_path, "shop").check(*found)
+        TopicIdGuard(tmp_path, "shop").check(*found)
     assert advised in str(refused.value)
-    Pins(follow(tmp_path), "shop").check(*found)
+    TopicIdGuard(follow(tmp_path), "shop").check(*found)

@@ -1,4 +1,4 @@
-"""Tables that follow a topic of changes."""
+"""Tables materialized from a topic of changes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import onceflow
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver, WorkerFailed
-from onceflow.testing.memory_clients import Entry
+from onceflow.testing.memory_clients import PendingRecord
 
 
 class Price(faust.Record):
@@ -51,7 +51,7 @@ async def test_the_last_value_of_each_key_is_kept_and_found(tmp_path):
         assert found == {b"a": b"98", b"b": b"14", b"c": None}
 
 
-async def test_changes_that_say_nothing_are_set_aside_alone(tmp_path):
+async def test_only_keyless_and_undecodable_changes_are_dead_lettered(tmp_path):
     app = make_app(on_error="dead_letter", retries_max=0)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("changes", Price(1), key="a", partition=0)
@@ -67,7 +67,7 @@ async def test_changes_that_say_nothing_are_set_aside_alone(tmp_path):
         ]
 
 
-async def test_a_table_begins_with_what_is_in_its_topic(tmp_path):
+async def test_a_table_starts_with_the_existing_records_of_its_topic(tmp_path):
     app = onceflow.App("shop", topic_partitions=1, consumer_auto_offset_reset="latest")
     prices, seen = app.Table("prices", key_type=str).follow("changes"), []
 
@@ -79,7 +79,7 @@ async def test_a_table_begins_with_what_is_in_its_topic(tmp_path):
     driver = TopologyDriver(app, tmp_path)
     for topic, value in (("changes", b"7"), ("orders", b"1")):
         driver._log.create(topic, 1, {})
-        driver._log.add([Entry(topic, b"a", value)], {})
+        driver._log.add([PendingRecord(topic, b"a", value)], {})
     async with driver:
         await driver.settle()
         await driver.feed("orders", b"2", key="a")
@@ -115,9 +115,11 @@ async def read_before(directory):
 
 
 @pytest.mark.parametrize("history", [None, 3600])
-async def test_a_new_table_knows_what_was_read_before_it_was_declared(tmp_path, caplog, history):
+async def test_a_new_table_includes_records_consumed_before_it_was_declared(
+    tmp_path, caplog, history
+):
     log, options = await read_before(tmp_path), {} if history is None else {"history": history}
-    log.add([Entry("changes", b"d", b"7")], {})
+    log.add([PendingRecord("changes", b"d", b"7")], {})
     for is_first in (True, False):
         caplog.clear()
         # An agent fails on the first record, so that the epoch is aborted.
@@ -129,7 +131,7 @@ async def test_a_new_table_knows_what_was_read_before_it_was_declared(tmp_path, 
 
 
 @pytest.mark.parametrize("history", [None, 3600])
-async def test_a_table_knows_what_changed_while_a_program_without_it_ran(tmp_path, history):
+async def test_a_table_catches_up_on_changes_from_while_it_was_not_declared(tmp_path, history):
     log, written = None, []
     options = {} if history is None else {"history": history}
     for at, table in enumerate(["prices", None, None, "prices", "prices"]):
@@ -148,7 +150,7 @@ async def test_a_table_knows_what_changed_while_a_program_without_it_ran(tmp_pat
     assert written[0] == written[2] < written[3] == written[4], "what it lacked is read once"
 
 
-async def test_a_table_whose_changelog_was_deleted_is_made_again(tmp_path):
+async def test_a_table_whose_changelog_was_deleted_is_rebuilt(tmp_path):
     log = None
     for _ in range(2):
         driver = TopologyDriver(watching("prices"), tmp_path)
@@ -164,8 +166,10 @@ async def test_a_table_whose_changelog_was_deleted_is_made_again(tmp_path):
         )
 
 
-async def test_a_new_table_that_lacks_too_much_is_warned_of(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr("onceflow.engine.commit.takeover.EARLIER_RECORDS_MAX", 5)
+async def test_a_new_table_that_misses_too_many_records_logs_a_warning(
+    tmp_path, caplog, monkeypatch
+):
+    monkeypatch.setattr("onceflow.engine.commit.takeover.BACKFILL_RECORDS_MAX", 5)
     log = await read_before(tmp_path)
     driver = TopologyDriver(watching("prices"), tmp_path)
     driver._log = log
@@ -174,7 +178,7 @@ async def test_a_new_table_that_lacks_too_much_is_warned_of(tmp_path, caplog, mo
     assert "table=prices partition=changes-0 offset=6" in caplog.text
 
 
-async def test_keys_are_what_the_table_says_if_the_topic_does_not(tmp_path):
+async def test_the_tables_key_type_applies_if_the_topic_has_none(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     changes = app.topic("changes")
     numbers = app.Table("numbers", key_type=int).follow(changes)
@@ -201,7 +205,7 @@ async def test_the_last_change_counts_however_its_key_is_written(tmp_path):
 
 
 @pytest.mark.parametrize("topic", ["orders", "changes"])
-async def test_nobody_else_writes_such_a_table(tmp_path, topic):
+async def test_a_materialized_table_rejects_other_writers(tmp_path, topic):
     app = onceflow.App("shop", topic_partitions=1)
     prices = app.Table("prices", key_type=str).follow("changes")
 
@@ -216,7 +220,7 @@ async def test_nobody_else_writes_such_a_table(tmp_path, topic):
             await driver.settle()
 
 
-async def test_a_topic_with_other_partitions_is_refused_at_the_start(tmp_path):
+async def test_a_topic_with_another_partition_count_is_rejected_at_the_start(tmp_path):
     app = onceflow.App("shop", topic_partitions=2)
     changes = app.topic("changes", key_type=str, partitions=3)
     prices = app.Table("prices", partitions=2).follow(changes)
@@ -231,7 +235,7 @@ async def test_a_topic_with_other_partitions_is_refused_at_the_start(tmp_path):
             pass
 
 
-async def test_what_cannot_be_followed_is_refused(tmp_path):
+async def test_unsupported_sources_are_rejected(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     changes = app.topic("changes", key_type=str)
     with pytest.raises(ConfigError, match="neither declares a key type"):

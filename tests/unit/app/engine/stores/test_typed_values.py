@@ -28,11 +28,11 @@ from faust.models.fields import IntegerField
 from pydantic import BaseModel, Field, PrivateAttr, SecretStr
 
 import onceflow
-from onceflow.columns.model_decoding import ModelReader, Origin, plain
+from onceflow.columns.model_decoding import DataOrigin, ModelReader, to_stored_form
 from onceflow.engine.serde.json_codec import write_json
-from onceflow.engine.serde.typed_json import note_behind, noted_row
+from onceflow.engine.serde.typed_json import read_trailing_hint, write_with_type_hint
 from onceflow.engine.stores.value_codec import ValueCodec
-from onceflow.engine.tables.row_layouts import plain as shown
+from onceflow.engine.tables.row_layouts import decode_for_display as shown
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver
 
@@ -281,7 +281,7 @@ def test_value_is_read_back_as_assigned(kind, value):
 
 
 @pytest.mark.parametrize("part", PARTS, ids=lambda each: type(each).__name__)
-def test_part_is_read_back_whatever_its_field_declares(part):
+def test_nested_value_is_read_back_whatever_its_field_declares(part):
     for kind in (Any, type(part), Decimal, list[Order], Order | int):
         found = moved(Box(part), Box[kind], Box[kind]).item
         assert described(found) == described(part)
@@ -327,7 +327,7 @@ def test_value_that_contains_itself_is_rejected():
         codec_of(Box).encode_value(value)
 
 
-def test_attribute_that_the_class_makes_again_is_accepted():
+def test_attribute_that_the_class_recomputes_is_accepted():
     @dataclasses.dataclass
     class Logged:
         cents: int
@@ -344,14 +344,16 @@ def test_attribute_that_the_class_makes_again_is_accepted():
 @pytest.mark.parametrize("value", [ORDER, Renamed(5, [ORDER]), Aliased(Cents=5), account()])
 def test_earlier_release_finds_the_json_that_it_wrote(value):
     row = codec_of(type(value)).encode_value(value)
-    assert json.loads(row) == json.loads(write_json(plain(value)))
+    assert json.loads(row) == json.loads(write_json(to_stored_form(value)))
     assert row == row.strip()
-    ModelReader(type(value), Origin.STORED).read(row)
+    ModelReader(type(value), DataOrigin.STORED).read(row)
 
 
 @pytest.mark.parametrize("value", [AUTUMN, (AUTUMN,), Growing(5)])
-def test_earlier_release_finds_the_note_that_it_wrote(value):
-    assert note_behind(codec_of(None).encode_value(value)) == note_behind(noted_row(value))
+def test_earlier_release_finds_the_type_metadata_that_it_wrote(value):
+    assert read_trailing_hint(codec_of(None).encode_value(value)) == read_trailing_hint(
+        write_with_type_hint(value)
+    )
 
 
 class InEuros(BaseModel):
@@ -373,14 +375,18 @@ class InEuros(BaseModel):
         (Order, b'{"euros":[],"status":"gone"}', lambda found: found == Order([], "gone")),
         (Order, b'{"other":1}', lambda found: found == {"other": 1} and found.other == 1),
         (list[Order], b'[{"euros":"1","reason":"x"}]', lambda found: found[0]["reason"] == "x"),
-        (deque[Order], noted_row(deque([ORDER], 3)), lambda found: found.maxlen == 3),
+        (deque[Order], write_with_type_hint(deque([ORDER], 3)), lambda found: found.maxlen == 3),
         (Order, b"null", lambda found: found is None),
         (Order, b"[1]", lambda found: found == [1]),
         (Order, b"no JSON", lambda found: found == b"no JSON"),
         (Status, b'"paid"', lambda found: found is Status.PAID),
-        (Point, noted_row(Point(Decimal(1))), lambda found: repr(found) == repr(Point(Decimal(1)))),
-        (tuple[Order, ...], noted_row((ORDER,)), lambda found: found == (ORDER,)),
-        (dict[int, Order], noted_row({1: ORDER}), lambda found: found == {1: ORDER}),
+        (
+            Point,
+            write_with_type_hint(Point(Decimal(1))),
+            lambda found: repr(found) == repr(Point(Decimal(1))),
+        ),
+        (tuple[Order, ...], write_with_type_hint((ORDER,)), lambda found: found == (ORDER,)),
+        (dict[int, Order], write_with_type_hint({1: ORDER}), lambda found: found == {1: ORDER}),
         (Order | Refund, b'{"euros":"1","reason":"x"}', lambda found: found.reason == "x"),
     ],
 )
@@ -435,7 +441,7 @@ def test_class_is_renamed_or_missing(monkeypatch):
     row = codec_of(Order).encode_value(old(Decimal(1), reason="x"))
     inside = codec_of(Box).encode_value(Box(old(Decimal(1))))
     old.__name__ = old.__qualname__ = "Gone"
-    monkeypatch.setattr("onceflow.engine.serde.class_names._named", {})
+    monkeypatch.setattr("onceflow.engine.serde.class_names._classes_by_name", {})
     assert codec_of(Refund).decode_value(row) == Refund(Decimal(1), reason="x")
     with pytest.raises(ConfigError, match=r"removed\.Old"):
         codec_of(Box).decode_value(inside)
@@ -450,14 +456,14 @@ def test_annotation_that_cannot_be_evaluated_loses_nothing():
         moved(ORDER, Order, unresolved)
 
 
-def test_typed_json_is_read_in_the_form_that_is_shown():
+def test_typed_json_is_parsed_in_its_displayed_form():
     declared = codec_of(Account).declared
-    assert declared.parse(b'{"totalCents": 7}').cents == 7
+    assert declared.parse_operator_json(b'{"totalCents": 7}').cents == 7
     for text in (b'{"Cents": 7}', b'{"cents": 7}'):
-        assert codec_of(Aliased).declared.parse(text).cents in (7, 8)
+        assert codec_of(Aliased).declared.parse_operator_json(text).cents in (7, 8)
     for text in (b'{"cents": []}', b'{"token": "**********"}'):
         with pytest.raises(ValueError, match=r"cents|masked"):
-            declared.parse(text)
+            declared.parse_operator_json(text)
 
 
 # -- kinds of tables --
@@ -508,7 +514,7 @@ async def test_every_kind_of_table_keeps_its_values(tmp_path):
         for is_write in (True, False):
             await driver.settle()
             for part in windows["sliding"].table.parts.values():
-                part.free()
+                part.evict_cache()
             await driver.feed("steps", is_write, timestamp=1001)
         await driver.finish()
     assert found == dict.fromkeys([*windows, *others, "timer"], value)

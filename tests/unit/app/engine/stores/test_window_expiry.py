@@ -1,11 +1,11 @@
 from __future__ import annotations
 
 from onceflow.engine.stores import expiry as by_clock
-from onceflow.engine.stores.expiry import Expiry
+from onceflow.engine.stores.expiry import ExpiryScanner
 
 
-def test_rows_that_were_not_read_yet_are_not_passed_over(monkeypatch):
-    """What the epoch wrote may lie behind them, and be left for the next epoch."""
+def test_expiry_does_not_skip_rows_that_were_not_read_yet(monkeypatch):
+    """Rows that the epoch wrote may sort after them, and be left for the next epoch."""
 
     class Store:
         rows = (b"a", b"b", b"c")
@@ -14,8 +14,8 @@ def test_rows_that_were_not_read_yet_are_not_passed_over(monkeypatch):
             return ((key, b"") for key in self.rows if (start or b"") <= key < stop)
 
     monkeypatch.setattr(by_clock, "EXPIRED_ROWS_PER_EPOCH", 1)
-    expiry = Expiry(Store(), "table")
-    assert [key for key, _ in expiry.oldest(b"z")] == [b"a"]
-    expiry.stop_at(b"y")
-    expiry.settle()
-    assert [key for key, _ in expiry.oldest(b"z")] == [b"b"]
+    expiry = ExpiryScanner(Store(), "table")
+    assert [key for key, _ in expiry.scan_expired(b"z")] == [b"a"]
+    expiry.resume_at(b"y")
+    expiry.on_commit()
+    assert [key for key, _ in expiry.scan_expired(b"z")] == [b"b"]

@@ -5,13 +5,14 @@ from __future__ import annotations
 import pytest
 
 import onceflow
-from onceflow.decisions.upgrade.manifest import TablePlan, Treatment
-from onceflow.engine.clients.context import context_of
-from onceflow.engine.runtime.upgrade_manifest import definitions_of
+from onceflow.decisions.upgrade.manifest import TablePlan, TableTreatment
+from onceflow.engine.clients.context import get_context
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.upgrade_manifest import build_table_definitions
 from onceflow.engine.stores.window_type import WindowType
 from onceflow.engine.tables.table import WINDOW_TYPES
-from onceflow.operate.dlq.dead_letters import late_before_ms
-from onceflow.operate.upgrade.comparison import lookback_ms, shape_for
+from onceflow.operate.dlq.dead_letters import compute_late_threshold_ms
+from onceflow.operate.upgrade.comparison import get_window_lookback_ms, select_row_decoder
 from onceflow.testing import TopologyDriver
 
 T0 = 1_766_361_600
@@ -36,7 +37,7 @@ def app(monkeypatch):
     monkeypatch.setitem(WINDOW_TYPES, TrailingWindowType.name, TrailingWindowType)
     app = onceflow.App("shop")
     spent = app.Table("spent", default=int).tumbling(60, grace=600)
-    spent.table.become(spent.table.kind._replace(window_type=TrailingWindowType()))
+    spent.table.set_kind(spent.table.kind._replace(window_type=TrailingWindowType()))
 
     @app.agent(app.topic("orders", key_type=str, value_type=int))
     async def add(stream):
@@ -56,9 +57,9 @@ async def test_interactive_queries_use_a_new_window_type(app, tmp_path):
 
 def test_upgrades_and_dead_letter_replay_use_a_new_window_type(app):
     app.finalize()
-    definition = definitions_of(context_of(app))["spent"]
+    definition = build_table_definitions(get_context(app), get_runtime(app).state_registry)["spent"]
     assert definition.traits.items() >= {"kind": "trailing windows", "trail": "120000 ms"}.items()
-    plan = TablePlan(Treatment.REBUILT, definition)
-    assert lookback_ms(plan) == 120_000
-    assert shape_for(plan, []) is not None
-    assert late_before_ms(app.tables["spent"], (T0 + 600) * 1000) == T0 * 1000
+    plan = TablePlan(TableTreatment.REBUILT, definition)
+    assert get_window_lookback_ms(plan) == 120_000
+    assert select_row_decoder(plan, []) is not None
+    assert compute_late_threshold_ms(app.tables["spent"], (T0 + 600) * 1000) == T0 * 1000

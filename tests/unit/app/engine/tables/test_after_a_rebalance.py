@@ -6,7 +6,7 @@ import onceflow
 from onceflow.testing import TopologyDriver
 
 
-async def test_the_signal_comes_after_the_tables_have_told_of_their_recovery(tmp_path):
+async def test_the_signal_comes_after_the_tables_have_reported_their_recovery(tmp_path):
     told = []
     app = onceflow.App("shop", topic_partitions=1, web_enabled=False)
     counts = app.Table("counts", default=int)

@@ -1,4 +1,4 @@
-"""Columnar aggregates whose windows close for good: final results, and records that are late."""
+"""Columnar aggregates with a grace period: final results and late records."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 import pytest
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver
 
@@ -40,7 +40,7 @@ async def feed(driver, key, cents, at):
     await driver.feed("orders", {"cents": cents}, key=key, timestamp=at)
 
 
-async def test_a_window_is_told_once_when_it_closes_also_without_another_record(tmp_path):
+async def test_a_window_is_emitted_once_when_it_closes_even_without_another_record(tmp_path):
     app = make_app()
     async with TopologyDriver(app, tmp_path) as driver:
         await feed(driver, "a", 7, 1000.0)
@@ -59,7 +59,7 @@ async def test_a_window_is_told_once_when_it_closes_also_without_another_record(
         assert len(found(driver, "told")) == 2
 
 
-async def test_what_is_late_for_some_windows_counts_in_the_others(tmp_path):
+async def test_a_record_that_is_late_for_some_windows_counts_in_the_others(tmp_path):
     app = make_app(size=60, step=30)
     async with TopologyDriver(app, tmp_path) as driver:
         for cents, at in ((1, 1000.0), (2, 1020.0)):
@@ -83,8 +83,8 @@ async def test_what_is_late_for_some_windows_counts_in_the_others(tmp_path):
                 "onceflow-late-windows": b"[[870.0,929.999],[900.0,959.999]]",
             },
         ]
-        runtime_of(app).measure()
-        metrics = runtime_of(app).context.metrics.exposition().decode()
+        get_runtime(app).measure()
+        metrics = get_runtime(app).context.metrics.render_prometheus().decode()
         assert 'onceflow_late_records_total{store="totals"} 2.0' in metrics
 
 
@@ -100,6 +100,6 @@ async def test_what_is_late_for_some_windows_counts_in_the_others(tmp_path):
         (onceflow.Windows(60), ["one", "two"], "the same emit= mode"),
     ],
 )
-def test_what_an_aggregate_cannot_do_is_refused(windows, output, why):
+def test_unsupported_aggregate_options_are_rejected(windows, output, why):
     with pytest.raises(ConfigError, match=why):
         onceflow.App("refused").windowed_aggregate("totals", windows, output=output)

@@ -8,10 +8,10 @@ from datetime import timedelta
 import pytest
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.tables.row_layouts import shape_of
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.errors import ConfigError
-from onceflow.operate.state.table_reader import StateSource, rows_of
+from onceflow.operate.state.table_reader import TableChangelogSource, materialize_rows
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 
@@ -47,7 +47,7 @@ async def clicked(driver, *times, key="ann"):
     await driver.settle()
 
 
-async def test_a_session_is_told_as_it_changes_and_once_when_it_is_over(tmp_path):
+async def test_a_session_is_emitted_as_it_changes_and_once_when_it_closes(tmp_path):
     async with TopologyDriver(make_app(), tmp_path) as driver:
         await clicked(driver, 1000.0, 1004.0)
         await clicked(driver, 1010.0)
@@ -72,15 +72,17 @@ async def test_a_session_is_told_as_it_changes_and_once_when_it_is_over(tmp_path
         assert dict(late.headers)["onceflow-late-windows"] == b"[[1009.5,1014.5]]"
 
 
-async def test_sessions_go_on_after_a_restart_and_are_shown(tmp_path):
+async def test_sessions_continue_after_a_restart_and_are_shown(tmp_path):
     async with TopologyDriver(make_app(), tmp_path) as first:
         await clicked(first, 1000.0)
         await clicked(first, 1002.0, key="bob")
         app = first._app
-        [visits] = runtime_of(app).state_registry.aggregates
-        source = StateSource("visits", visits.changelog_topic_name, shape_of(visits), (0,))
+        [visits] = get_runtime(app).state_registry.aggregates
+        source = TableChangelogSource(
+            "visits", visits.changelog_topic_name, create_row_decoder(visits), (0,)
+        )
         records = first.outputs(visits.changelog_topic_name)
-        rows = rows_of(source, 0, [([each.key], [each.value]) for each in records], 9)
+        rows = materialize_rows(source, 0, [([each.key], [each.value]) for each in records], 9)
         shown = {"count": 1, "sum": 1, "mean": 1.0}
         assert [(row.key, *row.window, row.value) for row in rows] == [
             ("ann", 1_000_000, 1_005_000, shown),
@@ -97,8 +99,8 @@ async def test_sessions_go_on_after_a_restart_and_are_shown(tmp_path):
         }
 
 
-async def test_no_two_sessions_that_are_over_have_the_same_key(tmp_path):
-    """A late click may begin one at the very moment at which another began that was told."""
+async def test_no_two_closed_sessions_have_the_same_key(tmp_path):
+    """A late click may start a session at the same timestamp as a session already emitted."""
     async with TopologyDriver(make_app(onceflow.Sessions(5)), tmp_path) as driver:
         for key, at in (("ann", 1000.0), ("bob", 1005.001), ("ann", 1005.0), ("ann", 1000.0)):
             await clicked(driver, at, key=key)
@@ -128,14 +130,14 @@ async def test_sessions_and_windows_do_not_read_each_other(tmp_path):
         ({"gap": 5, "grace": -1}, "grace must not be negative"),
     ],
 )
-def test_negative_lengths_are_refused(options, why):
+def test_negative_lengths_are_rejected(options, why):
     with pytest.raises(ConfigError, match=why):
         make_app(onceflow.Sessions(**options))
 
 
 @pytest.mark.parametrize("windows", [None, onceflow.Windows(10, grace=5)])
 @pytest.mark.parametrize("large", [2**62, 1e308])
-async def test_a_record_with_which_a_sum_has_no_room_is_given_up(windows, large, tmp_path):
+async def test_a_record_that_overflows_a_sum_is_dead_lettered(windows, large, tmp_path):
     app = make_app(windows, on_error="dead_letter")
     beside = app.topic("beside", value_type=int)
 
@@ -156,10 +158,12 @@ async def test_a_record_with_which_a_sum_has_no_room_is_given_up(windows, large,
         assert [int(each.value) for each in driver.outputs("beside")] == [*range(6)]
 
 
-async def test_a_topic_with_another_number_of_partitions_is_refused(tmp_path):
-    """Although the partition with that number is here: a key would be in two of them."""
+async def test_a_topic_with_another_number_of_partitions_is_rejected(tmp_path):
+    """This holds even if this worker has the partition with that number: a key would be in two
+    partitions.
+    """
     app = make_app()
-    [visits] = runtime_of(app).state_registry.aggregates
+    [visits] = get_runtime(app).state_registry.aggregates
 
     @app.agent(app.topic("views", key_type=str, value_serializer="json", partitions=2))
     async def follow_views(stream):
@@ -173,7 +177,7 @@ async def test_a_topic_with_another_number_of_partitions_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize("aggregates", [("count",), ("min",)])
-async def test_sessions_of_other_aggregates_are_refused(tmp_path, aggregates):
+async def test_sessions_of_other_aggregates_are_rejected(tmp_path, aggregates):
     """Their rows may have the same length."""
     async with TopologyDriver(make_app(), tmp_path) as first:
         await clicked(first, 1000.0)

@@ -9,7 +9,7 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.engine.clients.context import context_of
+from onceflow.engine.clients.context import get_context
 from onceflow.testing import TopologyDriver
 
 YEAR_1970 = datetime(1970, 1, 1, tzinfo=UTC)
@@ -67,7 +67,7 @@ async def test_a_record_that_does_not_fit_is_named(tmp_path):
     app = app_with("avro", onceflow.Windows(60))
     fields = [{"name": "customer", "type": "string"}, {"name": "cents", "type": "string"}]
     other = json.dumps({"type": "record", "name": "Order", "fields": fields})
-    number = context_of(app).schemas.registry.register("other", "AVRO", other)
+    number = get_context(app).schemas.registry.register("other", "AVRO", other)
     async with TopologyDriver(app, tmp_path) as driver:
         for value in (b"\0" + number.to_bytes(4, "big") + b"\x06ann\x023", None):
             await driver.feed("orders", value, timestamp=0.0)

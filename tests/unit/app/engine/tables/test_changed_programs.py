@@ -1,4 +1,4 @@
-"""Programs that go on with what an earlier one stored, by other terms."""
+"""Programs that continue with state stored by an earlier program with different definitions."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ def late(driver):
 
 
 @pytest.mark.parametrize("declare", [fixed, sessions, columns, columns_of_sessions])
-async def test_a_longer_grace_opens_no_window_again(tmp_path, declare):
+async def test_a_longer_grace_reopens_no_window(tmp_path, declare):
     log, told, _ = await live(tmp_path, None, declare, 0, 1000.0, 2000.0)
     assert told == 1
     log, told, missed = await live(tmp_path, log, declare, 1500, 1001.0, 1997.0)
@@ -164,8 +164,8 @@ async def test_a_longer_grace_opens_no_window_again(tmp_path, declare):
 
 
 @pytest.mark.parametrize("declare", [fixed, sessions, columns, columns_of_sessions])
-async def test_a_program_that_reads_another_topic_opens_no_window_again(tmp_path, declare):
-    """Nothing tells its clock, until it has read something."""
+async def test_a_program_that_reads_another_topic_reopens_no_window(tmp_path, declare):
+    """It has no watermark until it has read a record."""
     log, told, _ = await live(tmp_path, None, declare, 0, 1000.0, 2000.0)
     assert told == 1
     log, told, missed = await live(tmp_path, log, declare, 0, 1001.0, 2001.0, topic="others")
@@ -223,7 +223,7 @@ async def test_any_bytes_may_be_keys_of_a_plain_table(tmp_path):
             }
 
 
-async def test_restored_rows_of_another_kind_are_refused(tmp_path):
+async def test_restored_rows_of_another_kind_are_rejected(tmp_path):
     log, *_ = await live(tmp_path / "lost", None, plain, 0, 1000.0)
     with pytest.raises(WorkerFailed, match=r"give (it|the set table) a new name") as refused:
         await live(tmp_path, log, open_windows, 0)
@@ -233,13 +233,13 @@ async def test_restored_rows_of_another_kind_are_refused(tmp_path):
 @pytest.mark.parametrize(
     ("first", "second"), [(plain, open_windows), (open_windows, plain), (open_windows, columns)]
 )
-async def test_who_changed_the_kind_before_that_was_checked_goes_on(
+async def test_a_table_whose_kind_changed_before_the_check_existed_keeps_working(
     tmp_path, monkeypatch, first, second
 ):
     log, *_ = await live(tmp_path, None, first, 10, 1000.0)
     with monkeypatch.context() as unchecked:
         unchecked.setattr("onceflow.engine.stores.stored_table.has_other_kind", lambda *_: False)
-        unchecked.setattr(onceflow.WindowedAggregate, "_check_stored", lambda *_, **_kw: None)
+        unchecked.setattr(onceflow.WindowedAggregate, "_check_stored_state", lambda *_, **_kw: None)
         await live(tmp_path, log, second, 10, 1001.0)
     await live(tmp_path, log, second, 10, 1002.0, 1100.0)
 
@@ -274,7 +274,9 @@ async def test_a_stored_sum_is_not_taken_for_a_minimum(tmp_path):
 @pytest.mark.parametrize(
     ("before", "after"), [((10, 10), (60, 60)), ((60, 10), (60, 60)), ((60, 20), (60, 15))]
 )
-async def test_windows_of_other_steps_close_with_what_they_have(tmp_path, before, after):
+async def test_stored_windows_with_another_step_close_with_their_current_values(
+    tmp_path, before, after
+):
     def windows(steps):
         def declare(app, grace):
             return add_to(app.Table("counts", default=int).hopping(*steps, grace=grace))
@@ -318,7 +320,7 @@ async def test_a_stored_window_is_not_taken_for_a_longer_one(tmp_path):
     assert told == [{b"a@1000000": 1}, {b"a@1000000": 2, b"a@995000": 1}]
 
 
-async def test_the_row_of_the_grace_is_no_window(tmp_path):
+async def test_the_stored_grace_entry_is_not_read_as_a_window(tmp_path):
     """Not for a program without grace either."""
     log, *_ = await live(tmp_path, None, fixed, 1000, 1000.0)
     app = onceflow.App("changed", topic_partitions=1)
@@ -341,7 +343,9 @@ async def test_the_row_of_the_grace_is_no_window(tmp_path):
     ("former", "present", "is_told"),
     [(None, str, True), (str, bytes, True), (str, str, False)],
 )
-async def test_keys_of_another_type_are_told(tmp_path, caplog, declare, former, present, is_told):
+async def test_keys_of_another_type_are_reported(
+    tmp_path, caplog, declare, former, present, is_told
+):
     log = None
     for key_type in (former, present, present):
         app = onceflow.App("changed", topic_partitions=2)
@@ -359,7 +363,7 @@ async def test_keys_of_another_type_are_told(tmp_path, caplog, declare, former, 
     assert caplog.text.count("table_keys_changed") == is_told
 
 
-async def test_who_waits_in_a_join_does_not_change_sides(tmp_path):
+async def test_buffered_join_records_do_not_change_sides(tmp_path):
     log, sides = None, ("orders", "payments")
     for sent, given in (("orders", sides), (None, sides[::-1]), ("payments", sides)):
         app = onceflow.App("joined", topic_partitions=1)
@@ -384,7 +388,7 @@ async def test_who_waits_in_a_join_does_not_change_sides(tmp_path):
     assert found == [["orders", "payments"]]
 
 
-async def test_a_longer_grace_of_a_join_finds_nobody_alone_whose_partners_are_gone(tmp_path):
+async def test_a_longer_join_grace_emits_no_unmatched_record_whose_matches_have_expired(tmp_path):
     log = None
     for grace, records in (
         (0, [("payments", 1000.5), ("orders", 1000.0), ("orders", 2000.0), ("payments", 2000.0)]),
@@ -426,7 +430,9 @@ async def test_a_longer_grace_counts_from_its_first_commit_on(tmp_path, declare)
 
 
 @pytest.mark.parametrize(("closing", "keeping"), [(fixed, expiring), (columns, expiring_columns)])
-async def test_windows_that_did_not_close_meanwhile_take_what_comes(tmp_path, closing, keeping):
+async def test_windows_that_did_not_close_meanwhile_still_accept_records(
+    tmp_path, closing, keeping
+):
     """Between two programs with grace there was one without."""
     log, *_ = await live(tmp_path, None, closing, 0, 1000.0, 2000.0)
     log, *_ = await live(tmp_path, log, keeping, None, 2500.0, 3000.0)

@@ -1,4 +1,4 @@
-"""GlobalTables: the order in which reads look, and replicas that never go back."""
+"""GlobalTables: the lookup order of reads, and replicas that never regress."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import pytest
 
 from harness.driver.table_driver import TableDriver, make_app
 from harness.state.task_stores import BUDGET_BYTES, TRUSTED_FOR_MS
-from onceflow.engine.runtime.runtime import runtime_of
-from onceflow.engine.stores.global_replica import Replica
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.stores.global_replica import GlobalTableReplica
 from onceflow.ids import Partition
-from onceflow.kafka.records import Run
-from onceflow.state.database import MemoryBudget
-from onceflow.state.task_store import Changes, StoreIdentity, TaskStore
+from onceflow.kafka.records import RecordRun
+from onceflow.state.database import StoreMemoryBudget
+from onceflow.state.task_store import StoreIdentity, TableChanges, TaskStore
 
 
 @pytest.fixture
@@ -26,12 +26,12 @@ def replica_of(table, directory):
         directory / "replica",
         StoreIdentity("tables", "cluster", dict.fromkeys(numbers, "id")),
         numbers,
-        MemoryBudget(BUDGET_BYTES),
+        StoreMemoryBudget(BUDGET_BYTES),
         now_ms=1,
         trusted_for_ms=TRUSTED_FOR_MS,
     )
-    replica = Replica(table.replica_spec, store)
-    runtime_of(table.app).replicas.by_table[table.name] = replica
+    replica = GlobalTableReplica(table.replica_spec, store)
+    get_runtime(table.app).replicas.by_table[table.name] = replica
     return replica
 
 
@@ -39,12 +39,12 @@ def follow(replica, number, offset, *rows):
     """Let the reader bring records of the changelog."""
     keys, values = [key for key, _ in rows], [value for _, value in rows]
     offsets = list(range(offset, offset + len(rows)))
-    run = Run(Partition("changelog", number), offsets, keys, values, offsets, None, 0, 0)
-    for _ in replica.load(run, 1):
+    run = RecordRun(Partition("changelog", number), offsets, keys, values, offsets, None, 0, 0)
+    for _ in replica.load_changelog_records(run, 1):
         pass
 
 
-async def test_reads_see_all_partitions_that_are_open_here_with_the_epochs_writes(app, tmp_path):
+async def test_reads_see_all_local_partitions_with_the_epochs_writes(app, tmp_path):
     known = app.GlobalTable("known")
     driver = TableDriver(app, tmp_path).open()
     with driver.record(0):
@@ -76,7 +76,7 @@ def test_other_workers_partitions_are_read_from_the_replica(app, tmp_path):
     assert known["far"] == 9
 
 
-def test_a_lagging_replica_brings_nothing_back_of_partitions_that_are_open_here(app, tmp_path):
+def test_a_lagging_replica_resurrects_nothing_in_local_partitions(app, tmp_path):
     known = app.GlobalTable("known")
     driver = TableDriver(app, tmp_path).open()
     replica = replica_of(known, tmp_path)
@@ -92,12 +92,12 @@ def test_a_lagging_replica_brings_nothing_back_of_partitions_that_are_open_here(
     assert list(known) == []
 
 
-def test_what_an_epoch_commits_is_in_the_replica_at_once(app, tmp_path):
+def test_committed_writes_are_in_the_replica_immediately(app, tmp_path):
     known = app.GlobalTable("known")
     TableDriver(app, tmp_path).open(1)
     replica = replica_of(known, tmp_path)
     follow(replica, 0, 0, (b'"k"', b"1"))
-    replica.feed(0, 1, Changes([(b'"k"', b"2")], (), 3), 1)
+    replica.apply_local_commit(0, 1, TableChanges([(b'"k"', b"2")], (), 3), 1)
     assert known["k"] == 2
     follow(replica, 0, 1, (b'"k"', b"99"), (b'"k"', b"2"))
     assert known["k"] == 2
@@ -108,26 +108,26 @@ def test_a_replica_that_is_behind_the_epoch_is_left_to_the_reader(app, tmp_path)
     known = app.GlobalTable("known")
     TableDriver(app, tmp_path).open(1)
     replica = replica_of(known, tmp_path)
-    replica.feed(0, 5, Changes([(b'"k"', b"2")], (), 6), 1)
+    replica.apply_local_commit(0, 5, TableChanges([(b'"k"', b"2")], (), 6), 1)
     assert replica.position(0) == 0
     assert "k" not in known
 
 
-def test_remembered_rows_follow_openings_and_closings(app, tmp_path):
+def test_cached_rows_follow_partitions_being_opened_and_closed(app, tmp_path):
     known = app.GlobalTable("known")
     driver = TableDriver(app, tmp_path).open(0)
     replica = replica_of(known, tmp_path)
     follow(replica, 1, 0, (b'"k"', b"1"))
     assert known["k"] == 1
     driver.open(1)
-    replica.forget_reads()
+    replica.clear_read_cache()
     assert "k" not in known
     driver.close(1)
-    replica.forget_reads()
+    replica.clear_read_cache()
     assert known["k"] == 1
 
 
-def test_a_key_written_from_two_partitions_is_told_once(app, tmp_path, caplog):
+def test_a_key_written_from_two_partitions_is_reported_once(app, tmp_path, caplog):
     known = app.GlobalTable("known")
     driver = TableDriver(app, tmp_path).open()
     for number in (0, 1, 0, 1):

@@ -1,4 +1,4 @@
-"""Tables that know what their values were at a time."""
+"""Versioned tables, which return a key's value as of a given time."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_a_value_is_found_as_it_was_at_a_time(tmp_path):
         assert driver.table("prices") == {"b": Price(9)}
 
 
-async def test_a_value_does_not_hold_a_moment_before_its_time(tmp_path):
+async def test_a_value_is_not_visible_before_its_timestamp(tmp_path):
     midnight = datetime(2026, 1, 1, tzinfo=UTC)
     async with TopologyDriver(make_app(), tmp_path) as driver:
         for cents, at in enumerate((midnight - timedelta(hours=1), midnight)):
@@ -74,7 +74,7 @@ async def test_a_value_does_not_hold_a_moment_before_its_time(tmp_path):
         assert all(prices.at(at + 3.3 - 3.3).cents == 1 for at in whole)
 
 
-async def test_what_was_replaced_goes_when_nobody_asks_any_more(tmp_path):
+async def test_replaced_versions_are_deleted_once_they_leave_the_history(tmp_path):
     app = make_app(history=60, on_error="dead_letter", retries_max=0)
     async with TopologyDriver(app, tmp_path) as driver:
         for at, cents in ((1000, 1), (1030, 2)):
@@ -91,7 +91,7 @@ async def test_what_was_replaced_goes_when_nobody_asks_any_more(tmp_path):
         assert await ask(driver, "a", 1030) == [2]
         assert await ask(driver, "a", 1029) == []
         assert len(driver.outputs("shop-dead-letter")) == 1
-        metrics = app.transport.runtime.context.metrics.exposition().decode()
+        metrics = app.transport.runtime.context.metrics.render_prometheus().decode()
         assert 'onceflow_late_lookups_total{store="prices"} 1.0' in metrics
 
 
@@ -151,7 +151,7 @@ select o.n, c.cents from o asof left join c on o.key = c.key and o.at >= c.at
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_look_ups_equal_sql_in_any_order_of_changes(tmp_path, seed):
+async def test_lookups_match_sql_in_any_order_of_changes(tmp_path, seed):
     chance = random.Random(seed)
     times = chance.sample(range(3000), 600)
     changes = [(chance.choice("abcdefgh"), 1000 + at, n) for n, at in enumerate(times)]
@@ -172,7 +172,7 @@ async def test_look_ups_equal_sql_in_any_order_of_changes(tmp_path, seed):
     assert rows == sorted(map(list, base.sql(SQL).fetchall()))
 
 
-async def test_one_key_is_asked_as_windows_are(tmp_path):
+async def test_a_versioned_key_is_read_with_the_same_api_as_windows(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     rates = app.Table("rates", key_type=int, default=float, history=60).follow("changes")
     seen = []
@@ -195,7 +195,7 @@ async def test_one_key_is_asked_as_windows_are(tmp_path):
         await driver.settle()
         assert seen == [(1005.5, 1000.5, 1020.5, True, False), (1000.5, 0.0, 0.0)]
         with pytest.raises(NotImplementedError, match="from the topic that it follows"):
-            rates.parts[0].cell(1)
+            rates.parts[0].cell_to_write(1)
         with pytest.raises(HistoryGone, match="rates: the value of 2 at 5 is no longer available"):
             rates[2].at(5)
         assert rates[1].now() == rates[1].value() == 1020.5
@@ -228,7 +228,7 @@ async def test_a_list_of_records_has_no_time_of_its_own(tmp_path):
             await driver.settle()
 
 
-async def test_what_a_history_does_not_go_with_is_refused(tmp_path):
+async def test_options_incompatible_with_history_are_rejected(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     with pytest.raises(ConfigError, match="Table a: a history of -1"):
         app.Table("a", history=-1)

@@ -6,8 +6,8 @@ import pytest
 
 from harness.driver.table_driver import TableDriver, make_app
 from onceflow.errors import ConfigError, DeserializationError, OutsideRecord
-from onceflow.state.set_rows import fold_operations, set_prefix
-from onceflow.state.task_store import Changes
+from onceflow.state.set_rows import fold_set_operations, set_prefix
+from onceflow.state.task_store import TableChanges
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ async def test_members_are_added_and_discarded_within_the_epoch(app, tmp_path):
     assert tags["a"] == {"x", "z"}
 
 
-async def test_an_abort_takes_operations_back(app, tmp_path):
+async def test_an_abort_undoes_operations(app, tmp_path):
     tags = app.SetTable("tags")
     driver = TableDriver(app, tmp_path).open()
     with driver.record():
@@ -145,7 +145,7 @@ async def test_sets_in_windows_expire_with_operations_in_the_changelog(app, tmp_
         assert seen["a"].delta(50) == set()
 
 
-async def test_writing_a_set_outside_of_a_record_is_refused(app, tmp_path):
+async def test_writing_a_set_outside_of_a_record_is_rejected(app, tmp_path):
     tags = app.SetTable("tags")
     TableDriver(app, tmp_path).open()
     with pytest.raises(OutsideRecord):
@@ -161,7 +161,7 @@ async def test_a_set_without_members_is_the_default_of_get(app, tmp_path):
         assert tags.get("a") == {"x"}
 
 
-async def test_setting_and_deleting_whole_sets_is_refused(app, tmp_path):
+async def test_setting_and_deleting_whole_sets_is_rejected(app, tmp_path):
     tags = app.SetTable("tags")
     driver = TableDriver(app, tmp_path).open()
     with driver.record(), pytest.raises(NotImplementedError, match="add"):
@@ -170,22 +170,22 @@ async def test_setting_and_deleting_whole_sets_is_refused(app, tmp_path):
         del tags["a"]
 
 
-def test_a_changelog_of_operations_is_never_compacted_or_cut_off(app):
+def test_a_changelog_of_operations_is_never_compacted_or_truncated(app):
     topic = app.SetTable("tags").changelog_topic
     assert not topic.compacting
     assert topic.config["retention.ms"] == "-1"
 
 
-def test_serializers_that_are_not_json_are_refused(app):
+def test_serializers_that_are_not_json_are_rejected(app):
     with pytest.raises(ConfigError, match="JSON"):
         app.SetTable("tags", value_type=bytes)
 
 
 def test_a_record_that_is_no_operation_is_an_error():
     with pytest.raises(DeserializationError, match="not a set operation"):
-        fold_operations([b'"plain"'], [b"1"], windowed=False)
+        fold_set_operations([b'"plain"'], [b"1"], windowed=False)
     with pytest.raises(DeserializationError, match="not a set operation"):
-        fold_operations([b'[1,"k"]'], [None], windowed=False)
+        fold_set_operations([b'[1,"k"]'], [None], windowed=False)
 
 
 async def test_a_global_set_is_the_union_over_partitions(app, tmp_path):
@@ -234,7 +234,7 @@ async def test_rows_of_bytes_that_an_earlier_version_stored_are_found(app, tmp_p
     seen = app.SetTable("seen")
     driver = TableDriver(app, tmp_path).open()
     row = set_prefix(b"ann") + b"old"
-    driver.stores[0].apply({"seen": Changes([(row, b"")], (), 1)}, now_ms=1_000)
+    driver.stores[0].apply({"seen": TableChanges([(row, b"")], (), 1)}, now_ms=1_000)
     with driver.record():
         assert seen[b"ann"] == {b"old"}
         assert b"old" in seen[b"ann"]

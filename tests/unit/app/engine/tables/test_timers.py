@@ -1,4 +1,4 @@
-"""Durable timers: what was not cancelled happens once, at its time, also after a downtime."""
+"""Durable timers: a timer that is not cancelled fires once, at its time, even after downtime."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ import pytest
 import onceflow
 from onceflow.engine.clients.context import wall_ms
 from onceflow.engine.event_time import callbacks
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.timers import Timer
 from onceflow.errors import ConfigError
-from onceflow.state.timer_rows import alarms_before
+from onceflow.state.timer_rows import timer_index_horizon
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 
@@ -44,7 +44,7 @@ def reminded(driver):
     return [(each.key.decode(), json.loads(each.value)) for each in driver.outputs("reminders")]
 
 
-async def test_what_was_not_cancelled_happens_at_its_time(tmp_path):
+async def test_a_timer_that_is_not_cancelled_fires_at_its_time(tmp_path):
     async with TopologyDriver(make_app(grace=10), tmp_path) as driver:
         for key in "abc":
             await driver.feed("orders", 5, key=key, timestamp=1000.0)
@@ -64,7 +64,7 @@ def stored(driver):
     return len(driver.outputs("shop-unpaid-changelog"))
 
 
-async def test_putting_a_timer_off_costs_one_row_per_epoch(tmp_path):
+async def test_postponing_a_timer_costs_one_row_per_epoch(tmp_path):
     async with TopologyDriver(make_app(), tmp_path) as driver:
         for at in range(1000, 1100):
             await driver.feed("orders", 5, key="a", timestamp=at)
@@ -80,7 +80,7 @@ async def test_putting_a_timer_off_costs_one_row_per_epoch(tmp_path):
         assert reminded(driver) == [("a", 5)]
 
 
-async def test_what_became_due_while_no_worker_ran_happens_after_the_start(tmp_path):
+async def test_timers_that_became_due_during_downtime_fire_after_the_start(tmp_path):
     async with TopologyDriver(make_app(clock="wall"), tmp_path) as first:
         now = wall_ms() / 1000
         await first.feed("orders", 5, key="a", timestamp=now)
@@ -99,13 +99,13 @@ async def test_an_idle_worker_steps_over_deleted_timers_once(tmp_path):
     app = make_app(clock="wall")
     async with TopologyDriver(app, tmp_path) as driver:
         [part] = app.tables["unpaid"].parts.values()
-        assert part.expiry.floor > alarms_before(wall_ms() - 60_000)
+        assert part.expiry.floor > timer_index_horizon(wall_ms() - 60_000)
         await driver.feed("orders", 5, key="a", timestamp=1000.0)
         await driver.settle()
         assert reminded(driver) == [("a", 5)], "it is found although it rings before that"
 
 
-async def test_timers_and_windows_happen_in_the_order_of_time(tmp_path):
+async def test_timers_and_windows_fire_in_time_order(tmp_path):
     app = onceflow.App("order", topic_partitions=1)
     happened = []
 
@@ -143,7 +143,7 @@ async def test_timers_and_windows_happen_in_the_order_of_time(tmp_path):
 
 
 @pytest.mark.parametrize("orders", [1, 20])
-async def test_what_a_timer_writes_into_an_expired_window_is_told_too(tmp_path, orders):
+async def test_a_timers_write_to_an_expired_window_is_emitted_too(tmp_path, orders):
     app = onceflow.App("shop", topic_partitions=1)
     told = app.topic("told", key_type=str, value_serializer="json")
 
@@ -177,7 +177,7 @@ async def test_what_a_timer_writes_into_an_expired_window_is_told_too(tmp_path, 
         assert driver.table("minute") == {("new", (4980.0, 5039.9)): 1}
 
 
-async def test_reads_and_what_is_no_mapping(tmp_path):
+async def test_timers_can_be_read_and_accept_several_time_formats(tmp_path):
     app = onceflow.App("reads", topic_partitions=1)
     timers = app.Timers("timers", on_due=print, key_type=str)
     seen = []
@@ -214,7 +214,7 @@ async def test_a_callback_that_fails_is_named(tmp_path):
             await driver.settle()
 
 
-async def test_a_callback_that_failed_before_it_did_anything_is_skipped_at_once(tmp_path):
+async def test_a_callback_that_failed_before_any_effect_is_skipped_immediately(tmp_path):
     app = onceflow.App("skipping", topic_partitions=1, on_error="skip")
     calls = []
 
@@ -234,7 +234,7 @@ async def test_a_callback_that_failed_before_it_did_anything_is_skipped_at_once(
             await driver.feed("input", 0, key=key, timestamp=5.0)
         await driver.settle()
         assert set(calls) == {"a", "b"}
-        assert runtime_of(app).inbox.machine.stamp.attempt == 0
+        assert get_runtime(app).inbox.machine.attempt_id.attempt == 0
 
 
 @pytest.mark.parametrize("expires", [None, 0.1])
@@ -276,7 +276,7 @@ async def test_nothing_stays_of_a_callback_that_failed_and_is_skipped(tmp_path, 
         assert [calls.count(key) for key in "ac"] == [2, 2], "each is tried once"
 
 
-async def test_an_empty_value_is_one(tmp_path):
+async def test_an_empty_timer_value_differs_from_none(tmp_path):
     app, seen = onceflow.App("empty", topic_partitions=1), {}
     timers = app.Timers("timers", on_due=seen.__setitem__, value_type=bytes)
 
@@ -301,7 +301,7 @@ async def test_an_empty_value_is_one(tmp_path):
         ({"clock": "sun"}, "clock='sun' is not a valid clock"),
     ],
 )
-def test_wrong_arguments_are_refused(options, why):
+def test_invalid_arguments_are_rejected(options, why):
     with pytest.raises(ConfigError, match=why):
         make_app(**options)
 
@@ -319,13 +319,15 @@ def test_timers_have_no_windows():
 async def test_callbacks_that_fail_slowly_do_not_keep_each_other_from_being_skipped(
     tmp_path, monkeypatch
 ):
-    """As when what they call does not answer: each commit skips some."""
+    """For example, when the service that they call does not respond. Each commit skips some of
+    them.
+    """
     now_s, commits = [0], []
     monkeypatch.setattr(callbacks, "env", SimpleNamespace(monotonic=lambda: now_s[0]))
     app = onceflow.App("shop", topic_partitions=1, on_error="skip")
 
     async def call(_):
-        commits.append(runtime_of(app).inbox.commits)
+        commits.append(get_runtime(app).inbox.commits)
         now_s[0] += 30
         raise TimeoutError
 

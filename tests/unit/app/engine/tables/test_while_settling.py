@@ -1,4 +1,4 @@
-"""Windows stay while records for them may wait in new partitions."""
+"""Windows are kept while records for them may be waiting in new partitions."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ import json
 import pytest
 
 import onceflow
-from onceflow.decisions.rescale import Growth, Stage
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.decisions.rescale import RescaleStage, RescaleState
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 
 
-@pytest.mark.parametrize(("growth", "wanted"), [(Growth(Stage.SETTLING, 0, {}), 2), (None, 1)])
+@pytest.mark.parametrize(
+    ("growth", "wanted"), [(RescaleState(RescaleStage.SETTLING, 0, {}), 2), (None, 1)]
+)
 async def test_windows_expire_only_when_all_partitions_are_read(growth, wanted, tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
     told = app.topic("told", value_serializer="json")
@@ -33,7 +35,7 @@ async def test_windows_expire_only_when_all_partitions_are_read(growth, wanted, 
     async def known():
         return growth
 
-    runtime_of(app).positions.growth = known
+    get_runtime(app).offset_backup.read_rescale_state = known
     async with TopologyDriver(app, tmp_path) as driver:
         for topic in ("orders", "views"):
             for at_s in (6_000, 60_000, 6_000):

@@ -1,16 +1,16 @@
-"""The stores of a worker's tasks stay trusted while nothing comes."""
+"""The stores of a worker's tasks stay trusted while no records arrive."""
 
 from __future__ import annotations
 
 import time
 
 import onceflow
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.limits import STORE_HEARTBEAT_S
 from onceflow.testing import TopologyDriver
 
 
-async def test_one_store_after_the_other_is_marked_after_a_quiet_hour(tmp_path):
+async def test_stores_get_a_heartbeat_one_at_a_time_after_an_idle_hour(tmp_path):
     app = onceflow.App("quiet", topic_partitions=3)
     counts = app.Table("counts", default=int, partitions=3)
 
@@ -20,7 +20,7 @@ async def test_one_store_after_the_other_is_marked_after_a_quiet_hour(tmp_path):
             counts[word] += 1
 
     async with TopologyDriver(app, tmp_path):
-        tasks = runtime_of(app).tasks
+        tasks = get_runtime(app).tasks
         stored = [task for task in tasks.open.values() if task.store is not None]
 
         def quiet():

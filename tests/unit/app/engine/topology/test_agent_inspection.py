@@ -12,7 +12,7 @@ import polars as pl
 import pytest
 
 import onceflow
-from onceflow.engine.topology.agent_inspection import reached_by
+from onceflow.engine.topology.agent_inspection import find_reachable_objects
 
 app = onceflow.App("whole")
 results = app.topic("results", value_serializer="json")
@@ -115,6 +115,6 @@ async def by_import(stream):
     ],
 )
 def test_tables_are_found_wherever_code_has_them(function, reached):
-    found = reached_by(function, [counts.table])
+    found = find_reachable_objects(function, [counts.table])
     assert (found is None) == (reached is None)
     assert {*map(id, found or ())} == {*map(id, reached or ())}

@@ -10,59 +10,69 @@ from pathlib import Path
 import orjson
 import pytest
 
-from harness.commands.in_memory import Admin, World
+from harness.commands.in_memory import CommandAdmin, RestartableApp
 from harness.commands.in_memory import topic as memory_topic
-from onceflow.cli.check import print_report
+from onceflow.cli.check import print_check_report
 from onceflow.engine.clients.context import wall_ms
-from onceflow.engine.clients.topic_creation import DEAD_LETTERS, OUTBOX_CONFIG, REPARTITION_CONFIG
+from onceflow.engine.clients.topic_creation import (
+    DEAD_LETTER_PLAN,
+    OUTBOX_CONFIG,
+    REPARTITION_CONFIG,
+)
 from onceflow.engine.runtime.topology_description import (
     AgentNode,
-    Edge,
     EdgeKind,
     SinkNode,
     TableNode,
     TopicNode,
     TopicRole,
     Topology,
-    WindowShape,
+    TopologyEdge,
+    WindowDimensions,
 )
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka import changelog_reader as changelog
-from onceflow.kafka.admin import Group, Member
-from onceflow.kafka.broker_probe import Broker, ClusterFacts, ProbeOutcome, Step, TopicFacts
-from onceflow.kafka.features import Feature
-from onceflow.localkafka.cluster_config import is_free
+from onceflow.kafka.admin import ConsumerGroupInfo, GroupMember
+from onceflow.kafka.broker_probe import (
+    BrokerAddress,
+    ClusterFacts,
+    TopicFacts,
+    TransactionProbeResult,
+    TransactionProbeStep,
+)
+from onceflow.kafka.features import BrokerFeature
+from onceflow.localkafka.cluster_config import is_port_free
 from onceflow.operate.check import collect
-from onceflow.operate.check.broker_features import check_features
+from onceflow.operate.check.broker_features import check_optional_broker_features
 from onceflow.operate.check.collect import (
-    check_disk,
-    check_http,
-    check_open_files,
-    existing,
-    look_at_agents,
-    merged,
-    skip_sinks,
+    check_data_directory_disk,
+    check_http_port,
+    check_open_file_limit,
+    check_recent_dead_letters,
+    find_existing_ancestor,
+    merge_duplicate_findings,
+    report_skipped_sinks,
 )
 from onceflow.operate.check.rules import (
-    About,
-    AppFacts,
+    AppKafkaState,
     CheckReport,
-    CheckResult,
-    Level,
-    check_app,
-    check_brokers,
-    check_clock,
-    check_internal,
+    FindingFactory,
+    FindingLevel,
+    OverallCheckResult,
+    check_api_versions,
+    check_app_kafka_resources,
+    check_broker_settings,
+    check_clock_skew,
+    check_group_protocol,
     check_poll_interval,
-    check_probe,
-    check_protocol,
     check_replication,
-    check_settings,
-    check_unreachable,
-    check_versions,
-    outcome_of,
+    check_system_topic_replication,
+    compute_overall_result,
+    report_kafka_unreachable,
+    report_reachable_brokers,
+    report_test_transaction,
 )
-from onceflow.operate.topology import resources_of
+from onceflow.operate.topology import list_required_resources
 from onceflow.settings import Settings
 from onceflow.testing.memory_clients import MemoryReader
 
@@ -71,7 +81,7 @@ BROKER = {
     "group.max.session.timeout.ms": "1800000",
     "offsets.retention.minutes": "10080",
 }
-CLUSTER = ClusterFacts("c", (Broker(1, "a:1"),), BROKER)
+CLUSTER = ClusterFacts("c", (BrokerAddress(1, "a:1"),), BROKER)
 ALL = frozenset({"READ", "WRITE", "DELETE", "DESCRIBE", "DESCRIBE_CONFIGS"})
 DAYS_7 = {"cleanup.policy": "delete", "retention.ms": "604800000", "min.insync.replicas": "2"}
 COMPACT = {"cleanup.policy": "compact", "min.insync.replicas": "2"}
@@ -86,9 +96,9 @@ SHOP = Topology(
     (TABLE,),
     (),
     (
-        Edge("agent:add", "table:t", EdgeKind.USES),
-        Edge("table:t", "topic:shop-t-changelog", EdgeKind.LOGS),
-        Edge("topic:in", "agent:add", EdgeKind.READS),
+        TopologyEdge("agent:add", "table:t", EdgeKind.USES),
+        TopologyEdge("table:t", "topic:shop-t-changelog", EdgeKind.LOGS),
+        TopologyEdge("topic:in", "agent:add", EdgeKind.READS),
     ),
     (),
 )
@@ -106,26 +116,30 @@ def facts_of(topology=SHOP, **changed):
     healthy = {
         each.name: topic(each.name, replicas_min=3, operations=ALL) for each in topology.topics
     }
-    facts = AppFacts(
+    facts = AppKafkaState(
         topology,
-        resources_of(topology, settings()),
+        list_required_resources(topology, settings()),
         may_make_topics=True,
         topics=healthy,
         configs={"in": DAYS_7, CHANGELOG.name: COMPACT},
-        group=Group("empty", (), ALL),
+        group=ConsumerGroupInfo("empty", (), ALL),
     )
     return dataclasses.replace(facts, **changed)
 
 
 def found(facts, check, subject=None):
     """The one finding of a check that is no ok, or the last ok."""
-    of_check = [e for e in check_app(facts) if e.check == check and subject in {None, e.subject}]
-    return max(of_check, key=lambda each: list(Level).index(each.level))
+    of_check = [
+        e
+        for e in check_app_kafka_resources(facts)
+        if e.check == check and subject in {None, e.subject}
+    ]
+    return max(of_check, key=lambda each: list(FindingLevel).index(each.level))
 
 
 def test_a_healthy_application_needs_nothing():
-    findings = list(check_app(facts_of()))
-    assert {each.level for each in findings} == {Level.OK}
+    findings = list(check_app_kafka_resources(facts_of()))
+    assert {each.level for each in findings} == {FindingLevel.OK}
     assert {each.check for each in findings} == {
         "topics",
         "replication",
@@ -140,27 +154,27 @@ def test_a_healthy_application_needs_nothing():
 @pytest.mark.parametrize(
     ("may_make_topics", "forbidden", "level"),
     [
-        (True, frozenset(), Level.OK),
-        (True, frozenset({"in"}), Level.WARNING),
-        (False, frozenset(), Level.FAILURE),
+        (True, frozenset(), FindingLevel.OK),
+        (True, frozenset({"in"}), FindingLevel.WARNING),
+        (False, frozenset(), FindingLevel.FAILURE),
     ],
 )
-def test_a_missing_topic_is_judged_by_who_may_make_it(may_make_topics, forbidden, level):
+def test_a_missing_topic_is_rated_by_who_may_create_it(may_make_topics, forbidden, level):
     facts = facts_of(topics={}, may_make_topics=may_make_topics, forbidden=forbidden)
     finding = found(facts, "topics", "in")
     assert finding.level is level
-    assert level is Level.OK or "topology" in finding.action
+    assert level is FindingLevel.OK or "topology" in finding.action
 
 
-def test_a_changelog_with_other_partitions_stops_workers():
+def test_a_changelog_with_the_wrong_partition_count_stops_workers():
     topics = facts_of().topics | {CHANGELOG.name: topic(CHANGELOG.name, 3)}
-    assert found(facts_of(topics=topics), "topics", CHANGELOG.name).level is Level.FAILURE
+    assert found(facts_of(topics=topics), "topics", CHANGELOG.name).level is FindingLevel.FAILURE
 
 
 def test_a_table_needs_as_many_partitions_as_its_source():
     topics = facts_of().topics | {"in": topic("in", 6, replicas_min=3, operations=ALL)}
     finding = found(facts_of(topics=topics), "co-partitioning")
-    assert finding.level is Level.FAILURE
+    assert finding.level is FindingLevel.FAILURE
     assert "in has 6" in finding.message
 
 
@@ -169,18 +183,20 @@ def with_table(name, partitions):
     changelog = dataclasses.replace(CHANGELOG, name=f"shop-{name}-changelog", partitions=partitions)
     table = dataclasses.replace(TABLE, name=name, changelog=changelog.name, partitions=partitions)
     edges = (
-        Edge("agent:add", f"table:{name}", EdgeKind.USES),
-        Edge("topic:in", "agent:add", EdgeKind.READS),
+        TopologyEdge("agent:add", f"table:{name}", EdgeKind.USES),
+        TopologyEdge("topic:in", "agent:add", EdgeKind.READS),
     )
     return dataclasses.replace(SHOP, topics=(SOURCE, changelog), tables=(table,), edges=edges)
 
 
-def test_what_is_advised_about_partitions_is_enough():
+def test_following_the_partition_advice_is_sufficient():
     one = topic("in", 1, replicas_min=3, operations=ALL)
 
     def failures(topology, **topics):
         facts = facts_of(topology, topics={"in": one, **topics}, configs={"in": DAYS_7})
-        return [each for each in check_app(facts) if each.level is Level.FAILURE]
+        return [
+            each for each in check_app_kafka_resources(facts) if each.level is FindingLevel.FAILURE
+        ]
 
     (before_the_first_start,) = failures(SHOP)
     assert "partitions= to the partition count of its input; or" in before_the_first_start.action
@@ -197,30 +213,30 @@ def test_what_is_advised_about_partitions_is_enough():
 @pytest.mark.parametrize(
     ("of_operations", "config", "level"),
     [
-        (False, COMPACT, Level.OK),
-        (False, DAYS_7, Level.WARNING),
-        (False, {"cleanup.policy": "compact,delete", "retention.bytes": "9"}, Level.WARNING),
-        (False, COMPACT | {"delete.retention.ms": "60000"}, Level.WARNING),
-        (True, COMPACT, Level.FAILURE),
-        (True, DAYS_7, Level.WARNING),
-        (True, {"cleanup.policy": "delete", "retention.ms": "-1"}, Level.OK),
-        (False, None, Level.SKIPPED),
+        (False, COMPACT, FindingLevel.OK),
+        (False, DAYS_7, FindingLevel.WARNING),
+        (False, {"cleanup.policy": "compact,delete", "retention.bytes": "9"}, FindingLevel.WARNING),
+        (False, COMPACT | {"delete.retention.ms": "60000"}, FindingLevel.WARNING),
+        (True, COMPACT, FindingLevel.FAILURE),
+        (True, DAYS_7, FindingLevel.WARNING),
+        (True, {"cleanup.policy": "delete", "retention.ms": "-1"}, FindingLevel.OK),
+        (False, None, FindingLevel.SKIPPED),
     ],
 )
-def test_a_changelog_has_to_keep_what_state_is_restored_from(of_operations, config, level):
+def test_a_changelog_must_retain_the_records_needed_to_restore_state(of_operations, config, level):
     table = dataclasses.replace(TABLE, is_log_of_operations=of_operations)
     topology = dataclasses.replace(SHOP, tables=(table,))
     facts = facts_of(topology, configs={"in": DAYS_7, CHANGELOG.name: config})
     finding = found(facts, "changelog")
     assert finding.level is level
-    assert level not in {Level.WARNING, Level.FAILURE} or finding.action
+    assert level not in {FindingLevel.WARNING, FindingLevel.FAILURE} or finding.action
 
 
-def test_a_window_longer_than_its_records_are_kept_is_told():
-    windows = WindowShape(6 * 86_400.0, 86_400.0, 2 * 86_400.0)
+def test_a_window_longer_than_the_source_retention_is_reported():
+    windows = WindowDimensions(6 * 86_400.0, 86_400.0, 2 * 86_400.0)
     topology = dataclasses.replace(SHOP, tables=(dataclasses.replace(TABLE, windows=windows),))
     finding = found(facts_of(topology), "retention")
-    assert (finding.level, finding.subject) == (Level.WARNING, "in")
+    assert (finding.level, finding.subject) == (FindingLevel.WARNING, "in")
     assert "window of t is kept for 691200 s" in finding.message
 
 
@@ -229,44 +245,46 @@ def test_a_window_longer_than_its_records_are_kept_is_told():
     [
         (TopicRole.REPARTITION, REPARTITION_CONFIG),
         (TopicRole.OUTBOX, OUTBOX_CONFIG),
-        (TopicRole.DEAD_LETTER, DEAD_LETTERS.config),
+        (TopicRole.DEAD_LETTER, DEAD_LETTER_PLAN.config),
     ],
 )
-def test_an_own_topic_needs_the_settings_that_a_worker_gives_it(role, plan):
+def test_an_internal_topic_needs_the_settings_that_a_worker_gives_it(role, plan):
     shop = dataclasses.replace(SHOP, topics=(*SHOP.topics, TopicNode("own", (role,), 4, -1, plan)))
 
     def told(config):
         facts = facts_of(shop, configs={"in": DAYS_7, CHANGELOG.name: COMPACT, "own": config})
-        return [each for each in check_app(facts) if each.check == "topic-settings"]
+        return [each for each in check_app_kafka_resources(facts) if each.check == "topic-settings"]
 
     assert not told(plan)
     assert not told({}), "the brokers do not tell all of them"
     for name, wanted in plan.items():
         (finding,) = told({**plan, name: "other"})
-        assert (finding.level, finding.subject) == (Level.FAILURE, "own")
+        assert (finding.level, finding.subject) == (FindingLevel.FAILURE, "own")
         assert f"{name}=other: " in finding.message
         assert finding.action.endswith(f"--entity-name own --add-config {name}={wanted}")
 
 
-def test_windows_of_records_without_their_own_times_are_told():
-    windows = WindowShape(60.0, 60.0, None)
+def test_windows_over_a_log_append_time_topic_are_reported():
+    windows = WindowDimensions(60.0, 60.0, None)
     shop = dataclasses.replace(SHOP, tables=(dataclasses.replace(TABLE, windows=windows),))
-    for type_, level in (("CreateTime", None), ("LogAppendTime", Level.WARNING)):
+    for type_, level in (("CreateTime", None), ("LogAppendTime", FindingLevel.WARNING)):
         config = DAYS_7 | {"message.timestamp.type": type_}
         facts = facts_of(shop, configs={"in": config, CHANGELOG.name: COMPACT})
-        told = [each.level for each in check_app(facts) if each.check == "event-time"]
+        told = [
+            each.level for each in check_app_kafka_resources(facts) if each.check == "event-time"
+        ]
         assert told == ([] if level is None else [level])
         timed = dataclasses.replace(facts, timed=frozenset({"in"}))
-        assert "event-time" not in {each.check for each in check_app(timed)}
+        assert "event-time" not in {each.check for each in check_app_kafka_resources(timed)}
 
 
 @pytest.mark.parametrize(
     ("config", "level"),
     [
-        (DAYS_7, Level.OK),
-        (DAYS_7 | {"retention.ms": "-1"}, Level.OK),
-        (DAYS_7 | {"retention.ms": "3600000"}, Level.WARNING),
-        (COMPACT, Level.WARNING),
+        (DAYS_7, FindingLevel.OK),
+        (DAYS_7 | {"retention.ms": "-1"}, FindingLevel.OK),
+        (DAYS_7 | {"retention.ms": "3600000"}, FindingLevel.WARNING),
+        (COMPACT, FindingLevel.WARNING),
     ],
 )
 def test_a_source_has_to_keep_records_until_they_are_read(config, level):
@@ -277,55 +295,55 @@ def test_a_source_has_to_keep_records_until_they_are_read(config, level):
 @pytest.mark.parametrize(
     ("config", "history_s", "level"),
     [
-        (COMPACT, None, Level.OK),
-        (DAYS_7, None, Level.WARNING),
-        (DAYS_7 | {"retention.ms": "-1"}, 60.0, Level.OK),
-        (COMPACT, 60.0, Level.WARNING),
-        (COMPACT | {"min.compaction.lag.ms": "60000"}, 60.0, Level.OK),
+        (COMPACT, None, FindingLevel.OK),
+        (DAYS_7, None, FindingLevel.WARNING),
+        (DAYS_7 | {"retention.ms": "-1"}, 60.0, FindingLevel.OK),
+        (COMPACT, 60.0, FindingLevel.WARNING),
+        (COMPACT | {"min.compaction.lag.ms": "60000"}, 60.0, FindingLevel.OK),
     ],
 )
-def test_a_topic_that_a_table_follows_has_to_keep_its_latest_values(config, history_s, level):
+def test_a_materialized_topic_must_retain_its_latest_values(config, history_s, level):
     table = dataclasses.replace(TABLE, follows=("in",), history_s=history_s)
-    edges = (Edge("topic:in", "agent:t-follow", EdgeKind.READS),)
+    edges = (TopologyEdge("topic:in", "agent:t-follow", EdgeKind.READS),)
     shop = dataclasses.replace(SHOP, tables=(table,), edges=edges)
     facts = facts_of(shop, configs={"in": config, CHANGELOG.name: COMPACT})
     assert found(facts, "retention").level is level
 
 
-def test_rights_that_lack_are_named():
+def test_missing_acls_are_listed():
     topics = {
         "in": topic("in", operations=frozenset({"DESCRIBE", "DESCRIBE_CONFIGS"})),
         CHANGELOG.name: TopicFacts(CHANGELOG.name, is_denied=True),
     }
-    facts = facts_of(topics=topics, group=Group("empty", (), frozenset({"DESCRIBE"})))
+    facts = facts_of(topics=topics, group=ConsumerGroupInfo("empty", (), frozenset({"DESCRIBE"})))
     finding = found(facts, "rights")
-    assert finding.level is Level.FAILURE
+    assert finding.level is FindingLevel.FAILURE
     assert "READ on topic in" in finding.message
     assert f"WRITE on topic {CHANGELOG.name}" in finding.message
     assert "READ on group shop" in finding.message
 
 
-def test_a_right_that_only_a_command_needs_is_no_failure():
+def test_an_acl_that_only_a_command_needs_is_no_failure():
     every = frozenset({"DESCRIBE", "DESCRIBE_CONFIGS", "READ"})
     facts = facts_of(topics={"in": topic("in", operations=every)})
     finding = found(facts, "rights")
-    assert (finding.level, "WRITE on topic in" in finding.message) == (Level.WARNING, True)
+    assert (finding.level, "WRITE on topic in" in finding.message) == (FindingLevel.WARNING, True)
 
 
-VERSIONS = {each.request.api_key: each.request.version for each in Feature}
+VERSIONS = {each.request.api_key: each.request.version for each in BrokerFeature}
 
 
 def missing_features(versions, facts, **arguments):
-    findings = check_features(versions, settings(**arguments), facts)
-    return {each.subject: each.level for each in findings if each.level is not Level.OK}
+    findings = check_optional_broker_features(versions, settings(**arguments), facts)
+    return {each.subject: each.level for each in findings if each.level is not FindingLevel.OK}
 
 
 def test_brokers_without_topic_ids_fail_unless_the_risk_is_accepted():
     old, without = VERSIONS | {3: 8}, facts_of(topics={"in": topic("in", has_id=False)})
     assert missing_features(VERSIONS, facts_of()) == {}
-    assert missing_features(old, None) == {"topic_ids": Level.FAILURE}
-    assert missing_features(VERSIONS, without) == {"topic_ids": Level.FAILURE}
-    assert missing_features(old, None, topic_ids="optional") == {"topic_ids": Level.WARNING}
+    assert missing_features(old, None) == {"topic_ids": FindingLevel.FAILURE}
+    assert missing_features(VERSIONS, without) == {"topic_ids": FindingLevel.FAILURE}
+    assert missing_features(old, None, topic_ids="optional") == {"topic_ids": FindingLevel.WARNING}
 
 
 def test_delete_records_is_missed_only_by_applications_that_trim_topics():
@@ -333,36 +351,45 @@ def test_delete_records_is_missed_only_by_applications_that_trim_topics():
     shop = dataclasses.replace(SHOP, topics=(*SHOP.topics, outbox))
     lacking = {key: version for key, version in VERSIONS.items() if key != 21}
     assert missing_features(lacking, facts_of()) == {}
-    assert missing_features(lacking, facts_of(shop)) == {"delete_records": Level.WARNING}
+    assert missing_features(lacking, facts_of(shop)) == {"delete_records": FindingLevel.WARNING}
     denied = facts_of(shop, topics={outbox.name: topic(outbox.name, operations=ALL - {"DELETE"})})
-    assert missing_features(VERSIONS, denied) == {"delete_records": Level.WARNING}
-    assert found(denied, "rights").level is Level.OK
+    assert missing_features(VERSIONS, denied) == {"delete_records": FindingLevel.WARNING}
+    assert found(denied, "rights").level is FindingLevel.OK
 
 
-def test_members_of_the_group_are_named():
-    members = (Member("m", "onceflow", "/10.0.0.7", None, ()),)
-    assert "/10.0.0.7" in found(facts_of(group=Group("stable", members, None)), "group").message
+def test_members_of_the_consumer_group_are_listed():
+    members = (GroupMember("m", "onceflow", "/10.0.0.7", None, ()),)
+    assert (
+        "/10.0.0.7"
+        in found(facts_of(group=ConsumerGroupInfo("stable", members, None)), "group").message
+    )
 
 
 @pytest.mark.parametrize(
     ("changed", "config", "level"),
     [
-        ({}, {"min.insync.replicas": "2"}, Level.OK),
-        ({"replicas_min": 1}, {"min.insync.replicas": "1"}, Level.WARNING),
-        ({}, None, Level.WARNING),
-        ({}, {"min.insync.replicas": "4"}, Level.FAILURE),
-        ({"leaderless": (0, 2)}, {"min.insync.replicas": "2"}, Level.FAILURE),
-        ({"under_replicated": (1,)}, {"min.insync.replicas": "2"}, Level.WARNING),
-        ({}, {"min.insync.replicas": "2", "unclean.leader.election.enable": "true"}, Level.WARNING),
+        ({}, {"min.insync.replicas": "2"}, FindingLevel.OK),
+        ({"replicas_min": 1}, {"min.insync.replicas": "1"}, FindingLevel.WARNING),
+        ({}, None, FindingLevel.WARNING),
+        ({}, {"min.insync.replicas": "4"}, FindingLevel.FAILURE),
+        ({"leaderless": (0, 2)}, {"min.insync.replicas": "2"}, FindingLevel.FAILURE),
+        ({"under_replicated": (1,)}, {"min.insync.replicas": "2"}, FindingLevel.WARNING),
+        (
+            {},
+            {"min.insync.replicas": "2", "unclean.leader.election.enable": "true"},
+            FindingLevel.WARNING,
+        ),
     ],
 )
-def test_replication_is_judged_by_what_the_loss_of_brokers_does(changed, config, level):
+def test_replication_is_rated_by_the_effect_of_losing_brokers(changed, config, level):
     assert check_replication(topic("in", **({"replicas_min": 3} | changed)), config).level is level
 
 
 def test_topics_of_kafka_itself_may_be_missing_or_hidden():
     hidden = {"__consumer_offsets": TopicFacts("__consumer_offsets", is_denied=True)}
-    assert {each.level for each in check_internal(hidden, {})} == {Level.SKIPPED}
+    assert {each.level for each in check_system_topic_replication(hidden, {})} == {
+        FindingLevel.SKIPPED
+    }
 
 
 @pytest.mark.parametrize(
@@ -382,56 +409,58 @@ def test_topics_of_kafka_itself_may_be_missing_or_hidden():
         ),
     ],
 )
-def test_settings_that_contradict_the_brokers_are_told(arguments, broker, check):
-    assert {each.level for each in check_settings(CLUSTER, settings())} == {Level.OK}
+def test_settings_that_conflict_with_the_brokers_are_reported(arguments, broker, check):
+    assert {each.level for each in check_broker_settings(CLUSTER, settings())} == {FindingLevel.OK}
     cluster = dataclasses.replace(CLUSTER, settings=BROKER | broker)
-    found_by = {each.check: each for each in check_settings(cluster, settings(**arguments))}
-    assert found_by[check].level in {Level.WARNING, Level.FAILURE}
+    found_by = {each.check: each for each in check_broker_settings(cluster, settings(**arguments))}
+    assert found_by[check].level in {FindingLevel.WARNING, FindingLevel.FAILURE}
     assert found_by[check].action
 
 
 def test_settings_that_may_not_be_described_are_skipped():
     cluster = dataclasses.replace(CLUSTER, settings=None)
-    assert [each.level for each in check_settings(cluster, settings())] == [Level.SKIPPED]
+    assert [each.level for each in check_broker_settings(cluster, settings())] == [
+        FindingLevel.SKIPPED
+    ]
 
 
-def test_settings_that_brokers_of_other_makers_do_not_tell_are_skipped():
-    """Redpanda tells nine of them, of which none is compared."""
+def test_settings_that_third_party_brokers_do_not_report_are_skipped():
+    """Redpanda reports nine settings, none of which is compared."""
     told = {"num.partitions": "1", "log.retention.ms": "604800000"}
-    findings = [*check_settings(dataclasses.replace(CLUSTER, settings=told), settings())]
-    assert [each.level for each in findings] == [Level.SKIPPED] * 3
+    findings = [*check_broker_settings(dataclasses.replace(CLUSTER, settings=told), settings())]
+    assert [each.level for each in findings] == [FindingLevel.SKIPPED] * 3
     assert all("do not report" in each.message for each in findings)
 
 
 @pytest.mark.parametrize(
     "arguments", [{}, {"session_timeout_ms": 900_000}, {"record_bound_s": 450}]
 )
-def test_a_worker_may_be_silent_for_as_long_as_its_other_bounds_need(arguments):
-    assert check_poll_interval(settings(**arguments)).level is Level.OK
+def test_a_poll_interval_that_covers_the_other_timeouts_is_ok(arguments):
+    assert check_poll_interval(settings(**arguments)).level is FindingLevel.OK
 
 
-def test_a_worker_may_not_be_silent_for_less_than_its_session():
+def test_the_poll_interval_must_not_be_shorter_than_the_session_timeout():
     short = settings(kafka={"max.poll.interval.ms": "300000"}, session_timeout_ms=300_001)
     assert "client will not start" in check_poll_interval(short).message
 
 
-def test_a_record_must_not_take_longer_than_a_worker_may_be_silent():
+def test_the_processing_timeout_must_not_exceed_the_poll_interval():
     slow = settings(kafka={"max.poll.interval.ms": "9000"}, record_bound_s=10)
-    assert check_poll_interval(slow).level is Level.FAILURE
+    assert check_poll_interval(slow).level is FindingLevel.FAILURE
 
 
 @pytest.mark.parametrize(
     ("versions", "level", "said"),
     [
-        ({}, Level.SKIPPED, "did not report"),
-        ({3: 12, 28: 2, 9: 7}, Level.FAILURE, "older than Kafka 2.5"),
-        ({3: 9, 28: 3, 9: 7}, Level.OK, "before 2.8"),
-        ({3: 10, 28: 3, 9: 8, 26: 3}, Level.OK, "before 4.0"),
-        ({3: 13, 28: 5, 9: 10, 26: 5, 68: 1}, Level.OK, "4.0 or later"),
+        ({}, FindingLevel.SKIPPED, "did not report"),
+        ({3: 12, 28: 2, 9: 7}, FindingLevel.FAILURE, "older than Kafka 2.5"),
+        ({3: 9, 28: 3, 9: 7}, FindingLevel.OK, "before 2.8"),
+        ({3: 10, 28: 3, 9: 8, 26: 3}, FindingLevel.OK, "before 4.0"),
+        ({3: 13, 28: 5, 9: 10, 26: 5, 68: 1}, FindingLevel.OK, "4.0 or later"),
     ],
 )
-def test_brokers_are_judged_by_what_they_understand(versions, level, said):
-    finding = check_versions(versions)
+def test_brokers_are_rated_by_the_apis_that_they_support(versions, level, said):
+    finding = check_api_versions(versions)
     assert finding.level is level
     assert said in finding.message
 
@@ -439,95 +468,111 @@ def test_brokers_are_judged_by_what_they_understand(versions, level, said):
 UNTIL_4_2, SINCE_4_3 = {68: 1, 35: 4}, {68: 1, 35: 5}
 
 
-def test_the_protocol_of_kip_848_is_refused_before_kafka_4_3():
+def test_the_protocol_of_kip_848_is_rejected_before_kafka_4_3():
     classic, consumer = settings(), settings(group_protocol="consumer")
-    [found] = check_protocol(UNTIL_4_2, consumer)
-    assert found.level is Level.FAILURE
+    [found] = check_group_protocol(UNTIL_4_2, consumer)
+    assert found.level is FindingLevel.FAILURE
     assert "older than Kafka 4.3" in found.message
     assert not [
-        *check_protocol(UNTIL_4_2, classic),
-        *check_protocol(SINCE_4_3, consumer),
-        *check_protocol({}, consumer),
+        *check_group_protocol(UNTIL_4_2, classic),
+        *check_group_protocol(SINCE_4_3, consumer),
+        *check_group_protocol({}, consumer),
     ]
 
 
 @pytest.mark.parametrize(
     ("skew_s", "level"),
     [
-        (None, Level.SKIPPED),
-        (0.5, Level.OK),
-        (-2.1, Level.OK),
-        (5.0, Level.WARNING),
-        (-3_600.0, Level.FAILURE),
+        (None, FindingLevel.SKIPPED),
+        (0.5, FindingLevel.OK),
+        (-2.1, FindingLevel.OK),
+        (5.0, FindingLevel.WARNING),
+        (-3_600.0, FindingLevel.FAILURE),
     ],
 )
-def test_clocks_are_judged_by_what_is_certain(skew_s, level):
-    outcome = ProbeOutcome(None, None, {Step.INIT: 0.1}, skew_s, skew_error_s=0.2)
-    assert check_clock(outcome).level is level
+def test_clock_skew_is_rated_allowing_for_measurement_error(skew_s, level):
+    outcome = TransactionProbeResult(
+        None, None, {TransactionProbeStep.INIT: 0.1}, skew_s, skew_error_s=0.2
+    )
+    assert check_clock_skew(outcome).level is level
 
 
 def test_a_transaction_that_fails_says_at_which_step():
-    outcome = ProbeOutcome(Step.COMMIT, Unreachable("nobody answers"), {Step.INIT: 0.1})
-    (finding,) = check_probe(outcome, "shop.")
-    assert finding.level is Level.FAILURE
+    outcome = TransactionProbeResult(
+        TransactionProbeStep.COMMIT, Unreachable("nobody answers"), {TransactionProbeStep.INIT: 0.1}
+    )
+    (finding,) = report_test_transaction(outcome, "shop.")
+    assert finding.level is FindingLevel.FAILURE
     assert "at the commit step: nobody answers" in finding.message
-    (fine,) = check_probe(ProbeOutcome(None, None, {Step.INIT: 0.1}), "shop.")
+    (fine,) = report_test_transaction(
+        TransactionProbeResult(None, None, {TransactionProbeStep.INIT: 0.1}), "shop."
+    )
     assert "init 100 ms" in fine.message
 
 
 @pytest.mark.parametrize(
     ("free_bytes", "is_writable", "level"),
     [
-        (10**12, True, Level.OK),
-        (10**9, True, Level.WARNING),
-        (10**8, True, Level.FAILURE),
-        (10**12, False, Level.FAILURE),
+        (10**12, True, FindingLevel.OK),
+        (10**9, True, FindingLevel.WARNING),
+        (10**8, True, FindingLevel.FAILURE),
+        (10**12, False, FindingLevel.FAILURE),
     ],
 )
-def test_the_disk_is_judged_by_room_and_rights(free_bytes, is_writable, level):
-    assert check_disk(Path("/d"), free_bytes, is_writable=is_writable).level is level
+def test_the_disk_is_rated_by_free_space_and_permissions(free_bytes, is_writable, level):
+    assert check_data_directory_disk(Path("/d"), free_bytes, is_writable=is_writable).level is level
 
 
-def test_a_data_directory_to_come_is_judged_by_the_one_above(tmp_path):
-    assert existing(tmp_path / "not" / "yet") == tmp_path
+def test_a_data_directory_that_does_not_exist_yet_is_rated_by_its_parent(tmp_path):
+    assert find_existing_ancestor(tmp_path / "not" / "yet") == tmp_path
 
 
-def test_open_files_are_judged_by_the_stores_that_a_worker_may_own():
-    assert check_open_files(1_024, 4).level is Level.OK
-    assert check_open_files(1_024, 64).level is Level.WARNING
+def test_the_open_file_limit_is_rated_by_the_stores_that_a_worker_may_own():
+    assert check_open_file_limit(1_024, 4).level is FindingLevel.OK
+    assert check_open_file_limit(1_024, 64).level is FindingLevel.WARNING
 
 
-def test_a_taken_port_matters_if_it_was_asked_for():
-    assert check_http(settings(), is_free=True).level is Level.OK
-    assert check_http(settings(), is_free=False).level is Level.OK
-    assert check_http(settings(http="127.0.0.1:9464"), is_free=False).level is Level.WARNING
-    assert check_http(settings(http="off"), is_free=False).level is Level.WARNING
+def test_a_port_in_use_matters_only_if_it_was_requested():
+    assert check_http_port(settings(), is_free=True).level is FindingLevel.OK
+    assert check_http_port(settings(), is_free=False).level is FindingLevel.OK
+    assert (
+        check_http_port(settings(http="127.0.0.1:9464"), is_free=False).level
+        is FindingLevel.WARNING
+    )
+    assert check_http_port(settings(http="off"), is_free=False).level is FindingLevel.WARNING
 
 
 def test_a_port_is_free_until_somebody_listens():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         address = settings(http=f"127.0.0.1:{port}").http_address
-        assert not is_free(address.port, address.host)
-    assert is_free(address.port, address.host)
+        assert not is_port_free(address.port, address.host)
+    assert is_port_free(address.port, address.host)
 
 
 def report(*findings):
-    outcome = outcome_of(findings)
+    outcome = compute_overall_result(findings)
     return CheckReport("shop", "a:1", "c", outcome, findings, ("topic x: created and deleted",))
 
 
 @pytest.mark.parametrize(
     ("findings", "outcome", "exit_code"),
     [
-        ((About("disk").ok("fine"), About("clock").skipped("no")), CheckResult.OK, 0),
-        ((About("disk").warning("low", "free some"),), CheckResult.WARNING, 0),
         (
-            (About("disk").failure("full", "free some"), About("x").warning("y", "z")),
-            CheckResult.FAILURE,
+            (FindingFactory("disk").ok("fine"), FindingFactory("clock").skipped("no")),
+            OverallCheckResult.OK,
+            0,
+        ),
+        ((FindingFactory("disk").warning("low", "free some"),), OverallCheckResult.WARNING, 0),
+        (
+            (
+                FindingFactory("disk").failure("full", "free some"),
+                FindingFactory("x").warning("y", "z"),
+            ),
+            OverallCheckResult.FAILURE,
             1,
         ),
-        ((check_unreachable(Unreachable("no")),), CheckResult.UNREACHABLE, 3),
+        ((report_kafka_unreachable(Unreachable("no")),), OverallCheckResult.UNREACHABLE, 3),
     ],
 )
 def test_the_outcome_is_the_worst_and_gives_the_exit_code(findings, outcome, exit_code):
@@ -535,7 +580,7 @@ def test_the_outcome_is_the_worst_and_gives_the_exit_code(findings, outcome, exi
 
 
 def test_the_document_has_its_fields():
-    assert orjson.loads(orjson.dumps(report(About("disk").ok("fine")))) == {
+    assert orjson.loads(orjson.dumps(report(FindingFactory("disk").ok("fine")))) == {
         "app": "shop",
         "broker": "a:1",
         "cluster_id": "c",
@@ -547,37 +592,42 @@ def test_the_document_has_its_fields():
     }
 
 
-def test_what_to_do_stands_below_what_was_found(capsys):
+def test_advice_is_printed_below_the_finding(capsys):
     findings = (
-        About("disk", "/d").failure("full", "free some"),
-        *skip_sinks([SinkNode("rows", "Files", "two_phase", "rows", "Files")], "not opened"),
+        FindingFactory("disk", "/d").failure("full", "free some"),
+        *report_skipped_sinks(
+            [SinkNode("rows", "Files", "two_phase", "rows", "Files")], "not opened"
+        ),
     )
-    print_report(report(*findings))
+    print_check_report(report(*findings))
     shown = capsys.readouterr().out.splitlines()
     assert shown[0] == "failure  disk (/d): full"
     assert shown[1].strip() == "-> free some"
     assert shown[-1] == "failure: 0 ok, 1 skipped, 0 warning, 1 failure"
 
 
-def test_findings_that_say_the_same_are_put_together():
+def test_identical_findings_are_merged():
     same = [
-        About("topics", "a").ok("4 partitions"),
-        About("disk").ok("fine"),
-        About("topics", "b").ok("4 partitions"),
+        FindingFactory("topics", "a").ok("4 partitions"),
+        FindingFactory("disk").ok("fine"),
+        FindingFactory("topics", "b").ok("4 partitions"),
     ]
-    assert [(each.check, each.subject) for each in merged(same)] == [
+    assert [(each.check, each.subject) for each in merge_duplicate_findings(same)] == [
         ("topics", "a, b"),
         ("disk", ""),
     ]
 
 
 def test_an_error_is_a_failure_that_says_what_to_do():
-    assert About("sinks", "rows").of_error(ConfigError("no such table")).action
-    assert "hunter2" not in About("sinks", "rows").of_error(ConfigError("password=hunter2")).message
-    assert check_brokers(CLUSTER).message == "cluster c, brokers 1 at a:1"
+    assert FindingFactory("sinks", "rows").from_error(ConfigError("no such table")).action
+    assert (
+        "hunter2"
+        not in FindingFactory("sinks", "rows").from_error(ConfigError("password=hunter2")).message
+    )
+    assert report_reachable_brokers(CLUSTER).message == "cluster c, brokers 1 at a:1"
 
 
-async def test_agents_that_gave_up_records_lately_are_named(tmp_path, monkeypatch):
+async def test_agents_that_recently_dead_lettered_records_are_listed(tmp_path, monkeypatch):
     def declare(app):
         @app.agent(memory_topic(app, "orders"), name="shop.ship", on_error="dead_letter")
         async def ship(stream):
@@ -589,7 +639,7 @@ async def test_agents_that_gave_up_records_lately_are_named(tmp_path, monkeypatc
             async for _ in stream:
                 pass
 
-    world = World(tmp_path, monkeypatch, declare)
+    world = RestartableApp(tmp_path, monkeypatch, declare)
     await world.live(("sales", 1, 1000))
     monkeypatch.setattr(
         changelog, "ChangelogReader", lambda _, at, **_how: MemoryReader(world.log, at)
@@ -597,32 +647,38 @@ async def test_agents_that_gave_up_records_lately_are_named(tmp_path, monkeypatc
     dead_letters = topic("shop-dead-letter", 1)
 
     async def findings():
-        return await look_at_agents(Admin(world.log), None, dead_letters)
+        return await check_recent_dead_letters(CommandAdmin(world.log), None, dead_letters)
 
-    assert [each.level for each in await findings()] == [Level.OK]
+    assert [each.level for each in await findings()] == [FindingLevel.OK]
     driver = await world.live(("orders", 1, 1000), ("orders", 2, 1001))
-    [on_page] = driver._runtime.context.board.document().failing_agents.rows
+    [on_page] = driver._runtime.context.status_board.build_document().failing_agents.rows
     assert (on_page.agent, on_page.records, on_page.last_error) == (
         "shop.ship",
         2,
         "ValueError: 2",
     )
     [found] = await findings()
-    assert (found.check, found.subject, found.level) == ("agents", "shop.ship", Level.WARNING)
+    assert (found.check, found.subject, found.level) == (
+        "agents",
+        "shop.ship",
+        FindingLevel.WARNING,
+    )
     assert re.fullmatch(
         r"2 records dead-lettered since .* UTC; last error: ValueError: 2", found.message
     )
     assert found.action.endswith("onceflow dlq replay MODULE:APP --agent shop.ship")
     monkeypatch.setattr(collect, "wall_ms", lambda: wall_ms() + 3_600_001)
-    assert [each.level for each in await findings()] == [Level.OK]
+    assert [each.level for each in await findings()] == [FindingLevel.OK]
 
 
 async def test_dead_letters_that_may_not_be_read_are_skipped(monkeypatch):
-    class Refusing(Admin):
+    class Refusing(CommandAdmin):
         async def offsets_for_times(self, *_):
             raise ConfigError("not authorised")
 
     for denied in (TopicFacts("d", is_denied=True), topic("d", 1)):
-        [found] = await look_at_agents(Refusing(None), None, denied)
-        assert found.level is Level.SKIPPED
-    assert [each.level for each in await look_at_agents(Refusing(None), None, None)] == [Level.OK]
+        [found] = await check_recent_dead_letters(Refusing(None), None, denied)
+        assert found.level is FindingLevel.SKIPPED
+    assert [each.level for each in await check_recent_dead_letters(Refusing(None), None, None)] == [
+        FindingLevel.OK
+    ]

@@ -1,4 +1,4 @@
-"""Who gets dead letters that are sent back, over a log in memory."""
+"""Which agents receive replayed dead letters, over an in-memory log."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import operator
 
 import pytest
 
-from harness.commands.in_memory import World, topic
-from onceflow.operate.dlq.dead_letters import Fate, LateFor
+from harness.commands.in_memory import RestartableApp, topic
+from onceflow.operate.dlq.dead_letters import LateRecordOutcome, TableLateness
 
 broken = set()
 """Agents that fail."""
@@ -43,9 +43,11 @@ def several_readers(app):
 
 @pytest.mark.parametrize("failing", [{"one"}, {"one", "other"}])
 @pytest.mark.parametrize("declare", [with_a_table, several_readers])
-async def test_a_letter_goes_back_to_those_who_gave_it_up(tmp_path, monkeypatch, declare, failing):
+async def test_a_replayed_dead_letter_goes_to_the_agents_that_failed_on_it(
+    tmp_path, monkeypatch, declare, failing
+):
     monkeypatch.setenv("ONCEFLOW_RETRIES_MAX", "0")
-    world = World(tmp_path, monkeypatch, declare)
+    world = RestartableApp(tmp_path, monkeypatch, declare)
     broken.update(failing)
     await world.live(("prices", 1, 1000))
     broken.clear()
@@ -86,9 +88,11 @@ def behind_others(app):
             await seen.send(value=["pair", *pair])
 
 
-async def test_a_letter_from_a_topic_between_agents_goes_back_there(tmp_path, monkeypatch):
+async def test_a_dead_letter_from_an_internal_topic_is_replayed_to_that_topic(
+    tmp_path, monkeypatch
+):
     monkeypatch.setenv("ONCEFLOW_RETRIES_MAX", "0")
-    world = World(tmp_path, monkeypatch, behind_others)
+    world = RestartableApp(tmp_path, monkeypatch, behind_others)
     broken.add("all")
     await world.live(("prices", 1, 1000), ("sales", 2, 1001))
     broken.clear()
@@ -145,11 +149,11 @@ async def ignore(stream):
 
 
 @pytest.mark.parametrize("is_dated_now", [False, True])
-async def test_late_letters_are_told_with_the_way_that_counts_them(
+async def test_dead_letters_that_would_be_late_are_reported_with_a_way_to_count_them(
     tmp_path, monkeypatch, is_dated_now
 ):
     monkeypatch.setenv("ONCEFLOW_RETRIES_MAX", "0")
-    world = World(tmp_path, monkeypatch, with_clocks)
+    world = RestartableApp(tmp_path, monkeypatch, with_clocks)
     broken.add(1)
     await world.live(("prices", 1, 1000), ("prices", 2, 1010), advance=6)
     broken.clear()
@@ -163,12 +167,12 @@ async def test_late_letters_are_told_with_the_way_that_counts_them(
         assert late == ({}, [])
     else:
         assert [*late.tables] == [
-            LateFor("alarms", 1, Fate.FIRES_AT_ONCE, None),
-            LateFor("grouped", 1, Fate.ONLY_COUNTED, None),
-            LateFor("minute", 1, Fate.LATE_TOPIC, "too-late"),
-            LateFor("pairs", 1, Fate.ONLY_COUNTED, None),
-            LateFor("spent", 1, Fate.ONLY_COUNTED, None),
-            LateFor("visits", 1, Fate.ONLY_COUNTED, None),
+            TableLateness("alarms", 1, LateRecordOutcome.FIRES_AT_ONCE, None),
+            TableLateness("grouped", 1, LateRecordOutcome.ONLY_COUNTED, None),
+            TableLateness("minute", 1, LateRecordOutcome.LATE_TOPIC, "too-late"),
+            TableLateness("pairs", 1, LateRecordOutcome.ONLY_COUNTED, None),
+            TableLateness("spent", 1, LateRecordOutcome.ONLY_COUNTED, None),
+            TableLateness("visits", 1, LateRecordOutcome.ONLY_COUNTED, None),
         ]
     assert world.replay(time_ms)
     await world.live(advance=200)
@@ -193,7 +197,7 @@ def with_time_in_values(app):
 
 async def test_a_replay_overrides_the_time_in_the_value(tmp_path, monkeypatch):
     monkeypatch.setenv("ONCEFLOW_RETRIES_MAX", "0")
-    world = World(tmp_path, monkeypatch, with_time_in_values)
+    world = RestartableApp(tmp_path, monkeypatch, with_time_in_values)
     broken.add(1)
     rides = ({"n": 1, "at": 1000}, {"n": 2, "at": 1200})
     await world.live(*[("rides", each, 5000) for each in rides], advance=6)

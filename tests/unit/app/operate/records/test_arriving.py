@@ -1,4 +1,4 @@
-"""Lines arrive whole, in whatever pieces and encoding their bytes come."""
+"""Input lines are read whole, for any chunking and encoding of their bytes."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ import pytest
 
 from onceflow.errors import ConfigError
 from onceflow.operate.records import line_parser
-from onceflow.operate.records.line_parser import Line, lines_of
+from onceflow.operate.records.line_parser import InputLine, read_line_batches
 
 TEXT = '{"n": "Zoë"}\r\n\n  {"n": 2}\n\t\n{"n": "\U0001f600"}'
 LINES = [
-    *(Line(1, '{"n": "Zoë"}'), Line(3, '  {"n": 2}')),
-    *(Line(4, "\t"), Line(5, '{"n": "\U0001f600"}')),
+    *(InputLine(1, '{"n": "Zoë"}'), InputLine(3, '  {"n": 2}')),
+    *(InputLine(4, "\t"), InputLine(5, '{"n": "\U0001f600"}')),
 ]
 """With the blanks that they have; empty ones are left out."""
 
@@ -34,27 +34,27 @@ class Trickle(io.RawIOBase):
 
 
 def read(content, random):
-    return [line for lines in lines_of(Trickle(content, random), "it") for line in lines]
+    return [line for lines in read_line_batches(Trickle(content, random), "it") for line in lines]
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_lines_are_the_same_in_every_encoding_and_in_pieces(encoding):
+def test_lines_are_the_same_in_every_encoding_and_chunking(encoding):
     for seed in range(20):
         assert read(TEXT.encode(encoding), Random(seed)) == LINES
 
 
-def test_other_bytes_are_refused_with_the_line():
+def test_invalid_bytes_are_rejected_with_the_line():
     with pytest.raises(ConfigError, match="Line 2 of it is not valid UTF-8"):
         read(b"one\nZo\xeb is\n", Random(0))
 
 
-def test_a_line_without_end_is_refused(monkeypatch):
+def test_an_endless_line_is_rejected(monkeypatch):
     monkeypatch.setattr(line_parser, "_LINE_BYTES_MAX", 50)
     with pytest.raises(ConfigError, match="Line 2 of it is longer than 50"):
         read(b"one\n" + b"x" * 90, Random(0))
 
 
-def test_a_long_line_is_not_copied_with_each_piece():
+def test_a_long_line_is_not_copied_for_each_chunk():
     looked_at = 0
 
     def count(_, event, called):
@@ -64,27 +64,27 @@ def test_a_long_line_is_not_copied_with_each_piece():
 
     sys.setprofile(count)
     try:
-        [[line]] = lines_of(io.BytesIO(b"x" * 1_000_000), "it")
+        [[line]] = read_line_batches(io.BytesIO(b"x" * 1_000_000), "it")
     finally:
         sys.setprofile(None)
     assert len(line.text) == 1_000_000
     assert looked_at < 3_000_000
 
 
-async def test_lines_from_a_pipe_come_when_they_are_there():
+async def test_lines_from_a_pipe_are_delivered_as_they_arrive():
     reading, writing = os.pipe()
     os.write(writing, b"one\ntw")
-    arrivals = line_parser.arriving(lambda: io.FileIO(reading), "it")
-    assert await anext(arrivals) == [Line(1, "one")]
+    arrivals = line_parser.stream_line_batches(lambda: io.FileIO(reading), "it")
+    assert await anext(arrivals) == [InputLine(1, "one")]
     os.write(writing, b"o\n\xff")
-    assert await anext(arrivals) == [Line(2, "two")]
+    assert await anext(arrivals) == [InputLine(2, "two")]
     os.close(writing)
     with pytest.raises(ConfigError, match="Line 3 of it is not valid UTF-8"):
         await anext(arrivals)
     await arrivals.aclose()
 
 
-def test_any_bytes_are_lines_or_refused():
+def test_any_bytes_are_lines_or_rejected():
     random = Random(1)
     marks = [b"", b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"]
     for _ in range(300):

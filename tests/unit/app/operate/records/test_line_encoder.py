@@ -1,4 +1,4 @@
-"""What one command or tool prints, another one takes, and becomes the same record."""
+"""A record that one command or tool prints can be read by another, and stays the same."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ import faust
 import pytest
 
 import onceflow
-from onceflow.columns.json_parsing import plain_json
-from onceflow.engine.runtime.runtime import runtime_of
+from onceflow.columns.json_parsing import encode_plain_json
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
-from onceflow.kafka.records import Run
-from onceflow.operate.records.json_records import document_of_record
-from onceflow.operate.records.line_encoder import LineForm, LineWriter
-from onceflow.operate.records.line_parser import Fields, Line
-from onceflow.operate.schema_decoding import decoded
+from onceflow.kafka.records import RecordRun
+from onceflow.operate.records.json_records import build_record_document
+from onceflow.operate.records.line_encoder import LineFormat, LineToRecordEncoder
+from onceflow.operate.records.line_parser import InputLine, KeyTimeExtractor
+from onceflow.operate.schema_decoding import decode_with_schema
 
 PARTS = (
     *(None, b"", b"ann", b'"ann"', b"null", b"17", b"1.50", b"true", b"\t\t", b"[NaN]"),
@@ -33,16 +33,20 @@ KCAT = (
 def writer(*, separator=None, key=None, null=None, has_headers=None, **topic):
     app = onceflow.App("lines", broker="onceflow://localhost:1")
     app.topic("orders", **({"value_serializer": "json", "key_type": str} | topic))
-    return LineWriter(app, "orders", LineForm(Fields(key), separator, null, has_headers))
+    return LineToRecordEncoder(
+        app, "orders", LineFormat(KeyTimeExtractor(key), separator, null, has_headers)
+    )
 
 
 @pytest.mark.parametrize("key", PARTS)
 @pytest.mark.parametrize("value", PARTS)
 async def test_a_record_that_was_printed_is_sent_as_it_was(key, value):
     headers = [("a", b"\xff"), ("b", None), ("c", b"x")]
-    run = Run(Partition("orders", 0), [5], [key], [value], [1_700_000_000_123], [headers], 0, 0)
-    line = plain_json(document_of_record(run, 0, None)).decode()
-    found = await writer().record(Line(1, line))
+    run = RecordRun(
+        Partition("orders", 0), [5], [key], [value], [1_700_000_000_123], [headers], 0, 0
+    )
+    line = encode_plain_json(build_record_document(run, 0, None)).decode()
+    found = await writer().encode_line(InputLine(1, line))
     assert found == (key, value, 1_700_000_000.123, headers)
 
 
@@ -60,7 +64,7 @@ async def test_a_record_that_was_printed_is_sent_as_it_was(key, value):
     ],
 )
 async def test_lines_of_kcat_and_of_the_console_tools_are_records(line, separator, expected):
-    found = await writer(separator=separator).record(Line(1, line))
+    found = await writer(separator=separator).encode_line(InputLine(1, line))
     assert found[:3] == expected
 
 
@@ -104,7 +108,7 @@ POSITION = "CreateTime:1500\tPartition:0\tOffset:3\t"
     ],
 )
 async def test_a_line_becomes_the_record_that_a_tool_printed(line, options, expected):
-    assert await writer(**options).record(Line(1, line)) == expected
+    assert await writer(**options).encode_line(InputLine(1, line)) == expected
 
 
 @pytest.mark.parametrize(
@@ -122,25 +126,25 @@ async def test_a_line_becomes_the_record_that_a_tool_printed(line, options, expe
         ('{"id":{"n":1}}', {"key": "id.m"}, "The fields of 'id' are n"),
     ],
 )
-async def test_an_ambiguous_line_is_refused_with_the_option_to_use(line, options, named):
+async def test_an_ambiguous_line_is_rejected_with_the_option_to_use(line, options, named):
     with pytest.raises(ConfigError, match=named):
-        await writer(**options).record(Line(1, line))
+        await writer(**options).encode_line(InputLine(1, line))
 
 
 def test_a_field_with_a_dot_in_its_name_precedes_a_nested_one():
-    line = Line(1, '{"a.b": 1, "a": {"b": 2, "at.s": 1700000000}}')
-    assert Fields("a.b", "a.at.s").of(line) == (1, 1_700_000_000)
+    line = InputLine(1, '{"a.b": 1, "a": {"b": 2, "at.s": 1700000000}}')
+    assert KeyTimeExtractor("a.b", "a.at.s").extract(line) == (1, 1_700_000_000)
 
 
 async def test_an_event_that_looks_like_a_printed_record_stays_as_it_is():
     event = '{"topic":"news","offset":3,"ts":1500,"key":"ann","payload":"text"}'
-    assert (await writer().record(Line(1, event))).value == event.encode()
+    assert (await writer().encode_line(InputLine(1, event))).value == event.encode()
 
 
-async def test_a_key_before_json_is_refused_with_the_option_that_takes_it():
+async def test_a_key_before_json_is_rejected_with_the_option_that_takes_it():
     with pytest.raises(ConfigError, match=r"--key-separator '\\t'"):
-        await writer().record(Line(1, 'ann\t{"n": 1}'))
-    text = await writer(value_serializer="raw").record(Line(1, 'ann\t{"n": 1}\t\t'))
+        await writer().encode_line(InputLine(1, 'ann\t{"n": 1}'))
+    text = await writer(value_serializer="raw").encode_line(InputLine(1, 'ann\t{"n": 1}\t\t'))
     assert text.value == b'ann\t{"n": 1}\t\t'
 
 
@@ -157,10 +161,13 @@ async def test_values_of_a_topic_with_a_schema_are_written_with_it():
         schema_registration="allow",
     )
     app.topic("orders", value_type=Order, value_serializer="avro", key_type=str)
-    lines = LineWriter(app, "orders", LineForm(Fields("customer")))
-    record = await lines.record(Line(1, json.dumps({"id": 1, "customer": "ann"})))
+    lines = LineToRecordEncoder(app, "orders", LineFormat(KeyTimeExtractor("customer")))
+    record = await lines.encode_line(InputLine(1, json.dumps({"id": 1, "customer": "ann"})))
     assert record.key == b"ann"
     assert record.value[:1] == b"\0"
-    assert decoded(runtime_of(app).context.schemas, record.value) == {"id": 1, "customer": "ann"}
+    assert decode_with_schema(get_runtime(app).context.schemas, record.value) == {
+        "id": 1,
+        "customer": "ann",
+    }
     with pytest.raises(ConfigError, match=r"Line 2 does not match the schema of orders"):
-        await lines.record(Line(2, '{"id": "one", "customer": "ann"}'))
+        await lines.encode_line(InputLine(2, '{"id": "one", "customer": "ann"}'))

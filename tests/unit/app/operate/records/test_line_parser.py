@@ -1,4 +1,4 @@
-"""Files as people have them become records with the keys and times that the files say."""
+"""Common file formats become records with the keys and timestamps that the files contain."""
 
 from __future__ import annotations
 
@@ -8,9 +8,14 @@ import math
 import pytest
 
 import onceflow
-from onceflow.engine.adapter.joins import topic_as_read
+from onceflow.engine.adapter.joins import find_declared_topic
 from onceflow.errors import ConfigError
-from onceflow.operate.records.line_parser import Fields, Line, key_bytes, seconds_of
+from onceflow.operate.records.line_parser import (
+    InputLine,
+    KeyTimeExtractor,
+    encode_line_key,
+    parse_timestamp_s,
+)
 
 NOON = 1782907200.0
 """2026-07-01T12:00:00Z."""
@@ -38,7 +43,7 @@ TIMES = {
 
 @pytest.mark.parametrize("time", TIMES.values(), ids=TIMES)
 def test_a_time_is_read_in_every_usual_form(time):
-    assert seconds_of(time) in {NOON, NOON + 0.123}
+    assert parse_timestamp_s(time) in {NOON, NOON + 0.123}
 
 
 @pytest.mark.parametrize(
@@ -51,17 +56,17 @@ def test_a_time_is_read_in_every_usual_form(time):
     ],
 )
 def test_a_time_stays_in_its_second_and_year(time, second):
-    assert seconds_of(time) == second
+    assert parse_timestamp_s(time) == second
 
 
 @pytest.mark.parametrize(
     "time", [None, True, [], "", "noon", "07/01/2026", "12:00:00", 10**30, math.nan, math.inf]
 )
-def test_what_is_no_time_is_named_with_the_line_and_the_remedy(time):
+def test_an_invalid_time_is_reported_with_the_line_and_a_remedy(time):
     with pytest.raises(
         ConfigError, match=r"^Line 3 has no valid timestamp in 'at': .*Use ISO 8601"
     ):
-        Fields(time="at").of(Line(3, json.dumps({"at": time})))
+        KeyTimeExtractor(time="at").extract(InputLine(3, json.dumps({"at": time})))
 
 
 async def ignore(stream):
@@ -89,13 +94,16 @@ def test_a_key_is_written_as_the_line_has_it(key, as_text, as_json):
     for read in (topics["number"], topics["any"], joined):
         app.agent(read, name=f"reader of {read}")(ignore)
     for name in forms:
-        encode = topic_as_read(app, name).codecs.encode_key
-        assert key_bytes(encode, key) == (as_json if name == "json" else as_text), name
+        encode = find_declared_topic(app, name).codecs.encode_key
+        assert encode_line_key(encode, key) == (as_json if name == "json" else as_text), name
 
 
 def test_a_line_may_lack_the_key_that_others_have():
-    fields = Fields(key="user")
-    found = [fields.of(Line(1, text))[0] for text in ('{"user":null}', '{"user":"a"}', '{"n":1}')]
+    fields = KeyTimeExtractor(key="user")
+    found = [
+        fields.extract(InputLine(1, text))[0]
+        for text in ('{"user":null}', '{"user":"a"}', '{"n":1}')
+    ]
     assert found == [None, "a", None]
     with pytest.raises(ConfigError, match=r"Line 1 has no field 'usr'.*Its fields are user, n"):
-        Fields(key="usr").of(Line(1, '{"user": "a", "n": 1}'))
+        KeyTimeExtractor(key="usr").extract(InputLine(1, '{"user": "a", "n": 1}'))

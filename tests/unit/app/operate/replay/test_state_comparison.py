@@ -1,4 +1,4 @@
-"""Which stored entries an audit takes for the replayed ones."""
+"""Which stored entries an audit treats as equal to the replayed ones."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import onceflow
-from onceflow.decisions.event_time.timer_index import Span, TimedRow
-from onceflow.engine.serde.typed_json import BY_TYPE, with_state, write_value
-from onceflow.engine.tables.row_layouts import shape_of
+from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
+from onceflow.engine.serde.typed_json import BY_TYPE, add_state_hint, encode_typed_value
+from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.ids import Partition
 from onceflow.operate.replay import state_comparison
-from onceflow.operate.replay.state_comparison import _is_same
+from onceflow.operate.replay.state_comparison import _is_same_value
 from onceflow.state.keys import window_key
-from onceflow.state.timer_rows import ROWS_FROM, pack
+from onceflow.state.timer_rows import ROWS_FROM, pack_timed_row
 from onceflow.testing import TopologyDriver
 
 PLAIN = b'{"cents":5}'
@@ -24,23 +24,27 @@ NOON = dt.datetime(2026, 1, 1, 12, tzinfo=ZoneInfo("Europe/Berlin"))
 
 
 def noted(**state):
-    return with_state(PLAIN, state, BY_TYPE)
+    return add_state_hint(PLAIN, state, BY_TYPE)
 
 
 @pytest.mark.parametrize(
     ("stored", "made", "is_same"),
     [
         (PLAIN, noted(cents=5), True),
-        (write_value(dt.datetime.fromisoformat(NOON.isoformat()))[0], write_value(NOON)[0], True),
+        (
+            encode_typed_value(dt.datetime.fromisoformat(NOON.isoformat()))[0],
+            encode_typed_value(NOON)[0],
+            True,
+        ),
         (b'{"cents":4}', noted(cents=5), False),
         (noted(cents=5, hidden=1), noted(cents=5, hidden=2), False),
         (None, noted(cents=5), False),
     ],
     ids=["class", "zone", "other-value", "other-state", "missing"],
 )
-def test_an_audit_accepts_an_entry_that_lacks_only_its_state_note(stored, made, is_same):
-    shape = shape_of(onceflow.App("shop").Table("totals"))
-    assert _is_same(shape, stored, made) is is_same
+def test_an_audit_accepts_an_entry_that_lacks_only_its_type_metadata(stored, made, is_same):
+    shape = create_row_decoder(onceflow.App("shop").Table("totals"))
+    assert _is_same_value(shape, stored, made) is is_same
 
 
 NOW_S = 1_700_000_400
@@ -52,8 +56,8 @@ def window(start_s):
 
 
 def timer(due_s, alarm_s=0):
-    span = Span(due_s * 1000, due_s * 1000, None)
-    return {ROWS_FROM + b'"ann"': pack(TimedRow(alarm_s * 1000, (span,)))}
+    span = TimerOrSession(due_s * 1000, due_s * 1000, None)
+    return {ROWS_FROM + b'"ann"': pack_timed_row(TimerOrSessionRow(alarm_s * 1000, (span,)))}
 
 
 @pytest.mark.parametrize(
@@ -88,11 +92,11 @@ async def test_an_audit_leaves_out_only_due_and_internal_entries(
 
     changelog = Partition(f"shop-{table}-changelog", 0)
     start, log = SimpleNamespace(tables={changelog: 0}), SimpleNamespace(changed={changelog: made})
-    monkeypatch.setattr(state_comparison, "_read", lambda *_: stored)
+    monkeypatch.setattr(state_comparison, "_read_changelog_range", lambda *_: stored)
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("orders", 1, key="ann", timestamp=NOW_S)
         await driver.settle()
-        found = state_comparison.compare(
+        found = state_comparison.compare_replayed_tables(
             app, SimpleNamespace(start=start, log=log), {changelog: 1}, 0
         )
     assert (len(found.differences), found.unfinished) == (differing, unfinished)

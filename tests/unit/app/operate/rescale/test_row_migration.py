@@ -1,4 +1,4 @@
-"""Rows of tables lead back to the keys of their records, whatever these look like."""
+"""Table entries map back to the keys of their records, for any form of key."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ import pytest
 
 import onceflow
 from harness.driver.table_driver import TableDriver, make_app
-from onceflow.engine.tables.row_layouts import shape_of
+from onceflow.engine.tables.row_layouts import create_row_decoder
 from onceflow.ids import Partition
-from onceflow.kafka.records import Run
-from onceflow.operate.rescale.planning import SAME
-from onceflow.operate.rescale.row_migration import forms_of
-from onceflow.operate.state.changelog_rows import TableRows
+from onceflow.kafka.records import RecordRun
+from onceflow.operate.rescale.planning import SAME_AS_RECORD_KEY
+from onceflow.operate.rescale.row_migration import select_record_key_converters
+from onceflow.operate.state.changelog_rows import ChangelogRowAccessor
 
 TEXTS = ["ann", "3", "b'3'", 'b"it\'s"', "b'tis", 'a "quoted" name', '"', "ä", ""]
 
@@ -50,7 +50,7 @@ def _timers(app):
 def logged(keys, values):
     """Return these records of a changelog."""
     stamps = [0] * len(keys)
-    return Run(Partition("log", 0), [*range(len(keys))], keys, values, stamps, None, 0, 0)
+    return RecordRun(Partition("log", 0), [*range(len(keys))], keys, values, stamps, None, 0, 0)
 
 
 @pytest.mark.parametrize("kind", [_plain, _windows, _sets, _sessions, _timers])
@@ -65,14 +65,22 @@ async def test_a_row_belongs_to_the_record_with_its_key(kind, keys, tmp_path):
     changed = (await driver.commit())["seen", 0]
     names, values = ([*column] for column in zip(*changed, strict=True))
     run = logged(names, values)
-    shape, has_bytes = shape_of(table), isinstance(keys[0], bytes)
-    rows = TableRows(
-        "seen", "log", shape, forms_of(shape, SAME, operator.not_, has_bytes=has_bytes)
+    shape, has_bytes = create_row_decoder(table), isinstance(keys[0], bytes)
+    rows = ChangelogRowAccessor(
+        "seen",
+        "log",
+        shape,
+        select_record_key_converters(shape, SAME_AS_RECORD_KEY, operator.not_, has_bytes=has_bytes),
     )
-    inner = rows.inner([*rows.latest([run])[1]])
+    inner = rows.extract_table_keys([*rows.collect_latest_values([run])[1]])
     found = next(iter(rows.forms.values()))(inner)
     assert {*found} == {key if has_bytes else key.encode() for key in keys}
-    written = {key for part in rows.latest([run]) for key, row in part.items() if row is not None}
-    gone = rows.records(0, [*written], [None] * len(written))
-    after = rows.latest([run, logged(gone.keys, gone.values)])
+    written = {
+        key
+        for part in rows.collect_latest_values([run])
+        for key, row in part.items()
+        if row is not None
+    }
+    gone = rows.build_records(0, [*written], [None] * len(written))
+    after = rows.collect_latest_values([run, logged(gone.keys, gone.values)])
     assert {row for part in after for row in part.values()} == {None}

@@ -1,26 +1,26 @@
-"""What a reset leaves to each part of a program, over a log in memory."""
+"""How a reset affects each component of a program, over an in-memory log."""
 
 from __future__ import annotations
 
 import pytest
 
-from harness.commands.in_memory import World, feed, topic
-from onceflow.decisions.replay_checkpoints import decode
+from harness.commands.in_memory import RestartableApp, feed, topic
+from onceflow.decisions.replay_checkpoints import decode_checkpoint
 from onceflow.engine.delivery import branch_resolution
 from onceflow.errors import DataAtRisk
-from onceflow.operate.reset.planning import ResetWish, StartAt, Tables
+from onceflow.operate.reset.planning import ResetRequest, StartAt, TableResetMode
 
-ANEW = ResetWish()
-KEPT = ResetWish(StartAt.KEPT)
-STANDING = ResetWish(StartAt.KEPT, tables=Tables.KEPT)
-GOING_ON = ResetWish(StartAt.TIME, 2_000_000, tables=Tables.KEPT)
+ANEW = ResetRequest()
+KEPT = ResetRequest(StartAt.KEPT)
+STANDING = ResetRequest(StartAt.KEPT, tables=TableResetMode.KEPT)
+GOING_ON = ResetRequest(StartAt.TIME, 2_000_000, tables=TableResetMode.KEPT)
 """From the time on at which the last worker stopped."""
 
 
 @pytest.fixture(autouse=True)
 def _nobody_to_fence(monkeypatch):
     """Who was killed has no producer in the log in memory."""
-    monkeypatch.setattr(branch_resolution, "fence", lambda *_: None)
+    monkeypatch.setattr(branch_resolution, "fence_transactional_id", lambda *_: None)
 
 
 def tell_all(app, pairs):
@@ -65,10 +65,10 @@ def group(app):
         (group, 1),
     ],
 )
-async def test_what_a_program_had_on_its_way_to_itself_comes_once(
+async def test_unread_records_in_internal_topics_count_once_after_a_reset(
     tmp_path, monkeypatch, declare, found, wish
 ):
-    world = World(tmp_path, monkeypatch, declare)
+    world = RestartableApp(tmp_path, monkeypatch, declare)
     await world.die(("left", 1, 1000), ("right", 2, 1001))
     assert world.values("found") == []
     await world.reset(wish)
@@ -95,8 +95,8 @@ def count_in_windows(app):
 CLICKS = [("clicks", 1, at) for at in (1000, 1001, 2000)]
 
 
-async def test_kept_windows_go_on_where_the_clock_was(tmp_path, monkeypatch):
-    world = World(tmp_path, monkeypatch, count_in_windows)
+async def test_kept_windows_resume_from_the_stored_watermark(tmp_path, monkeypatch):
+    world = RestartableApp(tmp_path, monkeypatch, count_in_windows)
     await world.live(*CLICKS)
     assert world.values("told") == [2]
     with pytest.raises(KeyboardInterrupt):
@@ -126,12 +126,14 @@ def follow_prices(app):
     read_prices(app)
 
 
-async def test_kept_tables_get_what_a_program_without_them_read(tmp_path, monkeypatch):
-    world = World(tmp_path, monkeypatch, follow_prices)
+async def test_kept_tables_catch_up_on_records_consumed_while_they_were_not_declared(
+    tmp_path, monkeypatch
+):
+    world = RestartableApp(tmp_path, monkeypatch, follow_prices)
     await world.live(("prices", 1, 1000))
     await world.live(("prices", 2, 1001), declare=read_prices)
     with pytest.raises(KeyboardInterrupt):
-        await world.reset(STANDING, killed_in="commit_from_outside")
+        await world.reset(STANDING, killed_in="commit_as_non_member")
     await world.reset(STANDING)
     async with world.start() as driver:
         assert driver.table("latest") == {"a": 2}
@@ -142,8 +144,8 @@ def follow_both(app):
         app.Table(f"{name}s").follow(topic(app, name))
 
 
-async def test_a_kept_join_tells_what_a_program_without_it_changed(tmp_path, monkeypatch):
-    world = World(tmp_path, monkeypatch, join_of_tables)
+async def test_a_kept_join_emits_changes_made_while_it_was_not_declared(tmp_path, monkeypatch):
+    world = RestartableApp(tmp_path, monkeypatch, join_of_tables)
     await world.live(("left", 1, 1000), ("right", 2, 1001))
     await world.live(("right", 3, 1002), declare=follow_both)
     await world.reset(STANDING)
@@ -151,8 +153,10 @@ async def test_a_kept_join_tells_what_a_program_without_it_changed(tmp_path, mon
     assert world.values("found") == [[1, 2], [1, 3]]
 
 
-async def test_what_is_left_of_emptied_tables_is_not_kept(tmp_path, monkeypatch):
-    world = World(tmp_path, monkeypatch, count_in_windows)
+async def test_keep_tables_is_rejected_after_an_interrupted_reset_began_to_empty_them(
+    tmp_path, monkeypatch
+):
+    world = RestartableApp(tmp_path, monkeypatch, count_in_windows)
     await world.live(*CLICKS)
     with pytest.raises(KeyboardInterrupt):
         await world.reset(ANEW, killed_in="remove_stores")
@@ -167,9 +171,11 @@ def join_with_left_ones(app):
     tell_all(app, app.join(topic(app, "left"), topic(app, "right"), within=(0, 10), how="left"))
 
 
-async def test_nobody_comes_alone_for_whom_a_join_waited_before(tmp_path, monkeypatch):
-    """Also if the program that is reset has pairs only, and so no timers."""
-    world = World(tmp_path, monkeypatch, join_of_topics)
+async def test_join_records_buffered_before_a_reset_are_not_emitted_as_unmatched(
+    tmp_path, monkeypatch
+):
+    """This also holds if the reset program has only an inner join, and therefore no timers."""
+    world = RestartableApp(tmp_path, monkeypatch, join_of_topics)
     await world.live(("left", 1, 1000), declare=join_with_left_ones)
     await world.reset(ANEW)
     await world.live(("right", 2, 1001))
@@ -195,13 +201,15 @@ def by_way_of_a_topic(app):
 @pytest.mark.parametrize(
     ("wish", "again", "found"),
     [
-        (ResetWish(), (("found", "sent"), (), ("sent",)), [1, 1, 1]),
-        (ResetWish(at_end=frozenset({"sent"})), (("found", "sent"), (), ()), [1, 1]),
-        (ResetWish(StartAt.LATEST), ((), (), ()), [1]),
+        (ResetRequest(), (("found", "sent"), (), ("sent",)), [1, 1, 1]),
+        (ResetRequest(at_end=frozenset({"sent"})), (("found", "sent"), (), ()), [1, 1]),
+        (ResetRequest(StartAt.LATEST), ((), (), ()), [1]),
     ],
 )
-async def test_what_comes_twice_is_told_before(tmp_path, monkeypatch, wish, again, found):
-    world = World(tmp_path, monkeypatch, by_way_of_a_topic)
+async def test_the_plan_warns_of_records_that_will_be_processed_twice(
+    tmp_path, monkeypatch, wish, again, found
+):
+    world = RestartableApp(tmp_path, monkeypatch, by_way_of_a_topic)
     await world.live(("left", 1, 1000))
     plan = await world.reset(wish)
     assert plan.again[:3] == again
@@ -209,10 +217,12 @@ async def test_what_comes_twice_is_told_before(tmp_path, monkeypatch, wish, agai
     assert world.values("found") == found
 
 
-async def test_a_reset_ends_the_past_of_an_application_that_notes_it(tmp_path, monkeypatch):
-    world = World(tmp_path, monkeypatch, count_in_windows)
+async def test_a_reset_ends_the_state_history_of_an_application_that_keeps_one(
+    tmp_path, monkeypatch
+):
+    world = RestartableApp(tmp_path, monkeypatch, count_in_windows)
     await world.live(*CLICKS)
     world.log.create("shop-onceflow-moments", 1, {})
     await world.reset(GOING_ON)
     noted = world.log.records("shop-onceflow-moments")
-    assert {decode(record.value).program for record in noted} == {""}
+    assert {decode_checkpoint(record.value).program for record in noted} == {""}

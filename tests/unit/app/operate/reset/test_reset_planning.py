@@ -7,24 +7,24 @@ from pathlib import Path
 
 import pytest
 
-from onceflow.decisions.commit.marker import Handover, KeptPosition, Marker
+from onceflow.decisions.commit.marker import CommitMarker, OffsetBackupRecord, ReleaseState
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import CommitEpoch, Incarnation, Partition
-from onceflow.kafka.admin import Member
-from onceflow.kafka.offsets import Committed
+from onceflow.kafka.admin import GroupMember
+from onceflow.kafka.offsets import OffsetAndMetadata
 from onceflow.operate.reset.execute import remove_stores
 from onceflow.operate.reset.planning import (
-    GUARD,
-    Bounds,
-    Changelog,
-    Move,
-    PresentState,
-    ResetWish,
+    RESET_GUARD,
+    ChangelogInfo,
+    OffsetBounds,
+    OffsetChange,
+    ResetRequest,
     StartAt,
-    Tables,
+    StoppedAppState,
+    TableResetMode,
+    check_reset_allowed,
     plan_reset,
-    refuse,
 )
 from onceflow.state.directory import MARKER_NAME, StoreDirectory
 
@@ -34,33 +34,37 @@ AGAIN = Partition("shop-orders-by-repartition", 0)
 
 
 def marker(released, name="w"):
-    return Marker(Incarnation(name), CommitEpoch(3), CommitEpoch(0), released).encode()
+    return CommitMarker(Incarnation(name), CommitEpoch(3), CommitEpoch(0), released).encode()
 
 
 def standing(**facts):
     committed = {
-        ORDERS: Committed(5, marker(Handover.HELD)),
-        MORE: Committed(None, ""),
-        AGAIN: Committed(2, marker(Handover.RELEASED, "x")),
+        ORDERS: OffsetAndMetadata(5, marker(ReleaseState.HELD)),
+        MORE: OffsetAndMetadata(None, ""),
+        AGAIN: OffsetAndMetadata(2, marker(ReleaseState.RELEASED, "x")),
     }
-    bounds = {ORDERS: Bounds(1, 9, 4), MORE: Bounds(0, 7, None), AGAIN: Bounds(2, 3, 2)}
-    return PresentState(**({"committed": committed, "bounds": bounds} | facts))
+    bounds = {
+        ORDERS: OffsetBounds(1, 9, 4),
+        MORE: OffsetBounds(0, 7, None),
+        AGAIN: OffsetBounds(2, 3, 2),
+    }
+    return StoppedAppState(**({"committed": committed, "bounds": bounds} | facts))
 
 
 @pytest.mark.parametrize(
     ("wish", "starts"),
     [
-        (ResetWish(), [1, 0, 3]),
-        (ResetWish(StartAt.LATEST), [9, 7, 3]),
-        (ResetWish(StartAt.TIME, 1_000), [4, 7, 3]),
-        (ResetWish(offsets={MORE: 2}), [1, 2, 3]),
-        (ResetWish(at_end=frozenset({"orders"})), [9, 7, 3]),
+        (ResetRequest(), [1, 0, 3]),
+        (ResetRequest(StartAt.LATEST), [9, 7, 3]),
+        (ResetRequest(StartAt.TIME, 1_000), [4, 7, 3]),
+        (ResetRequest(offsets={MORE: 2}), [1, 2, 3]),
+        (ResetRequest(at_end=frozenset({"orders"})), [9, 7, 3]),
     ],
 )
-def test_partitions_begin_where_it_was_said_and_what_is_made_again_at_its_end(wish, starts):
+def test_inputs_start_where_requested_and_regenerated_topics_at_their_end(wish, starts):
     plan = plan_reset("shop", wish, standing())
     assert plan.moves == [
-        Move(partition, before, after)
+        OffsetChange(partition, before, after)
         for (partition, before), after in zip(
             [(ORDERS, 5), (MORE, None), (AGAIN, 2)], starts, strict=True
         )
@@ -71,31 +75,33 @@ def test_partitions_begin_where_it_was_said_and_what_is_made_again_at_its_end(wi
 @pytest.mark.parametrize(
     ("wish", "starts"),
     [
-        (ResetWish(StartAt.LATEST), [1, 0, 3]),
-        (ResetWish(StartAt.TIME, 1_000), [1, 0, 3]),
-        (ResetWish(StartAt.TIME, 1_000, {ORDERS: 3}), [3, 0, 3]),
-        (ResetWish(StartAt.LATEST, at_end=frozenset({"orders"})), [9, 7, 3]),
-        (ResetWish(StartAt.TIME, 1_000, tables=Tables.KEPT), [4, 7, 2]),
+        (ResetRequest(StartAt.LATEST), [1, 0, 3]),
+        (ResetRequest(StartAt.TIME, 1_000), [1, 0, 3]),
+        (ResetRequest(StartAt.TIME, 1_000, {ORDERS: 3}), [3, 0, 3]),
+        (ResetRequest(StartAt.LATEST, at_end=frozenset({"orders"})), [9, 7, 3]),
+        (ResetRequest(StartAt.TIME, 1_000, tables=TableResetMode.KEPT), [4, 7, 2]),
     ],
 )
-def test_a_table_that_is_emptied_gets_all_of_the_topic_that_it_follows(wish, starts):
+def test_an_emptied_materialized_table_rereads_its_whole_topic(wish, starts):
     plan = plan_reset("shop", wish, standing(followed=frozenset({"orders"})))
     assert [move.after for move in plan.moves] == starts
 
 
-def test_what_arrives_meanwhile_is_not_refused():
-    found = standing(bounds={ORDERS: Bounds(1, 9, 12)})
-    assert plan_reset("shop", ResetWish(StartAt.TIME, 1_000), found).moves == [Move(ORDERS, 5, 9)]
+def test_records_that_arrive_during_planning_do_not_fail_the_reset():
+    found = standing(bounds={ORDERS: OffsetBounds(1, 9, 12)})
+    assert plan_reset("shop", ResetRequest(StartAt.TIME, 1_000), found).moves == [
+        OffsetChange(ORDERS, 5, 9)
+    ]
 
 
 def kept(partition, offset, *, is_last=False):
-    return {partition: KeptPosition("id", offset, marker(Handover.HELD, "k"), is_last)}
+    return {partition: OffsetBackupRecord("id", offset, marker(ReleaseState.HELD, "k"), is_last)}
 
 
-def test_an_application_goes_on_where_it_was_as_far_as_that_is_known():
-    full = Changelog("b", "b-c", [Partition("b-c", 0)], 4)
+def test_an_application_resumes_from_its_previous_offsets_where_they_are_known():
+    full = ChangelogInfo("b", "b-c", [Partition("b-c", 0)], 4)
     facts = {"changelogs": [full], "directories": [Path("stores")]}
-    wish = ResetWish(StartAt.KEPT, tables=Tables.KEPT)
+    wish = ResetRequest(StartAt.KEPT, tables=TableResetMode.KEPT)
     plan = plan_reset("shop", wish, standing(kept=kept(MORE, 6), **facts))
     assert [move.after for move in plan.moves] == [5, 6, 2]
     assert (plan.changelogs, plan.directories, plan.to_fence) == ([], (), ["k", "w"])
@@ -109,9 +115,12 @@ def test_an_application_goes_on_where_it_was_as_far_as_that_is_known():
         assert plan.moves[1].after == after
 
 
-def test_only_who_did_not_release_is_fenced_and_only_what_has_records_is_emptied():
-    empty, full = Changelog("a", "a-c", [], 0), Changelog("b", "b-c", [Partition("b-c", 0)], 4)
-    plan = plan_reset("shop", ResetWish(), standing(changelogs=[empty, full]))
+def test_only_unreleased_owners_are_fenced_and_only_nonempty_topics_are_emptied():
+    empty, full = (
+        ChangelogInfo("a", "a-c", [], 0),
+        ChangelogInfo("b", "b-c", [Partition("b-c", 0)], 4),
+    )
+    plan = plan_reset("shop", ResetRequest(), standing(changelogs=[empty, full]))
     assert plan.to_fence == ["w"]
     assert plan.changelogs == [full]
 
@@ -119,14 +128,14 @@ def test_only_who_did_not_release_is_fenced_and_only_what_has_records_is_emptied
 @pytest.mark.parametrize(
     "wish",
     [
-        ResetWish(offsets={ORDERS: 10}),
-        ResetWish(offsets={ORDERS: 0}),
-        ResetWish(offsets={Partition("orders", 9): 1}),
-        ResetWish(offsets={Partition("other", 0): 1}),
-        ResetWish(at_end=frozenset({"other"})),
+        ResetRequest(offsets={ORDERS: 10}),
+        ResetRequest(offsets={ORDERS: 0}),
+        ResetRequest(offsets={Partition("orders", 9): 1}),
+        ResetRequest(offsets={Partition("other", 0): 1}),
+        ResetRequest(at_end=frozenset({"other"})),
     ],
 )
-def test_what_does_not_exist_is_refused_before_anything_is_done(wish):
+def test_unknown_names_are_rejected_before_anything_is_changed(wish):
     with pytest.raises(ConfigError, match="Nothing was changed"):
         plan_reset("shop", wish, standing())
 
@@ -134,34 +143,39 @@ def test_what_does_not_exist_is_refused_before_anything_is_done(wish):
 @pytest.mark.parametrize(
     ("facts", "says"),
     [
-        ({"members": [Member("m", "client", "host", None, ())]}, "stop all workers"),
+        ({"members": [GroupMember("m", "client", "host", None, ())]}, "stop all workers"),
         ({"is_pending": True}, "includes offsets of the consumer group"),
         ({"open_on": [Partition("c", 1)]}, r"open on c\[1\]"),
         ({"in_doubt": ["7@w"]}, "in doubt"),
     ],
 )
-def test_a_reset_waits_for_what_is_not_over_and_says_what_to_do(facts, says):
-    plan = plan_reset("shop", ResetWish(), standing(**facts))
+def test_a_reset_waits_for_unfinished_work_and_gives_advice(facts, says):
+    plan = plan_reset("shop", ResetRequest(), standing(**facts))
     with pytest.raises(DataAtRisk, match=says) as refused:
-        refuse(plan)
+        check_reset_allowed(plan)
     assert refused.value.exit_code == 4
     assert "Nothing was changed" in str(refused.value)
 
 
 def test_a_guard_is_an_unfinished_reset_and_foreign_metadata_is_replaced():
-    committed = {ORDERS: Committed(5, GUARD), MORE: Committed(5, "somebody else's")}
-    found = standing(committed=committed, bounds={ORDERS: Bounds(1, 9), MORE: Bounds(0, 7)})
-    plan = plan_reset("shop", ResetWish(), found)
+    committed = {
+        ORDERS: OffsetAndMetadata(5, RESET_GUARD),
+        MORE: OffsetAndMetadata(5, "somebody else's"),
+    }
+    found = standing(
+        committed=committed, bounds={ORDERS: OffsetBounds(1, 9), MORE: OffsetBounds(0, 7)}
+    )
+    plan = plan_reset("shop", ResetRequest(), found)
     assert plan.is_unfinished
     assert plan.to_fence == []
-    refuse(plan)
+    check_reset_allowed(plan)
 
 
-def test_the_guard_is_no_marker_so_that_workers_stop_at_it():
-    from onceflow.decisions.commit.marker import parse  # noqa: PLC0415
+def test_the_reset_guard_is_not_a_valid_marker_so_workers_stop_at_it():
+    from onceflow.decisions.commit.marker import parse_marker  # noqa: PLC0415
 
     with pytest.raises(DataAtRisk, match="unfinished onceflow reset"):
-        parse(GUARD)
+        parse_marker(RESET_GUARD)
 
 
 def test_stores_and_pins_are_removed_and_nothing_else(tmp_path):

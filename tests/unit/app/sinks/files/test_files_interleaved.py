@@ -1,7 +1,8 @@
-"""A files sink has no locks: a stopped worker and its heir, in random orders of their calls.
+"""The lock-free files sink under random interleavings of a stalled worker and its successor.
 
-Two threads stand for two processes. Only one runs at a time; before each call that changes the disk
-a seed decides who goes on. Kafka is a set of decided epochs and a fence.
+Two threads represent two processes, and only one runs at a time. Before each call that changes the
+disk, a seed decides which thread continues. Kafka is modelled as a set of decided epochs and a
+fence.
 """
 
 from __future__ import annotations
@@ -139,11 +140,11 @@ def take_over(sink: Files, kafka: Kafka) -> None:
             else:
                 sink.roll_back(each)
         sink.raise_marker(W)
-    sink._opened.roller.turn(1e10)
+    sink._opened.roller.roll_due_segments(1e10)
 
 
 @pytest.mark.parametrize("interval_s", [0, 3600])
-def test_a_worker_that_goes_on_while_its_heir_takes_over_loses_and_doubles_nothing(
+def test_a_zombie_worker_during_a_takeover_neither_loses_nor_duplicates_rows(
     turns, tmp_path, interval_s
 ):
     ends: list[str] = []
@@ -157,7 +158,7 @@ def test_a_worker_that_goes_on_while_its_heir_takes_over_loses_and_doubles_nothi
         turns(seed).run(partial(work, late, kafka, ends), partial(take_over, heir, kafka))
         assert heir.branches() == [], seed
         for now_s in (2e10, 3e10):
-            heir._opened.roller.turn(now_s)
+            heir._opened.roller.roll_due_segments(now_s)
         for sink in (late, heir):
             sink.close()
         found = sorted(row["n"] for row in visible_rows(directory))

@@ -1,4 +1,4 @@
-"""Parquet: rows fit the schema exactly or are refused, and files hold what was yielded."""
+"""Parquet: rows fit the schema exactly or are rejected, and files contain the yielded values."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 from harness.sinks.files_sink import SCOPE, branch, visible_files
-from onceflow.columns.parquet_encoding import ParquetRows, schema_of, write_parquet
+from onceflow.columns.parquet_encoding import ParquetRowEncoder, to_arrow_schema, write_parquet
 from onceflow.errors import ConfigError, DataAtRisk, SerializationError
 from onceflow.sinks.files.sink import Files
 from onceflow.sinks.participant import FinishOutcome
@@ -86,7 +86,7 @@ def test_rows_of_another_schema_get_a_file_of_their_own(tmp_path):
         sink.open(SCOPE)
         sink.prepare(branch("w", number), [sink.encode({"n": types["n"](number)})])
         sink.commit(branch("w", number))
-        sink._opened.roller.roll_own = lambda: None  # as if the process had been killed
+        sink._opened.roller.roll_own_segments = lambda: None  # as if the process had been killed
         sink.close()
     heir = Files(tmp_path / "out", format="json", name="same")
     heir.open(SCOPE)
@@ -169,7 +169,7 @@ def test_a_row_that_is_changed_after_it_was_yielded_is_written_as_it_was(tmp_pat
         ),
     ],
 )
-def test_what_does_not_fit_the_schema_is_refused_at_once(tmp_path, value, says):
+def test_a_row_that_does_not_fit_the_schema_is_rejected_immediately(tmp_path, value, says):
     sink = Files(tmp_path, format="parquet", schema=TYPES, partition_by="day")
     with pytest.raises(SerializationError, match=says):
         sink.encode(value)
@@ -182,14 +182,24 @@ STRICT_MAP = pa.map_(pa.string(), pa.field("value", pa.int64(), nullable=False))
 @pytest.mark.parametrize(
     ("arrow_type", "good", "bad", "path"),
     [
-        (schema_of({"c": list[str]}).field("c").type, [["a"], [], ["b"]], ["a", None], "c.item"),
-        (schema_of({"c": list[list[int]]}).field("c").type, [[[1], []]], [[1], None], "c.item"),
+        (
+            to_arrow_schema({"c": list[str]}).field("c").type,
+            [["a"], [], ["b"]],
+            ["a", None],
+            "c.item",
+        ),
+        (
+            to_arrow_schema({"c": list[list[int]]}).field("c").type,
+            [[[1], []]],
+            [[1], None],
+            "c.item",
+        ),
         (pa.list_(STRICT_STRUCT), [[{"a": 1}], None], [{"a": None}], "c.item.a"),
         (STRICT_STRUCT, [None, {"a": 1}], {"a": None}, "c.a"),
         (STRICT_MAP, [[("x", 1)], None, []], [("x", None)], "c.value"),
     ],
 )
-def test_nothing_inside_a_value_is_missing_where_the_schema_wants_it(
+def test_nested_nulls_are_rejected_where_the_schema_forbids_them(
     tmp_path, arrow_type, good, bad, path
 ):
     # Such rows were committed, and then no file could ever be written from them.
@@ -223,7 +233,7 @@ def test_dictionaries_of_several_epochs_go_into_one_file(tmp_path):
     assert found["out"]["c"].to_list() == words[0] + words[1]
 
 
-def test_seconds_that_a_file_has_not_are_refused(tmp_path):
+def test_timestamps_outside_the_parquet_range_are_rejected(tmp_path):
     seconds = pa.timestamp("s")
     sink = Files(tmp_path, format="parquet", schema=pa.schema([("c", seconds)]))
     with pytest.raises(SerializationError, match="'c' does not fit"):
@@ -261,9 +271,7 @@ def test_times_at_midnight_become_dates(tmp_path):
         (pa.list_(pa.dictionary(pa.int8(), pa.string())), "nested dictionary type"),
     ],
 )
-def test_a_schema_that_files_cannot_keep_is_refused_when_the_sink_is_made(
-    tmp_path, arrow_type, says
-):
+def test_an_unsupported_schema_is_rejected_when_the_sink_is_created(tmp_path, arrow_type, says):
     with pytest.raises(ConfigError, match=says):
         Files(tmp_path, format="parquet", schema=pa.schema([("c", arrow_type)]))
 
@@ -277,19 +285,23 @@ def test_a_schema_is_given_as_classes_mappings_or_arrow(tmp_path):
     expected = pa.schema(
         [pa.field("user", pa.string(), nullable=False), pa.field("total", pa.int64())]
     )
-    assert schema_of(Total) == expected == schema_of({"user": str, "total": int | None})
-    assert schema_of(expected) is expected
+    assert to_arrow_schema(Total) == expected == to_arrow_schema({"user": str, "total": int | None})
+    assert to_arrow_schema(expected) is expected
     with pytest.raises(ConfigError, match="is not a valid schema"):
-        schema_of("user")
+        to_arrow_schema("user")
     with pytest.raises(ConfigError, match="not a column of the schema"):
-        ParquetRows(expected, "day")
+        ParquetRowEncoder(expected, "day")
     found = written(tmp_path, [Total("a", 1)], schema=Total, partition_by=None)
     assert found["out"].rows() == [("a", 1)]
 
 
 def test_equal_schemas_have_equal_checksums():
-    one, two = (ParquetRows(schema_of({"n": int, "p": str}), "p") for _ in range(2))
-    assert one.checksum == two.checksum != ParquetRows(schema_of({"n": str}), None).checksum
+    one, two = (ParquetRowEncoder(to_arrow_schema({"n": int, "p": str}), "p") for _ in range(2))
+    assert (
+        one.checksum
+        == two.checksum
+        != ParquetRowEncoder(to_arrow_schema({"n": str}), None).checksum
+    )
 
 
 def test_packed_rows_that_cannot_be_read_are_data_at_risk(tmp_path):

@@ -1,4 +1,4 @@
-"""Rolls of a files sink: when rows become files, and who makes them after errors and deaths."""
+"""File rolls: when rows become files, and which worker writes them after errors and crashes."""
 
 from __future__ import annotations
 
@@ -13,34 +13,36 @@ from harness.sinks.files_sink import branch, visible_files
 from onceflow.ids import Incarnation
 from onceflow.limits import FILES_ADOPT_S
 from onceflow.sinks.files import formats, rolling
-from onceflow.sinks.files.branches import BranchStore
-from onceflow.sinks.files.formats import Rows, segment_chunks
-from onceflow.sinks.files.rolling import Roller, RollLimits
+from onceflow.sinks.files.branches import PreparedTransactionFiles
+from onceflow.sinks.files.formats import PackedRows, encode_segment
+from onceflow.sinks.files.rolling import FileRoller, RollLimits
 
 W, V = Incarnation("w1"), Incarnation("v2")
 
 
-def committed(directory: Path, roller: Roller, incarnation: str, commit_epoch: int, *lines: str):
+def committed(
+    directory: Path, roller: FileRoller, incarnation: str, commit_epoch: int, *lines: str
+):
     """Commit lines without a sink, as rows of the directory itself."""
-    store = BranchStore(directory)
-    store.make()
-    roller.make()
+    store = PreparedTransactionFiles(directory)
+    store.create_directories()
+    roller.create_directory()
     packed = "".join(f"{line}\n" for line in lines).encode()
     at = branch(incarnation, commit_epoch)
-    store.prepare(at, segment_chunks("json", {"": Rows(len(lines), packed)}))
+    store.prepare(at, encode_segment("json", {"": PackedRows(len(lines), packed)}))
     store.commit_branch(at)
     os.utime(store.waiting / f"{incarnation}.{commit_epoch}", (0.0, 0.0))
 
 
 @pytest.fixture
-def roller(tmp_path) -> Roller:
+def roller(tmp_path) -> FileRoller:
     return roller_of(tmp_path, "me")
 
 
-def roller_of(tmp_path: Path, token: str) -> Roller:
+def roller_of(tmp_path: Path, token: str) -> FileRoller:
     limits = RollLimits(rows=3, size_bytes=100, interval_s=60.0)
     root = tmp_path / "root"
-    return Roller(tmp_path / "out", root, limits, token, BranchStore(root), "sink")
+    return FileRoller(tmp_path / "out", root, limits, token, PreparedTransactionFiles(root), "sink")
 
 
 def shown(tmp_path: Path) -> str:
@@ -48,13 +50,13 @@ def shown(tmp_path: Path) -> str:
 
 
 def test_rows_wait_for_enough_of_them_and_keep_their_order(roller, tmp_path):
-    roller.adopt(W)
+    roller.adopt_incarnation(W)
     committed(tmp_path / "root", roller, W, 9, "1")
     committed(tmp_path / "root", roller, W, 10, "2")
-    roller.turn(0.0)
+    roller.roll_due_segments(0.0)
     assert shown(tmp_path) == ""
     committed(tmp_path / "root", roller, W, 11, "3")
-    roller.turn(1.0)
+    roller.roll_due_segments(1.0)
     assert shown(tmp_path) == "1\n2\n3\n"
     names = [path.name for path in visible_files(tmp_path / "out")]
     assert names == ["sink-w1-000000000009-0.jsonl"]
@@ -62,53 +64,53 @@ def test_rows_wait_for_enough_of_them_and_keep_their_order(roller, tmp_path):
 
 
 def test_rows_become_a_file_when_they_are_many_bytes_or_have_waited_long(roller, tmp_path):
-    roller.adopt(W)
+    roller.adopt_incarnation(W)
     committed(tmp_path / "root", roller, W, 1, "x" * 120)
-    roller.turn(0.0)
+    roller.roll_due_segments(0.0)
     assert len(visible_files(tmp_path / "out")) == 1
     committed(tmp_path / "root", roller, W, 2, "y")
-    roller.turn(1.0)
-    roller.turn(59.0)
+    roller.roll_due_segments(1.0)
+    roller.roll_due_segments(59.0)
     assert len(visible_files(tmp_path / "out")) == 1
-    roller.turn(60.0)
+    roller.roll_due_segments(60.0)
     assert len(visible_files(tmp_path / "out")) == 2
 
 
 def test_rows_of_another_worker_are_taken_when_they_are_long_overdue(roller, tmp_path):
-    roller.adopt(W)
+    roller.adopt_incarnation(W)
     committed(tmp_path / "root", roller, V, 1, "1", "2", "3", "4")
-    roller.turn(0.0)
-    roller.turn(60.0 + FILES_ADOPT_S - 0.1)
+    roller.roll_due_segments(0.0)
+    roller.roll_due_segments(60.0 + FILES_ADOPT_S - 0.1)
     assert shown(tmp_path) == ""
-    roller.turn(60.0 + FILES_ADOPT_S)
+    roller.roll_due_segments(60.0 + FILES_ADOPT_S)
     assert shown(tmp_path) == "1\n2\n3\n4\n"
 
 
-def test_a_worker_that_stops_leaves_no_rows_of_others_that_are_past_their_time(roller, tmp_path):
-    roller.adopt(W)
+def test_a_stopping_worker_also_rolls_overdue_rows_of_other_workers(roller, tmp_path):
+    roller.adopt_incarnation(W)
     committed(tmp_path / "root", roller, W, 1, "1")
     committed(tmp_path / "root", roller, V, 1, "2")
-    roller.roll_rest(59.0)
+    roller.roll_on_shutdown(59.0)
     assert shown(tmp_path) == "1\n"
-    roller.roll_rest(60.0)
+    roller.roll_on_shutdown(60.0)
     assert shown(tmp_path) == "2\n1\n"
 
 
-def test_rows_of_a_raised_worker_are_ours_also_after_restarts(roller, tmp_path):
+def test_rows_of_a_fenced_worker_are_adopted_even_after_restarts(roller, tmp_path):
     for dead, line in ((V, "1"), (W, "2")):
         committed(tmp_path / "root", roller, dead, 1, line)
-        roller.turn(59.0)
+        roller.roll_due_segments(59.0)
         assert line not in shown(tmp_path)
-        BranchStore(tmp_path / "root").raise_marker(dead)
+        PreparedTransactionFiles(tmp_path / "root").fence(dead)
         if dead == V:
-            roller_of(tmp_path, "next").turn(60.0)
+            roller_of(tmp_path, "next").roll_due_segments(60.0)
         else:
-            roller_of(tmp_path, "last").roll_own()
+            roller_of(tmp_path, "last").roll_own_segments()
         assert line in shown(tmp_path)
 
 
 def test_a_roll_is_resumed_after_an_error(roller, tmp_path, monkeypatch):
-    roller.adopt(W)
+    roller.adopt_incarnation(W)
     committed(tmp_path / "root", roller, W, 1, "1", "2", "3")
     with monkeypatch.context() as patched:
 
@@ -117,36 +119,36 @@ def test_a_roll_is_resumed_after_an_error(roller, tmp_path, monkeypatch):
 
         patched.setattr(os, "fsync", full)
         with pytest.raises(OSError, match="No space"):
-            roller.turn(0.0)
+            roller.roll_due_segments(0.0)
     assert shown(tmp_path) == ""
-    roller.turn(1.0)
+    roller.roll_due_segments(1.0)
     assert shown(tmp_path) == "1\n2\n3\n"
 
 
-def test_a_roller_that_was_stopped_makes_nothing_twice(roller, tmp_path, monkeypatch):
-    """Another one takes the roll over while it builds, and finishes it."""
-    roller.adopt(W)
+def test_a_stalled_roller_creates_no_duplicate_files(roller, tmp_path, monkeypatch):
+    """Another roller takes over the roll during the build, and finishes it."""
+    roller.adopt_incarnation(W)
     committed(tmp_path / "root", roller, W, 1, "1", "2", "3")
     other = roller_of(tmp_path, "other")
-    build = Roller._build
+    build = FileRoller._write_output_files
 
     def stopped(self, home, names):
         made = build(self, home, names)
         if self is roller:
-            other.turn(0.0)
-            other.turn(FILES_ADOPT_S)
+            other.roll_due_segments(0.0)
+            other.roll_due_segments(FILES_ADOPT_S)
             assert shown(tmp_path) == "1\n2\n3\n"
         return made
 
-    monkeypatch.setattr(Roller, "_build", stopped)
-    roller.turn(0.0)
-    roller.turn(1.0)
+    monkeypatch.setattr(FileRoller, "_write_output_files", stopped)
+    roller.roll_due_segments(0.0)
+    roller.roll_due_segments(1.0)
     assert shown(tmp_path) == "1\n2\n3\n"
     assert list((tmp_path / "root" / "rolling").iterdir()) == []
 
 
-def test_a_file_that_a_reader_took_away_is_not_made_again(roller, tmp_path, monkeypatch):
-    roller.adopt(W)
+def test_a_file_that_a_reader_removed_is_not_recreated(roller, tmp_path, monkeypatch):
+    roller.adopt_incarnation(W)
     committed(tmp_path / "root", roller, W, 1, "1", "2", "3")
     with monkeypatch.context() as patched:
 
@@ -154,25 +156,28 @@ def test_a_file_that_a_reader_took_away_is_not_made_again(roller, tmp_path, monk
             publish(self, home, made)
             raise OSError(5, "died")
 
-        publish = Roller._publish
-        patched.setattr(Roller, "_publish", dies)
+        publish = FileRoller._publish_file
+        patched.setattr(FileRoller, "_publish_file", dies)
         with pytest.raises(OSError, match="died"):
-            roller.turn(0.0)
+            roller.roll_due_segments(0.0)
     shutil.rmtree(tmp_path / "out")
-    roller.turn(1.0)
+    roller.roll_due_segments(1.0)
     assert visible_files(tmp_path / "out") == []
 
 
 @pytest.mark.parametrize(
-    ("owner", "moment"), [(Roller, "_build"), (Roller, "_publish"), (Path, "rmdir")]
+    ("owner", "moment"),
+    [(FileRoller, "_write_output_files"), (FileRoller, "_publish_file"), (Path, "rmdir")],
 )
 def test_a_claim_that_arrives_late_is_no_part_of_the_roll_and_not_lost(
     roller, tmp_path, monkeypatch, owner, moment
 ):
-    """While the files are made, after the manifest is written, or after it was removed."""
-    roller.adopt(W)
+    """The claim arrives while files are built, after the manifest is written, or after it is
+    removed.
+    """
+    roller.adopt_incarnation(W)
     committed(tmp_path / "root", roller, W, 1, "1", "2", "3")
-    store, usual = BranchStore(tmp_path / "root"), getattr(owner, moment)
+    store, usual = PreparedTransactionFiles(tmp_path / "root"), getattr(owner, moment)
     arrived: list[str] = []
 
     def arriving(*arguments):
@@ -186,49 +191,49 @@ def test_a_claim_that_arrives_late_is_no_part_of_the_roll_and_not_lost(
     monkeypatch.setattr(owner, moment, arriving)
     if moment == "rmdir":
         with pytest.raises(OSError, match="not empty"):
-            roller.turn(0.0)
+            roller.roll_due_segments(0.0)
     else:
-        roller.turn(0.0)
+        roller.roll_due_segments(0.0)
     assert shown(tmp_path) == "1\n2\n3\n"
     assert arrived
-    roller.turn(60.0)
+    roller.roll_due_segments(60.0)
     assert shown(tmp_path) == "1\n2\n3\n4\n"
     assert list((tmp_path / "root" / "rolling").iterdir()) == []
 
 
-def test_a_roll_that_takes_long_is_not_taken_as_long_as_it_goes_on(roller, tmp_path, monkeypatch):
-    roller.adopt(W)
+def test_a_slow_roll_is_not_taken_over_while_it_makes_progress(roller, tmp_path, monkeypatch):
+    roller.adopt_incarnation(W)
     for commit_epoch in range(1, 5):
         committed(tmp_path / "root", roller, W, commit_epoch, str(commit_epoch))
-    other, read_piece = roller_of(tmp_path, "other"), rolling.read_piece
+    other, read_piece = roller_of(tmp_path, "other"), rolling.read_section
     taken: list[str] = []
     clock_s = [0.0]
 
     def slow(path, piece):
         clock_s[0] += FILES_ADOPT_S
         time.sleep(0.02)  # longer than a step of the file system's clock
-        other.turn(clock_s[0])
+        other.roll_due_segments(clock_s[0])
         return read_piece(path, piece)
 
     def noted(self, name):
         taken.append(name)
 
-    monkeypatch.setattr(rolling, "read_piece", slow)
-    monkeypatch.setattr(rolling, "FILES_LOOK_S", 0.0)
-    monkeypatch.setattr(Roller, "_take_over", noted)
-    roller.turn(0.0)
+    monkeypatch.setattr(rolling, "read_section", slow)
+    monkeypatch.setattr(rolling, "FILES_ROLL_CHECK_S", 0.0)
+    monkeypatch.setattr(FileRoller, "_take_over_roll", noted)
+    roller.roll_due_segments(0.0)
     assert clock_s[0] == 4 * FILES_ADOPT_S
     assert taken == []
     assert shown(tmp_path) == "1\n2\n3\n4\n"
 
 
 def test_each_footer_is_read_once_however_many_directories_there_are(roller, tmp_path, monkeypatch):
-    roller.make()
-    store = BranchStore(tmp_path / "root")
-    store.make()
+    roller.create_directory()
+    store = PreparedTransactionFiles(tmp_path / "root")
+    store.create_directories()
     for commit_epoch in (1, 2, 3):
-        rows = {f"p={number}": Rows(1, b"1\n") for number in range(20)}
-        store.prepare(branch(W, commit_epoch), segment_chunks("json", rows))
+        rows = {f"p={number}": PackedRows(1, b"1\n") for number in range(20)}
+        store.prepare(branch(W, commit_epoch), encode_segment("json", rows))
         store.commit_branch(branch(W, commit_epoch))
     read: list[str] = []
     read_footer = formats.read_footer
@@ -239,17 +244,17 @@ def test_each_footer_is_read_once_however_many_directories_there_are(roller, tmp
 
     for module in (rolling, formats):
         monkeypatch.setattr(module, "read_footer", counted)
-    roller.adopt(W)
-    roller.roll_own()
+    roller.adopt_incarnation(W)
+    roller.roll_own_segments()
     assert read == ["w1.1", "w1.2", "w1.3"]
     assert shown(tmp_path) == "1\n" * 60
 
 
 @pytest.mark.parametrize("manifest_arrives", [False, True])
-def test_who_takes_a_roll_makes_room_first_and_only_if_its_files_are_not_whole(
+def test_a_roll_takeover_first_deletes_output_files_only_if_they_are_incomplete(
     roller, tmp_path, monkeypatch, manifest_arrives
 ):
-    roller.adopt(W)
+    roller.adopt_incarnation(W)
     committed(tmp_path / "root", roller, W, 1, "1", "2", "3")
     rename, exists = Path.rename, Path.exists
 
@@ -261,12 +266,12 @@ def test_who_takes_a_roll_makes_room_first_and_only_if_its_files_are_not_whole(
     with monkeypatch.context() as patched:
         patched.setattr(Path, "rename", dies)
         with pytest.raises(OSError, match="died"):
-            roller.turn(0.0)
+            roller.roll_due_segments(0.0)
     (home,) = (tmp_path / "root" / "rolling").iterdir()
     before = {path.name for path in home.glob("*.out")}
     assert before
     other = roller_of(tmp_path, "other")
-    build, built = Roller._build, []
+    build, built = FileRoller._write_output_files, []
 
     def emptied(self, at, names):
         built.append({path.name for path in at.glob("*")})
@@ -279,10 +284,10 @@ def test_who_takes_a_roll_makes_room_first_and_only_if_its_files_are_not_whole(
                 rename(late, path)
         return found
 
-    monkeypatch.setattr(Roller, "_build", emptied)
+    monkeypatch.setattr(FileRoller, "_write_output_files", emptied)
     monkeypatch.setattr(Path, "exists", arriving)
-    other.turn(0.0)
-    other.turn(FILES_ADOPT_S)
+    other.roll_due_segments(0.0)
+    other.roll_due_segments(FILES_ADOPT_S)
     assert built == ([] if manifest_arrives else [{"w1.1"}])
     assert shown(tmp_path) == "1\n2\n3\n"
     assert list((tmp_path / "root" / "rolling").iterdir()) == []

@@ -1,4 +1,4 @@
-"""The files sink: protocol, layout, rolls, takeovers, and death at every step."""
+"""The files sink: protocol, layout, rolls, takeovers, and a crash at every step."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import pytest
 
 from harness.sinks.files_sink import (
     SCOPE,
-    Moment,
+    KillTiming,
     branch,
     crash_runs,
-    hidden,
+    hidden_directory,
     visible_files,
     visible_rows,
 )
@@ -28,7 +28,13 @@ from onceflow.ids import Incarnation
 from onceflow.sinks.files import branches
 from onceflow.sinks.files import sink as files
 from onceflow.sinks.files.branches import Location, SinkDirectory
-from onceflow.sinks.files.formats import Rows, pieces_of, read_footer, read_piece, segment_chunks
+from onceflow.sinks.files.formats import (
+    PackedRows,
+    encode_segment,
+    locate_segment_sections,
+    read_footer,
+    read_section,
+)
 from onceflow.sinks.files.sink import Files
 from onceflow.sinks.participant import FinishOutcome, MarkerRow, Standing
 from onceflow.sinks.rows import Delete
@@ -39,7 +45,7 @@ W, V = Incarnation("w1"), Incarnation("v2")
 @pytest.fixture(autouse=True)
 def _no_rolls_by_the_clock(monkeypatch):
     """Each test rolls when it means to; on a slow disk the sink's own thread would come first."""
-    monkeypatch.setattr(files, "FILES_LOOK_S", 3600.0)
+    monkeypatch.setattr(files, "FILES_ROLL_CHECK_S", 3600.0)
 
 
 @pytest.fixture
@@ -111,7 +117,7 @@ def test_a_process_that_commits_late_does_not_set_the_marker_row_back(
     late, heir = opened(roll_interval_s=0), opened(roll_interval_s=0)
     for commit_epoch in (5, 6):
         put(late, commit_epoch, {"n": commit_epoch})
-    marker = branches.BranchStore._marker
+    marker = branches.PreparedTransactionFiles._read_marker_epoch
 
     def overtaken(store, incarnation):
         seen = marker(store, incarnation)
@@ -120,18 +126,18 @@ def test_a_process_that_commits_late_does_not_set_the_marker_row_back(
                 assert heir.commit(branch(W, commit_epoch)) is FinishOutcome.DONE
         return seen
 
-    monkeypatch.setattr(branches.BranchStore, "_marker", overtaken)
+    monkeypatch.setattr(branches.PreparedTransactionFiles, "_read_marker_epoch", overtaken)
     late.commit(branch(W, 5))
     for sink in (late, heir):
         assert sink.marker_row(W) == MarkerRow(6, Standing.ACTIVE)
     put(heir, 7)
     heir.commit(branch(W, 7))
-    markers = hidden(tmp_path / "out", heir) / "markers" / W
+    markers = hidden_directory(tmp_path / "out", heir) / "markers" / W
     assert [path.name for path in markers.iterdir()] == ["7"], "they do not grow in number"
     assert visible_rows(tmp_path / "out") == [{"n": 5}, {"n": 6}]
 
 
-def test_a_raised_incarnation_prepares_nothing_more_and_its_branches_stay(opened, tmp_path):
+def test_a_fenced_incarnation_cannot_prepare_and_its_branches_stay(opened, tmp_path):
     ours, taker = opened(roll_interval_s=0), opened(roll_interval_s=0)
     put(ours, 1, {"n": 1})
     taker.raise_marker(W)
@@ -147,7 +153,7 @@ def test_a_raised_incarnation_prepares_nothing_more_and_its_branches_stay(opened
     assert ours.branches() == [branch(V, 1)]
 
 
-def test_an_incarnation_that_never_prepared_can_be_raised(opened):
+def test_an_incarnation_that_never_prepared_can_be_fenced(opened):
     ours, taker = opened(), opened()
     taker.raise_marker(W)
     with pytest.raises(Superseded):
@@ -155,7 +161,7 @@ def test_an_incarnation_that_never_prepared_can_be_raised(opened):
     assert taker.branches() == []
 
 
-def test_a_prepare_that_was_stopped_before_its_last_step_fails_after_a_raise(opened, monkeypatch):
+def test_a_prepare_stalled_before_its_last_step_fails_after_fencing(opened, monkeypatch):
     ours, taker = opened(), opened()
     put(ours, 1, {"n": 1})
     ours.roll_back(branch(W, 1))
@@ -172,7 +178,7 @@ def test_a_prepare_that_was_stopped_before_its_last_step_fails_after_a_raise(ope
     assert taker.branches() == []
 
 
-def test_a_branch_stays_findable_while_it_is_moved_by_a_raise(opened, monkeypatch, tmp_path):
+def test_a_branch_stays_findable_while_fencing_moves_it(opened, monkeypatch, tmp_path):
     ours, taker = opened(roll_interval_s=0), opened()
     put(ours, 1, {"n": 1})
     rename = Path.rename
@@ -188,17 +194,17 @@ def test_a_branch_stays_findable_while_it_is_moved_by_a_raise(opened, monkeypatc
     assert taker.branches() == []
 
 
-def test_a_listing_finds_a_branch_that_a_raise_moves_meanwhile(opened, monkeypatch):
+def test_a_listing_finds_a_branch_that_fencing_moves_concurrently(opened, monkeypatch):
     ours, taker = opened(), opened()
     put(ours, 1, {"n": 1})
-    entries = branches._entries
+    entries = branches._list_entries
 
     def raised_meanwhile(directory):
         if directory.name == W:
             taker.raise_marker(W)
         return entries(directory)
 
-    monkeypatch.setattr(branches, "_entries", raised_meanwhile)
+    monkeypatch.setattr(branches, "_list_entries", raised_meanwhile)
     assert ours.branches() == [branch(W, 1)]
 
 
@@ -259,7 +265,7 @@ def test_no_file_is_named_so_that_readers_skip_it(opened, tmp_path):
         (3, "cannot convert .* to a row"),
     ],
 )
-def test_a_value_that_cannot_be_written_is_refused_at_once(tmp_path, value, says):
+def test_a_value_that_cannot_be_written_is_rejected_at_once(tmp_path, value, says):
     with pytest.raises(SerializationError, match=says):
         Files(tmp_path, partition_by="day").encode(value)
 
@@ -279,7 +285,7 @@ def test_a_value_that_cannot_be_written_is_refused_at_once(tmp_path, value, says
         {"name": "_skipped"},
     ],
 )
-def test_a_wrong_argument_is_refused(tmp_path, options):
+def test_a_wrong_argument_is_rejected(tmp_path, options):
     with pytest.raises(ConfigError):
         Files(tmp_path, **options)
 
@@ -298,16 +304,18 @@ def test_names_differ_by_directory_and_format(tmp_path):
 
 def test_a_damaged_segment_is_data_at_risk_wherever_it_is_damaged(tmp_path):
     path = tmp_path / "segment"
-    chunks = segment_chunks("json", {"a": Rows(2, b"1\n2\n"), "b": Rows(1, b"3\n")})
+    chunks = encode_segment("json", {"a": PackedRows(2, b"1\n2\n"), "b": PackedRows(1, b"3\n")})
     whole = b"".join(chunks)
     path.write_bytes(whole)
     assert [section.rows for section in read_footer(path).sections] == [2, 1]
-    pieces = list(pieces_of(read_footer(path)))
-    assert [read_piece(path, piece) for piece in pieces] == [b"1\n2\n", b"3\n"]
+    pieces = list(locate_segment_sections(read_footer(path)))
+    assert [read_section(path, piece) for piece in pieces] == [b"1\n2\n", b"3\n"]
     for position in range(len(whole)):
         path.write_bytes(whole[:position] + bytes([whole[position] ^ 1]) + whole[position + 1 :])
         with pytest.raises(DataAtRisk, match="damaged"):
-            assert [read_piece(path, piece) for piece in pieces_of(read_footer(path))]
+            assert [
+                read_section(path, piece) for piece in locate_segment_sections(read_footer(path))
+            ]
         path.write_bytes(whole[:position])
         with pytest.raises(DataAtRisk, match="damaged"):
             read_footer(path)
@@ -317,17 +325,17 @@ def test_a_damaged_segment_stops_the_sink_instead_of_losing_rows(opened, tmp_pat
     sink = opened(roll_interval_s=3600)
     put(sink, 1, {"n": 1})
     sink.commit(branch(W, 1))
-    (segment,) = (hidden(tmp_path / "out", sink) / "waiting").iterdir()
+    (segment,) = (hidden_directory(tmp_path / "out", sink) / "waiting").iterdir()
     segment.write_bytes(segment.read_bytes()[:-1])
     roller = sink._opened.roller
     with pytest.raises(DataAtRisk):
-        roller.turn(0.0)
+        roller.roll_due_segments(0.0)
     for trouble, raised in (
         (DataAtRisk("damaged"), DataAtRisk),
         (KeyError("a bug"), KeyError),
         (OSError(28, "No space left on device"), ParticipantUnavailable),
     ):
-        sink._opened._trouble = trouble
+        sink._opened._roll_error = trouble
         with pytest.raises(raised):
             put(sink, 2, {"n": 2})
 
@@ -347,7 +355,7 @@ def test_a_full_disk_is_unavailable_and_leaves_no_part_of_a_branch(opened, tmp_p
     assert sink.branches() == [branch(W, 2)]
 
 
-def test_closing_makes_files_of_what_waits(tmp_path):
+def test_closing_writes_pending_rows_to_files(tmp_path):
     sink = Files(tmp_path / "out", roll_interval_s=3600)
     sink.open(SCOPE)
     sink.open(SCOPE)
@@ -393,20 +401,20 @@ def test_each_name_is_synced_after_its_contents_before_a_prepare_returns(opened,
 
 
 def test_a_local_directory_is_bound_to_its_host(tmp_path, monkeypatch):
-    ours = branches.settle(tmp_path, Location.LOCAL, "here")
+    ours = branches.verify_sink_directory(tmp_path, Location.LOCAL, "here")
     assert ours == SinkDirectory(ours.identity, Location.LOCAL, "here")
-    assert branches.settle(tmp_path, Location.LOCAL, "here") == ours
+    assert branches.verify_sink_directory(tmp_path, Location.LOCAL, "here") == ours
     with pytest.raises(
         ConfigError, match="belongs to the host here, but this worker runs on there"
     ):
-        branches.settle(tmp_path, Location.LOCAL, "there")
-    shared = branches.settle(tmp_path, Location.SHARED, "there")
+        branches.verify_sink_directory(tmp_path, Location.LOCAL, "there")
+    shared = branches.verify_sink_directory(tmp_path, Location.SHARED, "there")
     assert shared.identity == ours.identity
     with pytest.raises(ConfigError, match='previously used with location="shared"'):
-        branches.settle(tmp_path, Location.LOCAL, "here")
-    assert branches.host_identity()
+        branches.verify_sink_directory(tmp_path, Location.LOCAL, "here")
+    assert branches.read_host_identity()
     monkeypatch.setattr(branches, "_MACHINE_ID", tmp_path / "absent")
-    assert branches.host_identity()
+    assert branches.read_host_identity()
 
 
 def test_two_workers_know_that_they_see_the_same_directory(opened, tmp_path):
@@ -417,7 +425,7 @@ def test_two_workers_know_that_they_see_the_same_directory(opened, tmp_path):
     elsewhere.close()
 
 
-def test_a_directory_that_cannot_be_written_is_said_at_once(tmp_path):
+def test_an_unwritable_directory_is_reported_immediately(tmp_path):
     (tmp_path / "out").write_text("a file")
     with pytest.raises(ConfigError, match="file sink cannot use the directory"):
         Files(tmp_path / "out").open(SCOPE)
@@ -456,7 +464,7 @@ def inherited(directory: Path, interval_s: float, said: list[str]) -> None:
     last = max(expected_of(said), default=0)
     assert sink.marker_row(W) == MarkerRow(last, Standing.RAISED)
     for now_s in (1e10, 2e10):
-        sink._opened.roller.turn(now_s)
+        sink._opened.roller.roll_due_segments(now_s)
     sink.close()
 
 
@@ -470,9 +478,9 @@ def numbers(directory: Path) -> list[int]:
 
 @pytest.mark.parametrize(
     ("moment", "interval_s", "calls"),
-    [(Moment.BEFORE, 0, 80), (Moment.BEFORE, 3600, 60), (Moment.TORN, 0, 10)],
+    [(KillTiming.BEFORE, 0, 80), (KillTiming.BEFORE, 3600, 60), (KillTiming.TORN, 0, 10)],
 )
-def test_death_at_any_call_loses_and_doubles_nothing(
+def test_a_crash_at_any_call_neither_loses_nor_duplicates_rows(
     tmp_path, moment, interval_s, calls, monkeypatch
 ):
     monkeypatch.setattr(os, "fsync", lambda _: None)
@@ -486,13 +494,13 @@ def test_death_at_any_call_loses_and_doubles_nothing(
     assert len(at) > calls
 
 
-def test_death_of_the_next_owner_as_well_loses_and_doubles_nothing(tmp_path, monkeypatch):
+def test_a_crash_of_the_next_owner_too_neither_loses_nor_duplicates_rows(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda _: None)
     left, at = tmp_path / "left", tmp_path / "again"
     deaths = 0
-    for said in crash_runs(lambda say: lived(left, 0, say), Moment.BEFORE, stride=11):
+    for said in crash_runs(lambda say: lived(left, 0, say), KillTiming.BEFORE, stride=11):
         shutil.copytree(left, at)
-        for _ in crash_runs(lambda _, known=said: inherited(at, 0, known), Moment.BEFORE, 3):
+        for _ in crash_runs(lambda _, known=said: inherited(at, 0, known), KillTiming.BEFORE, 3):
             inherited(at, 0, said)
             assert numbers(at) == expected_of(said)
             shutil.rmtree(at)

@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from onceflow.sinks.mysql.session import _Connection
+from onceflow.sinks.mysql.session import _SharedTlsConnection
 
 CERTIFICATES = Path(__file__).parents[4] / "harness" / "certificates" / "ours"
 
 
 @pytest.fixture(autouse=True)
 def nothing_loaded(monkeypatch):
-    monkeypatch.setattr(_Connection, "_contexts", {})
+    monkeypatch.setattr(_SharedTlsConnection, "_contexts", {})
 
 
 def test_connections_share_the_certificates_of_the_system():
-    first, second = (_Connection(defer_connect=True) for _ in range(2))
+    first, second = (_SharedTlsConnection(defer_connect=True) for _ in range(2))
     assert first.ctx is second.ctx
 
 
@@ -27,7 +27,7 @@ def test_a_replaced_certificate_is_read_again(tmp_path):
     authority.write_bytes((CERTIFICATES / "ca.crt").read_bytes())
 
     def context():
-        return _Connection(defer_connect=True, ssl_ca=str(authority)).ctx
+        return _SharedTlsConnection(defer_connect=True, ssl_ca=str(authority)).ctx
 
     first = context()
     assert context() is first

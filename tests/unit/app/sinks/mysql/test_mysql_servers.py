@@ -1,11 +1,11 @@
-"""Which servers a MySQL sink takes, by what servers of several versions tell of themselves."""
+"""Which servers the MySQL sink accepts, based on the settings that several versions report."""
 
 from __future__ import annotations
 
 import pytest
 
 from onceflow.errors import ConfigError, Unreachable
-from onceflow.sinks.mysql.table_checks import check_settings
+from onceflow.sinks.mysql.table_checks import check_server_settings
 
 SAFE = {
     "binlog_format": "ROW",
@@ -30,12 +30,12 @@ MYSQL_8, MYSQL_9 = "8.4.6", "9.4.0"
         (MYSQL_9, {}),
     ],
 )
-def test_a_server_that_keeps_what_is_prepared_is_taken(version, settings):
-    check_settings("host", version, SAFE | settings)
+def test_a_server_that_retains_prepared_transactions_is_accepted(version, settings):
+    check_server_settings("host", version, SAFE | settings)
 
 
-def test_a_setting_that_a_later_version_has_no_more_is_not_asked_for():
-    check_settings("host", "10.0.0", {k: v for k, v in SAFE.items() if k != "binlog_format"})
+def test_a_setting_removed_in_a_later_version_is_not_queried():
+    check_server_settings("host", "10.0.0", {k: v for k, v in SAFE.items() if k != "binlog_format"})
 
 
 @pytest.mark.parametrize(
@@ -52,6 +52,6 @@ def test_a_setting_that_a_later_version_has_no_more_is_not_asked_for():
         (MYSQL_9, {"sync_binlog": "100"}, ConfigError, "sync_binlog is 100"),
     ],
 )
-def test_a_server_that_may_lose_rows_or_takes_none_is_refused(version, settings, error, says):
+def test_a_server_that_may_lose_rows_or_is_read_only_is_rejected(version, settings, error, says):
     with pytest.raises(error, match=says):
-        check_settings("host", version, SAFE | settings)
+        check_server_settings("host", version, SAFE | settings)

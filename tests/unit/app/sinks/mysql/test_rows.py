@@ -13,22 +13,22 @@ from onceflow.errors import ConfigError, SerializationError
 from onceflow.limits import MYSQL_DELETIONS_MAX, MYSQL_STATEMENT_BYTES_MAX
 from onceflow.sinks import Delete, MySQL
 from onceflow.sinks.mysql.rows import (
-    Column,
-    RowWriter,
-    identifier,
-    literal,
-    qualified,
-    writer_of,
+    MySQLColumn,
+    MySQLRowEncoder,
+    format_literal,
+    get_literal_formatter,
+    quote_identifier,
+    quote_table_name,
 )
-from onceflow.sinks.mysql.session import parameters_of
+from onceflow.sinks.mysql.session import parse_dsn
 
 ID = uuid.UUID(int=7)
 AT = datetime(2026, 1, 2, 3, 4, 5, 6, UTC).replace(tzinfo=None)
 """A time without a zone, which is taken as UTC."""
 
 
-def column(kind: str, decimals: int = 0, name: str = "c") -> Column:
-    return Column(name, kind, writer_of(kind), decimals, is_required=False)
+def column(kind: str, decimals: int = 0, name: str = "c") -> MySQLColumn:
+    return MySQLColumn(name, kind, get_literal_formatter(kind), decimals, is_required=False)
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def column(kind: str, decimals: int = 0, name: str = "c") -> Column:
     ],
 )
 def test_a_value_becomes_its_literal(kind, decimals, value, text):
-    assert literal(column(kind, decimals), value) == text
+    assert format_literal(column(kind, decimals), value) == text
 
 
 @pytest.mark.parametrize(
@@ -107,34 +107,34 @@ def test_a_value_becomes_its_literal(kind, decimals, value, text):
         ("time", 0, 3),
     ],
 )
-def test_a_value_that_would_be_changed_is_refused(kind, decimals, value):
+def test_a_value_that_would_be_changed_is_rejected(kind, decimals, value):
     with pytest.raises(SerializationError, match="does not accept"):
-        literal(column(kind, decimals), value)
+        format_literal(column(kind, decimals), value)
 
 
-def test_a_float_that_json_lacks_is_refused():
+def test_a_float_that_json_lacks_is_rejected():
     with pytest.raises(SerializationError, match=r"column 'c': .*JSON would store as null"):
-        literal(column("json"), {"a": [1, float("nan")]})
-    assert literal(column("json"), {"a": None}) == "'{\"a\":null}'"
+        format_literal(column("json"), {"a": [1, float("nan")]})
+    assert format_literal(column("json"), {"a": None}) == "'{\"a\":null}'"
 
 
 def test_types_are_known_by_name():
-    assert writer_of("BIGINT") is writer_of("int") is not None
-    assert writer_of("longtext") is writer_of("json") is not None
-    assert writer_of("geometry") is None
+    assert get_literal_formatter("BIGINT") is get_literal_formatter("int") is not None
+    assert get_literal_formatter("longtext") is get_literal_formatter("json") is not None
+    assert get_literal_formatter("geometry") is None
 
 
-def writer(*, key=("k",), row_bytes_max=1_000) -> RowWriter:
+def writer(*, key=("k",), row_bytes_max=1_000) -> MySQLRowEncoder:
     columns = [
-        Column("k", "int", writer_of("int"), 0, is_required=True),
+        MySQLColumn("k", "int", get_literal_formatter("int"), 0, is_required=True),
         column("int", name="a"),
         column("text", name="b"),
     ]
-    return RowWriter("d.t", columns, key, row_bytes_max)
+    return MySQLRowEncoder("d.t", columns, key, row_bytes_max)
 
 
-def statements(rows: RowWriter, *values) -> list[str]:
-    return list(rows.statements([rows.encode(value) for value in values]))
+def statements(rows: MySQLRowEncoder, *values) -> list[str]:
+    return list(rows.build_statements([rows.encode(value) for value in values]))
 
 
 def test_consecutive_rows_of_the_same_columns_go_into_one_statement_in_order():
@@ -163,7 +163,7 @@ def test_a_sink_without_a_key_only_inserts():
         writer(key=()).encode(Delete(1))
 
 
-def test_deletions_name_each_column_and_are_cut():
+def test_deletions_name_each_key_column_and_are_split_into_batches():
     rows = writer(key=("k", "a"))
     assert statements(rows, Delete((1, 2))) == ["DELETE FROM `d`.`t` WHERE `k` = 1 AND `a` = 2"]
     found = statements(rows, [Delete((1, number)) for number in range(MYSQL_DELETIONS_MAX + 1)])
@@ -193,18 +193,18 @@ def test_long_statements_are_cut_between_rows():
         (object(), "cannot convert .* to a row"),
     ],
 )
-def test_a_row_that_does_not_fit_the_table_is_refused(value, says):
+def test_a_row_that_does_not_fit_the_table_is_rejected(value, says):
     with pytest.raises(SerializationError, match=says):
         writer().encode(value)
 
 
 def test_names_are_quoted():
-    assert identifier("a`b") == "`a``b`"
-    assert qualified("d.t.x") == "`d`.`t.x`"
+    assert quote_identifier("a`b") == "`a``b`"
+    assert quote_table_name("d.t.x") == "`d`.`t.x`"
 
 
-def test_a_dsn_is_read_with_its_codes():
-    assert parameters_of("mysql://us%40er:p%2Fw@host:1234/data%20base?ssl_ca=ca.pem") == {
+def test_a_dsn_is_percent_decoded():
+    assert parse_dsn("mysql://us%40er:p%2Fw@host:1234/data%20base?ssl_ca=ca.pem") == {
         "host": "host",
         "port": 1234,
         "user": "us@er",
@@ -212,13 +212,13 @@ def test_a_dsn_is_read_with_its_codes():
         "database": "data base",
         "ssl_ca": "ca.pem",
     }
-    assert parameters_of("mariadb://host/d")["port"] == 3306
+    assert parse_dsn("mariadb://host/d")["port"] == 3306
 
 
 @pytest.mark.parametrize(
     "dsn", ["postgresql://host/d", "mysql://host", "mysql://host:x/d", "mysql://host/d?what=1"]
 )
-def test_another_dsn_is_refused_without_telling_the_password(dsn):
+def test_an_invalid_dsn_is_rejected_without_revealing_the_password(dsn):
     with pytest.raises(ConfigError, match="dsn"):
         MySQL(dsn.replace("host", "user:secret@host"), table="t")
     with pytest.raises(ConfigError) as refused:

@@ -1,4 +1,4 @@
-"""How rows become PostgreSQL's texts, read back by small readers of the two formats."""
+"""Encoding of rows in PostgreSQL's two text formats, verified by small parsers."""
 
 from __future__ import annotations
 
@@ -10,14 +10,21 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from onceflow.errors import SerializationError
-from onceflow.sinks.postgresql.rows import RowEncoder, array_literal, copy_text, pieces_of
-from onceflow.sinks.postgresql.type_encoding import Column, Kind
+from onceflow.sinks.postgresql.rows import (
+    PostgreSQLRowEncoder,
+    format_array_literal,
+    format_copy_text,
+    split_into_statements,
+)
+from onceflow.sinks.postgresql.type_encoding import ColumnKind, PostgreSQLColumn
 from onceflow.sinks.rows import Delete
 
 COLUMNS = [
-    Column("id", "integer", "integer", Kind.INTEGER, is_required=True),
-    Column("word", "text", "text", Kind.TEXT, is_required=False),
-    Column("ratio", "double precision", "double precision", Kind.FLOAT, is_required=False),
+    PostgreSQLColumn("id", "integer", "integer", ColumnKind.INTEGER, is_required=True),
+    PostgreSQLColumn("word", "text", "text", ColumnKind.TEXT, is_required=False),
+    PostgreSQLColumn(
+        "ratio", "double precision", "double precision", ColumnKind.FLOAT, is_required=False
+    ),
 ]
 UNESCAPED = {"b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\"}
 texts = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"))
@@ -26,7 +33,7 @@ words = st.none() | texts | awkward
 
 
 def encoder(*key):
-    return RowEncoder("t", COLUMNS, key)
+    return PostgreSQLRowEncoder("t", COLUMNS, key)
 
 
 def read_copy(text):
@@ -63,23 +70,25 @@ def read_array(literal):
 def test_copied_text_reads_back_as_it_was(rows):
     encoded = encoder().encode([{"id": number, "word": word} for number, word in rows])
     assert encoded.rows == len(rows)
-    assert read_copy(copy_text(encoded.payload)) == [[str(number), word] for number, word in rows]
+    assert read_copy(format_copy_text(encoded.payload)) == [
+        [str(number), word] for number, word in rows
+    ]
 
 
 @settings(deadline=None)
 @given(st.lists(words, max_size=20))
 def test_an_array_of_texts_reads_back_as_it_was(values):
-    assert read_array(array_literal(Kind.TEXT, values)) == values
+    assert read_array(format_array_literal(ColumnKind.TEXT, values)) == values
 
 
 @settings(deadline=None)
 @given(st.lists(st.none() | st.integers(), max_size=20))
 def test_an_array_of_numbers_reads_back_as_it_was(values):
     expected = [None if value is None else str(value) for value in values]
-    assert read_array(array_literal(Kind.INTEGER, values)) == expected
+    assert read_array(format_array_literal(ColumnKind.INTEGER, values)) == expected
 
 
-def test_a_row_is_what_it_was_when_it_was_yielded():
+def test_a_row_is_captured_when_it_is_yielded():
     row = {"id": 1, "word": "a"}
     encoded = encoder().encode(row)
     row["word"] = "changed"
@@ -103,32 +112,32 @@ def test_subclasses_of_plain_types_are_written_as_their_values():
     assert payload[1][1] == ("8", "8")
 
 
-def test_rows_with_the_same_columns_share_a_piece_whatever_their_types():
+def test_rows_with_the_same_columns_share_a_chunk_whatever_their_types():
     make = encoder()
     yields = [make.encode({"id": n, "word": None if n % 2 else "x"}) for n in range(5)]
-    (piece,) = pieces_of(yields)
+    (piece,) = split_into_statements(yields)
     assert piece.columns == ("id", "word")
-    assert [piece.culprit(row) for row in range(5)] == [0, 1, 2, 3, 4]
+    assert [piece.find_yield_of_row(row) for row in range(5)] == [0, 1, 2, 3, 4]
 
 
-def test_other_columns_begin_a_piece_and_deletions_join_one():
+def test_other_columns_start_a_new_chunk_and_deletions_join_one():
     make = encoder("id")
     yields = [
         make.encode(value)
         for value in (Delete(1), [{"id": 1}, {"id": 2}], Delete(2), {"id": 1, "word": "x"})
     ]
-    first, second = pieces_of(yields)
+    first, second = split_into_statements(yields)
     assert (first.columns, len(first.rows)) == (("id",), 4)
-    assert [first.culprit(row) for row in range(4)] == [0, 1, 1, 2]
+    assert [first.find_yield_of_row(row) for row in range(4)] == [0, 1, 1, 2]
     assert (second.columns, second.yields) == (("id", "word"), [3])
 
 
-def test_no_rows_are_no_pieces():
-    assert pieces_of([]) == []
-    assert pieces_of([encoder().encode([])]) == []
+def test_no_rows_give_no_chunks():
+    assert split_into_statements([]) == []
+    assert split_into_statements([encoder().encode([])]) == []
 
 
-def test_a_shape_is_forgotten_and_worked_out_anew(monkeypatch):
+def test_an_evicted_row_shape_is_recomputed(monkeypatch):
     monkeypatch.setattr("onceflow.sinks.postgresql.rows.ROW_SHAPES_MAX", 2)
     make = encoder()
     for _ in range(3):
@@ -143,6 +152,6 @@ def test_the_size_grows_with_the_texts():
 
 
 @pytest.mark.parametrize("value", [{"id": 1.5}, {"id": "1"}, {"id": 1, "word": b"x"}])
-def test_a_type_that_would_change_the_value_is_refused(value):
+def test_a_type_that_would_change_the_value_is_rejected(value):
     with pytest.raises(SerializationError, match="Convert the value"):
         encoder().encode(value)

@@ -1,0 +1,59 @@
+"""Builds the responses and errors that clients of interactive queries receive."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from onceflow.engine.tables.row_layouts import (
+    RowDecoder,
+)
+from onceflow.errors import OnceflowError, Unanswered
+from onceflow.http.query_api import StateQuery
+
+ResponseJson = dict[str, Any]
+"""The JSON of one partition's rows, or of a response to a client."""
+
+
+def to_client_error(error: OnceflowError) -> Unanswered:
+    """Convert an error for a client, omitting its message, which may contain a key."""
+    if isinstance(error, Unanswered):
+        return error
+    return Unanswered(503, f"The query cannot be served at the moment: {type(error).__name__}.")
+
+
+def build_response(shape: RowDecoder, query: StateQuery, parts: list[ResponseJson]) -> ResponseJson:
+    """Merge the responses of partitions into the response for the client.
+
+    A table with one value per key has it as ``value``. If several partitions have a row of the key,
+    ``rows`` has all of them, ``is_split`` says so, and there is no ``value``.
+    """
+    rows = [row for part in parts for row in part["rows"]]
+    having = [part for part in parts if part["rows"]] or parts[:1]
+    following = [f"{part['partition']}.{part['next']}" for part in parts if part["next"]]
+    is_split = len(having) > 1
+    if shape.is_single and not is_split:
+        row = rows[0] if rows else {"value": None, "partition": None}
+        return build_value_response(query, row["value"], row["partition"], having[0]["as_of"])
+    return {
+        "table": query.table,
+        "key": query.key,
+        "rows": rows,
+        "is_split": is_split,
+        "next": following[0] if following else None,
+        "as_of": [part["as_of"] for part in having],
+        "read": query.read,
+    }
+
+
+def build_value_response(
+    query: StateQuery, value: Any, partition: int | None, as_of: Any
+) -> ResponseJson:
+    """Build the response for a single value; ``partition`` is None if the key has no entry."""
+    return {
+        "table": query.table,
+        "key": query.key,
+        "value": value,
+        "partition": partition,
+        "as_of": as_of,
+        "read": query.read,
+    }

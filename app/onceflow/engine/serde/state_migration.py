@@ -1,0 +1,68 @@
+"""Restores objects whose class was changed or renamed after their state was stored."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterable, Iterator
+from typing import Any
+
+from onceflow.engine.serde.class_layouts import (
+    ATTRIBUTE,
+    EXTRA,
+    ClassLayout,
+    declares_fields,
+    get_class_layout,
+)
+from onceflow.engine.serde.class_names import collect_subclasses
+from onceflow.engine.serde.subscript_access import AttributeDict
+
+
+def restore_with_changed_class(
+    layout: ClassLayout,
+    known_names: Container[str],
+    stored: dict[str, Any],
+    detail: Any,
+    restore_field: Callable[[str, Any], Any],
+) -> Any:
+    """Create an object from data that was stored for another version of its class."""
+    unset = {name for at, name in enumerate(stored) if (detail or 0) >> at & 1}
+    state: dict[str, Any] = {}
+    for name, field in layout.fields.items():
+        aliases = (each for each in field.aliases if each not in layout.fields)
+        names = (name, ATTRIBUTE + name, EXTRA + name, *aliases)
+        found = next((each for each in names if each in stored), None)
+        if found is not None:
+            member = stored[found]
+            state[name] = member if found == name else restore_field(name, member)
+        elif field.default is not None:
+            state[name] = field.default(state)
+            unset.add(name)
+        elif field.is_required:
+            return AttributeDict(stored)
+    state |= _iter_extra_members(layout, known_names, stored)
+    if stored and not state:
+        return AttributeDict(stored)
+    detail = sum(1 << at for at, name in enumerate(state) if name in unset)
+    return layout.create_instance(state, detail)
+
+
+def _iter_extra_members(
+    layout: ClassLayout, known_names: Container[str], stored: dict[str, Any]
+) -> Iterator[tuple[str, Any]]:
+    """Yield the stored attributes that are not declared fields. Fields that were removed from the
+    class are dropped.
+    """
+    for name, member in stored.items():
+        if name.startswith((ATTRIBUTE, EXTRA)):
+            if name[1:] not in layout.fields:
+                yield name, member
+        elif layout.has_extras and name not in known_names and not name.startswith("_"):
+            yield EXTRA + name, member
+
+
+def find_classes_with_fields(stored: Iterable[str], declared: Iterable[Any]) -> list[Any]:
+    """Return the declared classes and their subclasses that have exactly the stored fields."""
+    names = {name for name in stored if not name.startswith((ATTRIBUTE, EXTRA))}
+    candidates = collect_subclasses([cls for cls in declared if declares_fields(cls)])
+    fitting = [cls for cls in candidates if get_class_layout(cls).fields.keys() == names]
+    # The prototype of a struct has a class of its own.
+    return [cls for cls in fitting if cls.__module__ != get_class_layout.__module__]

@@ -1,0 +1,219 @@
+"""Writes Kafka transactions for CLI commands.
+
+``CommandTxnWriter`` is for commands that may be killed at any moment and run again. Taking over the
+transactional id ends the transaction of its former holder, so ``read_committed`` consumers then see
+the full effect of earlier runs. If two commands run concurrently, the later one fences the earlier
+one. When the producer becomes unusable, the id must be taken over again. Another command may have
+held it meanwhile, so the caller must re-read the results of earlier runs. Therefore ``write`` never
+takes the id over by itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple, Self
+
+from confluent_kafka import KafkaError, Message
+
+from onceflow.errors import (
+    DataAtRisk,
+    Fenced,
+    OutcomeUnknown,
+)
+from onceflow.kafka.configuration import ClientConfig
+from onceflow.kafka.errors import (
+    ProducerFull,
+)
+from onceflow.kafka.producer import TransactionalProducer, TxnEndOutcome, TxnEndResult
+from onceflow.kafka.records import Headers
+from onceflow.limits import COMMIT_S_MAX, FENCE_S_MAX, FLUSH_S_MAX
+
+_TIMEOUT_MS = 60_000
+"""The transaction timeout of CLI commands.
+
+It is longer than a flush and a commit together. A killed command blocks readers this long, unless
+the command is run again.
+"""
+
+_QUEUE_FULL_WAIT_S = 0.1
+
+_BATCH_BYTES = 10_000
+"""The batch size of CLI commands. Any topic accepts it, so they need not fetch configs."""
+
+
+class OutgoingRecord(NamedTuple):
+    """A record to produce; by default to its key's partition, with the current time."""
+
+    topic: str
+    number: int | None
+    key: bytes | None
+    value: bytes | None
+    timestamp_ms: int | None = None
+    headers: Headers | None = None
+
+
+class OutgoingPartitionBatch(NamedTuple):
+    """Many records for one partition, without headers and with the present time."""
+
+    topic: str
+    number: int
+    keys: Sequence[bytes | None]
+    values: Sequence[bytes | None]
+
+
+class CommandTxnWriter:
+    """Writes transactions for a CLI command, under its own transactional id; a context manager."""
+
+    def __init__(
+        self,
+        config: ClientConfig,
+        transactional_id: str,
+        batch_bytes: int = _BATCH_BYTES,
+        timeout_ms: int = _TIMEOUT_MS,
+    ) -> None:
+        self._timeout_ms = timeout_ms
+        options = {**config.options, "batch.size": str(batch_bytes)}
+        self._config = replace(config, options=options)
+        self._id = transactional_id
+        self._producer: TransactionalProducer | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._destroy_producer()
+
+    def close(self) -> None:
+        """Release the transactional id; idempotent."""
+        self._destroy_producer()
+
+    @property
+    def holds_id(self) -> bool:
+        """Whether this writer holds its transactional id. If not, call `take_over` and read the
+        output of earlier runs again.
+        """
+        return self._producer is not None
+
+    def take_over(self) -> None:
+        """Fence other holders of the id, and end their open transaction."""
+        self._destroy_producer()
+        self._producer = TransactionalProducer(self._config, self._id, self._timeout_ms)
+        self._producer.init(FENCE_S_MAX)
+
+    def write(
+        self,
+        records: Iterable[OutgoingRecord | OutgoingPartitionBatch],
+        first: Callable[[TransactionalProducer], None] | None = None,
+    ) -> None:
+        """Write and commit records in one transaction.
+
+        Requires ``holds_id``. ``first`` is called once the transaction has begun; nothing is
+        written if it raises.
+
+        Raises:
+            Unreachable, SerializationError, ConfigError, TransactionAborted: nothing was committed.
+        """
+        try:
+            ended = self._run_transaction(records, first)
+        except Fenced as error:
+            raise self._build_fenced_error() from error
+        if ended.outcome is TxnEndOutcome.FENCED:
+            raise self._build_fenced_error() from ended.error
+        if ended.outcome is TxnEndOutcome.ABORTABLE and ended.error is not None:
+            raise ended.error
+        if ended.outcome is not TxnEndOutcome.COMMITTED:
+            raise OutcomeUnknown(
+                f"It is unknown whether the last batch was committed: {ended.error}. You can "
+                "safely run the command again: it first checks what was already written, so no "
+                "records are lost or duplicated."
+            ) from ended.error
+
+    def _run_transaction(
+        self,
+        records: Iterable[OutgoingRecord | OutgoingPartitionBatch],
+        first: Callable[[TransactionalProducer], None] | None,
+    ) -> TxnEndResult:
+        producer = self._active_producer
+        # If this raises, nothing was committed: the next owner of the id ends the transaction.
+        with ExitStack() as undo:
+            undo.callback(self._destroy_producer)
+            producer.begin()
+            if first is not None:
+                first(producer)
+            for record in records:
+                if isinstance(record, OutgoingPartitionBatch):
+                    self._produce_rows(record)
+                else:
+                    self._produce(record)
+            producer.flush(FLUSH_S_MAX)
+            ended = producer.commit_transaction(COMMIT_S_MAX)
+            if ended.outcome is TxnEndOutcome.COMMITTED and not ended.is_producer_unusable:
+                undo.pop_all()
+        return ended
+
+    def produce_and_get_offsets(self, records: Iterable[OutgoingRecord]) -> list[int]:
+        """Add records to the open transaction, and return their offsets once delivered.
+
+        Only while `write` iterates over its records. A failed delivery makes that call fail.
+        """
+        offsets: list[int] = []
+
+        def delivered(index: int, _error: KafkaError | None, message: Message) -> None:
+            offsets[index] = message.offset() or 0
+
+        for index, record in enumerate(records):
+            offsets.append(-1)
+            self._produce(record, partial(delivered, index))
+        self._active_producer.flush(FLUSH_S_MAX)
+        return offsets
+
+    def _build_fenced_error(self) -> DataAtRisk:
+        return DataAtRisk(
+            f"Another command with the transactional id {self._id} has fenced this one and is "
+            "still running. The last batch of this command was not committed. Wait for the other "
+            "command to finish, then check what remains to be done."
+        )
+
+    @property
+    def _active_producer(self) -> TransactionalProducer:
+        if self._producer is None:
+            raise RuntimeError("the writer has no producer; take over the transactional id first")
+        return self._producer
+
+    def _produce(
+        self,
+        record: OutgoingRecord,
+        on_delivery: Callable[[KafkaError | None, Message], None] | None = None,
+    ) -> None:
+        producer = self._active_producer
+        while True:
+            try:
+                producer.produce(
+                    record.topic,
+                    record.value,
+                    record.key,
+                    record.number,
+                    record.timestamp_ms,
+                    record.headers,
+                    on_delivery,
+                )
+            except ProducerFull:
+                producer.poll(_QUEUE_FULL_WAIT_S)
+            else:
+                return
+
+    def _produce_rows(self, rows: OutgoingPartitionBatch) -> None:
+        done, count = 0, len(rows.keys)
+        while done < count:
+            keys, values = (rows.keys[done:], rows.values[done:]) if done else rows[2:]
+            done += self._active_producer.produce_many(rows.topic, rows.number, keys, values)
+            if done < count:
+                self._active_producer.poll(_QUEUE_FULL_WAIT_S)
+
+    def _destroy_producer(self) -> None:
+        if self._producer is not None:
+            self._producer.destroy()
+            self._producer = None
