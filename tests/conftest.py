@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import gc
 import logging
 import os
+import sys
 import threading
 
 import pytest
@@ -33,6 +35,24 @@ settings.register_profile(
 settings.load_profile("onceflow")
 
 os.environ["PATH"] = search_path()
+
+
+def _parse_without_gc(*arguments, parse=ast.parse, **options):
+    """Work around CPython issue 106905, which makes `ast.parse` fail if it is re-entered.
+
+    That happens when the garbage collector finalizes a failed future, which logs a traceback.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        return parse(*arguments, **options)
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+if sys.version_info < (3, 12, 2):
+    ast.parse = _parse_without_gc
 
 pytest_plugins = [
     "harness.kafka.cluster",
