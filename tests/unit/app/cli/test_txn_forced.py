@@ -58,18 +58,18 @@ async def forced(monkeypatch, outcome):
         yield Record(outcome)
 
     @asynccontextmanager
-    async def open_sinks(_app):
+    async def open_two_phase_sinks(_app):
         yield None, "0123456789abcdef"
 
-    async def gather_evidence(*_):
+    async def gather_commit_evidence(*_):
         return FOUND
 
-    async def resolve_branch(_runtime, evidence, _wanted):
+    async def resolve_prepared_transaction(_runtime, evidence, _wanted):
         done.extend(sorted(evidence.prepared_in))
         return dict.fromkeys(done, "rolled_back")
 
     monkeypatch.setattr(txn_actions, "CoordinatorClient", record_of)
-    for each in (open_sinks, gather_evidence, resolve_branch):
+    for each in (open_two_phase_sinks, gather_commit_evidence, resolve_prepared_transaction):
         monkeypatch.setattr(txn_actions, each.__name__, each)
     resolving = ManualResolution(BRANCH, TxnVerdict.ABORT, True, "somebody")
     app = SimpleNamespace(conf=SimpleNamespace(id="shop"))
