@@ -211,7 +211,7 @@ class Consumer(FaustConsumer):
                 await self.runtime.tasks.watermarks.poll_upstream()
 
     @Service.task
-    async def _watch_upgrade_role(self) -> None:
+    async def _watch_versions(self) -> None:
         """Watch for a blue/green upgrade that changes this version's role."""
         if self.runtime.inbox.is_running:
             with _exit_on_fatal_error(self.runtime):
@@ -227,7 +227,7 @@ class Consumer(FaustConsumer):
             env.signal_self(signal.SIGTERM)
 
     @Service.task
-    async def _scan_orphaned_branches(self) -> None:
+    async def _scan_branches(self) -> None:
         """Periodically resolve orphaned prepared transactions in two-phase sinks, if any."""
         if self.runtime.inbox.is_running and self.runtime.participants.handles:
             with _exit_on_fatal_error(self.runtime):
