@@ -252,7 +252,12 @@ async def close_abandoned_transactions(resolver: BranchResolver) -> frozenset[In
 
 
 async def scan_branches_periodically(resolver: BranchResolver) -> None:
-    """Clean up leftover sink transactions about once a minute, until cancelled."""
+    """Clean up leftover sink transactions about once a minute, until cancelled.
+
+    Abandoned entries of the transaction log are also closed at once. They block ``rescale`` and
+    ``reset``, and an operator may run a worker for only a few seconds to resolve them.
+    """
+    await close_abandoned_transactions(resolver)
     while True:
         # Random, so that workers that start together do not scan at the same moment.
         await asyncio.sleep(SCAN_INTERVAL_S * env.uniform(0.75, 1.25))

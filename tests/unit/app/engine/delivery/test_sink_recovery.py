@@ -62,6 +62,16 @@ def fenced(monkeypatch):
 
 
 @pytest.fixture(autouse=True)
+def _without_background_cleanup(monkeypatch):
+    """Leave abandoned entries of the transaction log to the test's own calls."""
+
+    async def close_nothing(_resolver):
+        return frozenset()
+
+    monkeypatch.setattr(branch_resolution, "close_abandoned_transactions", close_nothing)
+
+
+@pytest.fixture(autouse=True)
 def sinks():
     """Close the sinks that a test has made: later versions of Python complain about open ones."""
     yield
@@ -209,6 +219,25 @@ async def test_logged_transactions_stay_open_while_their_owner_may_be_alive(tmp_
         rows = await client.transactions(scope, TxnCategory.OPEN)
         assert [row.transaction.incarnation for row in rows] == ["leased", "holding", "prepared"]
     assert {name.split(".")[1] for name in fenced} == {"prepared", "gone"}
+
+
+async def test_a_starting_worker_closes_abandoned_entries_before_its_first_scan(
+    tmp_path, path, monkeypatch
+):
+    monkeypatch.setattr(branch_resolution, "SCAN_INTERVAL_S", 1e6)
+    monkeypatch.setattr(
+        branch_resolution, "close_abandoned_transactions", close_abandoned_transactions
+    )
+    app, _ = new_app(path)
+    driver = await worker(app, tmp_path)
+    scope = Scope.of("memory", "sinks").scope
+    begun = [Begun("dead", 3, [("words", [0])], ["lite"])]
+    async with recorded_by(app, driver, tmp_path / "group", scope, begun) as client:
+        async with asyncio.timeout(60):
+            while await client.transactions(scope, TxnCategory.OPEN):  # noqa: ASYNC110 - polls a server
+                await asyncio.sleep(0.01)
+        [ended] = await client.transactions(scope, TxnCategory.ENDED)
+        assert ended.transaction.commit_epoch == 3
 
 
 @pytest.mark.parametrize("participants", [["removed"], ["lite", "removed"]])
