@@ -54,6 +54,7 @@ class WorkerKillController:
         self._expected_deaths = 0
         """The number of workers that were killed or are set to crash."""
         self._last_progress = (-1, 0.0)
+        self._polled_monitors = [old_monitor, monitor]
 
     @property
     def commits(self) -> int:
@@ -112,10 +113,15 @@ class WorkerKillController:
             await self._wait_for_recovery(
                 "killed worker 0 with SIGKILL between the sink's prepare and the Kafka commit"
             )
-        else:
-            self._expected_deaths -= 1
-            await self.kill_worker(0)
+        elif await self.kill_worker(0) == 0:
+            self._expected_deaths -= 1  # The restarted worker has no crash point.
         member.start()
+
+    async def stop_old_version(self) -> None:
+        """Stop the old version's worker, and stop polling its topics, which will be deleted."""
+        await run_in_thread(self.processes.former.stop)
+        await self.old_monitor.poll_offsets()
+        self._polled_monitors.remove(self.old_monitor)
 
     async def kill_new_version_worker(self) -> None:
         """Kill the new version's worker during the cutover, restart it, and wait for progress."""
@@ -127,8 +133,8 @@ class WorkerKillController:
             "killed the new version's worker with SIGKILL during the cutover"
         )
 
-    async def kill_worker(self, number: int) -> None:
-        """Kill a worker, and wait until all partitions make progress.
+    async def kill_worker(self, number: int) -> int:
+        """Kill a worker, wait until all partitions make progress, and return the worker's number.
 
         During a rescale the chosen worker may own no partitions; another worker is then killed.
         """
@@ -146,6 +152,7 @@ class WorkerKillController:
         self.monitor.record_kill(time.monotonic(), workers.find_incarnation(number))
         os.kill(workers.find_pid(number), signal.SIGKILL)
         await self._wait_for_recovery(f"killed worker {number} with SIGKILL")
+        return number
 
     async def _wait_for_recovery(self, message: str) -> None:
         self.display.report(message)
@@ -157,8 +164,8 @@ class WorkerKillController:
         """Read the offsets once and check the processes. Raises like ``wait_until``."""
         processes, monitor = self.processes, self.monitor
         supervisors = processes.former, processes.heir, processes.workers
-        await self.old_monitor.poll_offsets()
-        await monitor.poll_offsets()
+        for each in self._polled_monitors:
+            await each.poll_offsets()
         for process in (*supervisors, *processes.members):
             process.check_alive()
         if sum(each.restarts for each in supervisors) > self._expected_deaths:

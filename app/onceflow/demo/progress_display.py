@@ -217,16 +217,22 @@ class ProgressMonitor:
             for each in self._list_partitions(topic)
         )
 
-    def has_read_old_partitions(self) -> bool:
+    def has_read_old_partitions(self, stopped: frozenset[str] = frozenset()) -> bool:
         """Return whether all flights in the original partitions are committed.
 
         Running workers must also own these partitions, so that they hand them over when they stop.
+        ``stopped`` lists incarnations that are no longer running.
         """
         old = list_partitions(FLIGHTS)
         markers = [self.committed.get(each, _NO_OFFSET).marker for each in old]
         return all(
             self._get_committed_offset(each) >= self.ends.get(each, 0) for each in old
-        ) and all(each is not None and each.released is ReleaseState.HELD for each in markers)
+        ) and all(
+            each is not None
+            and each.released is ReleaseState.HELD
+            and each.incarnation not in stopped
+            for each in markers
+        )
 
     @property
     def owners(self) -> frozenset[str]:

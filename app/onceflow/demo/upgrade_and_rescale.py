@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from functools import partial
 
 import orjson
 
@@ -62,6 +63,9 @@ _EXIT_NOT_READY = 4
 _COMMAND_KILLS = 1
 """The number of times that ``onceflow rescale`` is killed while it runs."""
 
+_ATTEMPTS_MAX = 6
+"""The number of times that a cancelled cutover or a refused rescale is attempted."""
+
 
 class UpgradeAndRescaleDriver:
     """Upgrades and rescales the application under load.
@@ -104,7 +108,7 @@ class UpgradeAndRescaleDriver:
             report(f"{treatment} tables: {', '.join(names)}")
         rate = 1 + half // _CUTOVER_LOAD_S
         await asyncio.gather(publish_flights(self._config, flights[half:], rate), self._cut_over())
-        await run_in_thread(processes.former.stop)
+        await controller.stop_old_version()
         await self._finish_upgrade()
         await run_in_thread(processes.heir.stop)
         return tables
@@ -130,6 +134,7 @@ class UpgradeAndRescaleDriver:
         command = processes.upgrade["cutover"]
         controller.display.report("running onceflow upgrade cutover --execute")
         command.start()
+        attempts = 1
         while (code := await run_in_thread(lambda: command.wait(POLL_INTERVAL_S / 10))) != 0:
             if (
                 self._kills > 1 > controller.kills
@@ -137,7 +142,12 @@ class UpgradeAndRescaleDriver:
             ):
                 await controller.kill_new_version_worker()
             await controller.poll_progress()
-            if code and _CUTOVER_CANCELLED.search(command.read_log_tail()):
+            if (
+                code
+                and attempts < _ATTEMPTS_MAX
+                and _CUTOVER_CANCELLED.search(command.read_log_tail())
+            ):
+                attempts += 1
                 command.start()
             elif code:
                 raise _command_failed_error(command, code)
@@ -183,16 +193,31 @@ class UpgradeAndRescaleDriver:
         await asyncio.gather(
             publish(), controller.start_workers(self._kills, monitor.flights_done + early)
         )
-        while True:
-            await controller.wait_until(monitor.has_read_old_partitions)
-            await run_in_thread(workers.stop)
-            if await self._run_rescale_command(kills=min(self._kills, _COMMAND_KILLS)):
-                break
-            workers.start()
+        await self._move_state()
         report("state is redistributed; one producer still uses the old partition count")
         workers.start()
         await publish_flights(config, flights[moving:late])
         await publish_flights(config, flights[late:], stale_partition_count=PARTITIONS)
+
+    async def _move_state(self) -> None:
+        """Stop the workers and redistribute the state. Run the workers again if that is required.
+
+        Raises:
+            ProcessExited: the command failed, or was refused too often.
+        """
+        controller = self._controller
+        workers, monitor = controller.processes.workers, controller.monitor
+        stopped = frozenset[str]()
+        for _ in range(_ATTEMPTS_MAX):
+            await controller.wait_until(partial(monitor.has_read_old_partitions, stopped))
+            await run_in_thread(workers.stop)
+            if await self._run_rescale_command(kills=min(self._kills, _COMMAND_KILLS)):
+                return
+            controller.display.report("onceflow rescale requires the workers to run again")
+            await controller.poll_progress()
+            stopped = monitor.owners
+            workers.start()
+        raise _command_failed_error(controller.processes.rescale, _EXIT_NOT_READY)
 
     async def _run_rescale_command(self, kills: int) -> bool:
         """Run ``onceflow rescale``, killing it up to ``kills`` times; return whether it completed.
@@ -222,6 +247,7 @@ class UpgradeAndRescaleDriver:
                 message = command.read_log_tail().rpartition("onceflow: ")[2].lower()
                 if code == _EXIT_NOT_READY and _STILL_MEMBERS in message:
                     await asyncio.sleep(POLL_INTERVAL_S)
+                    await self._controller.poll_progress()
                 elif code == _EXIT_NOT_READY and _START_WORKERS.search(message):
                     return False
                 else:

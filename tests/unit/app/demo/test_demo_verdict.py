@@ -204,6 +204,7 @@ def test_workers_are_stopped_only_while_they_have_the_partitions(released, is_ov
         watch.ends[partition] = 10
         watch.committed[partition] = CommittedOffset(Offset(10), marker)
     assert watch.has_read_old_partitions() == is_over
+    assert not watch.has_read_old_partitions(stopped=frozenset({"one"}))
 
 
 def test_records_deleted_during_a_check_cause_another_check(monkeypatch):
